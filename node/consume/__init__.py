@@ -25,6 +25,7 @@ Stream subscriptions, whose consumers share partitions:
 
 stream_session.py   a consumer's stream on the node that serves it
 stream_feed.py      the records of its partitions, within its window
+stream_commits.py   its commits, on their way to the partitions
 owners.py           what leaders do: each says who has its partition
 sharing.py          who should have which partitions
 """

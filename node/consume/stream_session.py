@@ -13,14 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from functools import partial
-from itertools import groupby
 
 from cluster.tasks import TaskGroup
 from node.consume.consumer_stream import WINDOW_BYTES, ConsumerStream, checked_window, unexpected
 from node.consume.owners import PartitionOwners
+from node.consume.stream_commits import StreamCommits
 from node.consume.stream_feed import OwnedPartition, StreamFeed
 from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
@@ -36,7 +35,6 @@ from node.v1 import share_pb2 as own
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
-COMMITS_MAX = 1_000  # unanswered commits of a consumer: it is read no further
 _ALIVE_S = 1.0
 _BACK_S = 2.0  # of taking back what has a leader; elections mostly take less
 _RETRY_S = 0.1  # of taking up to 32 partitions that others still have
@@ -87,11 +85,9 @@ class StreamSession:
         self._is_taken = asyncio.Event()  # nothing is being taken
         self._is_taken.set()
         self._troubled: dict[int, None] = {}  # partitions of which the consumer was told trouble
-        self._commits: dict[int, deque[pb.CommitPosition]] = {}  # by partition, unanswered
-        self._unanswered = 0
-        self._answered = asyncio.Event()  # set for a moment
         self._heard_at = asyncio.get_running_loop().time()
         self._tasks = TaskGroup("consume stream")
+        self._commits = StreamCommits(stream, self._feed, self._tasks, self._commit_one)
 
     async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
         """Until the consumer ends its side, or the session is lost."""
@@ -140,8 +136,7 @@ class StreamSession:
                 await self._take(request)
         except RequestRefused as refused:
             self._stream.refuse(refused)
-        while self._unanswered:
-            await self._answered.wait()
+        await self._commits.all_answered()
         self._stream.end()
 
     async def _take(self, request: pb.ConsumeRequest) -> None:
@@ -149,9 +144,7 @@ class StreamSession:
         feed = self._feed
         match request.WhichOneof("command"):
             case "commit":
-                while self._unanswered >= COMMITS_MAX:
-                    await self._answered.wait()
-                self._commit(request.commit)
+                await self._commits.add(request.commit)
             case "set_window":
                 window = request.set_window
                 feed.widen(
@@ -169,41 +162,6 @@ class StreamSession:
             case command:
                 raise unexpected(command)
 
-    def _commit(self, commit: pb.CommitPosition) -> None:
-        self._feed.asked(commit.partition, _generation(commit), commit.position)
-        self._unanswered += 1
-        waiting = self._commits.get(commit.partition)
-        if waiting is not None:
-            waiting.append(commit)
-            return
-        self._commits[commit.partition] = deque([commit])
-        self._tasks.start(self._commit_all(commit.partition), name=f"commit {commit.partition}")
-
-    async def _commit_all(self, partition: int) -> None:
-        """One at a time: those that came meanwhile are one, the last. If there is something wrong
-        with that, the one before it counts. If the partition does not answer, that is said of all:
-        to ask for each would take minutes."""
-        waiting = self._commits[partition]
-        while waiting:
-            generation, same = next(groupby(waiting, _generation))
-            count = len(list(same))
-            result = await self._commit_one(waiting[count - 1])
-            if result.HasField("error") and not result.error.retriable:
-                del waiting[count - 1]
-                count = 1
-            else:
-                for _ in range(count):
-                    waiting.popleft()
-            if not result.HasField("error"):
-                self._feed.committed(partition, generation, result.position)
-            for _ in range(count):
-                self._stream.say(committed=pb.Committed(result=result))
-            await self._stream.room_for_answers()
-            self._unanswered -= count
-            self._answered.set()
-            self._answered.clear()
-        del self._commits[partition]
-
     async def _commit_one(self, commit: pb.CommitPosition) -> pb.CommitResult:
         request = pb.CommitRequest(
             topic=self._topic.name,
@@ -218,7 +176,8 @@ class StreamSession:
             return pb.CommitResult(partition=commit.partition, error=refused.error)
 
     async def _close(self) -> None:
-        """The others get each partition as soon as all that it committed of it is answered."""
+        """The others get each partition as soon as its commits are stored, or given up."""
+        expiry = Deadline(self._consumer.session_timeout_ms / 1000)
         self._stream.close()
         if self._late is not None:
             self._late.cancel()
@@ -228,8 +187,7 @@ class StreamSession:
         await self._is_taken.wait()  # what is asked for may be given
 
         async def let_go(partition: int) -> None:
-            while partition in self._commits:
-                await self._answered.wait()
+            await self._commits.finish(partition, expiry)
             if (owned := self._feed.owned.get(partition)) is not None:
                 await self._give_back(owned)
 
@@ -488,7 +446,3 @@ class StreamSession:
                 if owned.group_id in answer.lost:  # the consumer may have been kicked: ask first
                     self._share = tuple(p for p in self._share if p != owned.partition)
                     self._revoked(owned)
-
-
-def _generation(commit: pb.CommitPosition) -> int | None:
-    return commit.generation if commit.HasField("generation") else None

@@ -7,7 +7,7 @@ import asyncio
 
 import pytest
 
-from node.consume.stream_session import COMMITS_MAX
+from node.consume.stream_commits import COMMITS_MAX
 from quorumq.v1 import messaging_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import SimCluster
@@ -129,6 +129,32 @@ def test_who_closes_gives_the_other_partitions_back_at_once() -> None:
             await closing
 
     play(scenario, partitions=4, copies=2)
+
+
+@pytest.mark.parametrize(("outage_s", "position"), [(14.0, 6), (50.0, 0)])
+def test_the_last_commit_of_who_closes_waits_for_a_leader_as_long_as_the_session_lasts(
+    outage_s: float, position: int
+) -> None:
+    """It is refused after 10 s, and the consumer can not repeat it any more."""
+
+    async def scenario(cluster: SimCluster) -> None:
+        await create_stream(cluster)
+        await store_values(cluster, 6, partition=1)
+        async with StreamConsumer(cluster, 1, window_records=9, session_timeout_ms=25_000) as first:
+            await first.until(6, partition=1)
+            await cluster.nodes[3].crash()
+            await asyncio.sleep(5.0)
+            await first.say(commit=pb.CommitPosition(partition=1, position=6))
+            closing = asyncio.ensure_future(first.close())
+            await asyncio.sleep(outage_s)
+            cluster.nodes[3].start()
+            await closing
+            assert len(first.committed) == 1
+        async with StreamConsumer(cluster, 2, window_records=0) as other:
+            await cluster.until(lambda: 1 in other.assigned, "the partition", within_s=60.0)
+            assert other.assigned[1].position == position
+
+    play(scenario, partitions=2, copies=2)
 
 
 async def come_back(
