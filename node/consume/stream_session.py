@@ -344,7 +344,9 @@ class StreamSession:
             )
         )
         finishing = self._tasks.start(self._feed.all_committed(owned), name="finish")
-        while not (await asyncio.wait([finishing], timeout=grace_ms / 1000))[0]:
+        wait_s = grace_ms / 1000
+        while not (await asyncio.wait([finishing], timeout=wait_s))[0]:
+            wait_s = max(wait_s, _RETRY_S)  # a grace of 0 would keep the node busy
             if not self._lacks_leader(owned.partition):
                 finishing.cancel()
         await self._give_back(owned)

@@ -101,6 +101,24 @@ def test_who_could_not_commit_in_time_still_hands_over_without_a_repeat(seed: in
     play(scenario, seed=seed, partitions=2, copies=2)
 
 
+def test_a_hand_over_without_grace_waits_quietly_for_a_leader() -> None:
+    """Simulated time stands still while a node is busy."""
+
+    async def scenario(cluster: SimCluster) -> None:
+        await create_stream(cluster, revoke_timeout_ms=0)
+        await store_values(cluster, 6, partition=1)
+        async with StreamConsumer(cluster, 1, window_records=9) as first:
+            await first.until(6, partition=1)
+            await cluster.nodes[3].crash()
+            await asyncio.sleep(5.0)
+            async with StreamConsumer(cluster, 2, window_records=9, partitions=[1]) as other:
+                await cluster.until(lambda: 1 in first.revoking, "a hand-over")
+                cluster.nodes[3].start()
+                await other.until(6, partition=1)
+
+    play(scenario, partitions=2, copies=2)
+
+
 def test_who_closes_gives_the_other_partitions_back_at_once() -> None:
     """Though the position in one can not be committed."""
 
