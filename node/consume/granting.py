@@ -416,7 +416,7 @@ class Granting:
             if refusals >= len(self._takers):
                 too_large = 1 << (first - row.base_offset)
                 self._too_large[row_id] = self._too_large.get(row_id, 0) | too_large
-                self._set_aside.add(row_id, self._takers)
+                self._set_aside.add(row_id, self._takers, offset=first)
                 bits ^= too_large
                 refusals = 0
 

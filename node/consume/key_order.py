@@ -291,7 +291,7 @@ class KeyOrderedGranting(Granting):
         if not self._finds_taker(stored, offset):
             _, key = heappop(self._next)
             self._refused[key] = offset
-            self._set_aside.add(key, self._takers)
+            self._set_aside.add(key, self._takers, offset=offset)
             return
         size = self._size(stored)
         is_part = self.sizes.fits_whole(stored, self._takers[0].taken)

@@ -7,22 +7,34 @@ whether a record fits, its batch has to be read.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Container, Iterable
 
 from node.consume.attached import AttachedConsumer
 from node.read.request import Taken
+
+_OFFERED_MAX = 10_000  # records; the oldest is forgotten, and may be refused once more
 
 
 class SetAside:
     """Numbers of rows, or of keys."""
 
     def __init__(self) -> None:
-        self._refused_by: dict[frozenset[Taken], deque[int]] = {}
+        self._refused_by: dict[frozenset[Taken], OrderedDict[int, int]] = {}  # numbers, by offset
+        # By offset: who had refused the records that are offered again.
+        self._offered: OrderedDict[int, frozenset[Taken]] = OrderedDict()
 
-    def add(self, number: int, refusers: Iterable[AttachedConsumer]) -> None:
+    def add(self, number: int, refusers: Iterable[AttachedConsumer], *, offset: int) -> None:
+        """Who refused the record at `offset` before still counts, or it would go back and forth
+        between consumers that have room in turns. Others of its row or key may be smaller."""
         kinds = frozenset(consumer.taken for consumer in refusers)
-        self._refused_by.setdefault(kinds, deque()).append(number)
+        kinds = kinds.union(self._offered.pop(offset, ()))
+        for before, numbers in list(self._refused_by.items()):
+            if numbers.pop(offset, None) is not None:  # its row was offered for another record
+                kinds |= before
+                if not numbers:
+                    del self._refused_by[before]
+        self._refused_by.setdefault(kinds, OrderedDict())[offset] = number
 
     def tell_backlog(
         self, consumers: Iterable[AttachedConsumer], is_left: bool, *, has_room: bool
@@ -43,12 +55,17 @@ class SetAside:
         for kinds, numbers in list(self._refused_by.items()):
             left = sum(records for taken, records in room.items() if taken not in kinds)
             while numbers and left > 0:
-                if (number := numbers.popleft()) in there:
+                offset, number = numbers.popitem(last=False)
+                if number in there:
+                    self._offered[offset] = kinds
                     found.append(number)
                     left -= 1
             if not numbers:
                 del self._refused_by[kinds]
+        while len(self._offered) > _OFFERED_MAX:
+            self._offered.popitem(last=False)
         return found
 
     def clear(self) -> None:
         self._refused_by.clear()
+        self._offered.clear()

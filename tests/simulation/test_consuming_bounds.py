@@ -159,6 +159,26 @@ def test_a_large_record_comes_when_a_consumer_that_takes_it_becomes_active(
     play(scenario)
 
 
+@pytest.mark.parametrize("ordered_by_key", [False, True])
+def test_a_record_too_large_for_two_consumers_is_told_to_each_once(ordered_by_key: bool) -> None:
+    """Though they never have room at the same time."""
+
+    async def scenario(cluster: SimCluster) -> None:
+        await create_queue(cluster, ordered_by_key=ordered_by_key)
+        await store_each(cluster, {}, {}, {"value": bytes(100_000)}, *[{}] * 12)
+        one = SimConsumer(cluster, 1, window_records=1, max_message_bytes=65_536)
+        other = SimConsumer(cluster, 2, window_records=1, max_message_bytes=70_000)
+        async with one, other:
+            await asyncio.sleep(1.0)
+            for consumer in (one, other) * 5:
+                await consumer.ack(consumer.received[-1])
+                await asyncio.sleep(0.1)
+            for consumer in (one, other):
+                assert sum(told.HasField("record_skipped") for told in consumer.others) == 1
+
+    play(scenario)
+
+
 def test_a_queue_full_of_retries_gives_no_others_and_keeps_quiet(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
