@@ -78,7 +78,9 @@ class Pulling:
         all its sessions begin with, whose leases are renewed; empty = none are. Raises
         RequestRefused when no partition answers."""
         loop = asyncio.get_running_loop()
-        wait_until = min(loop.time() + wait_s, deadline.at)
+        # Leaders answer when the wait is over. Without time for that they would seem to be gone.
+        answer_s = min(_LATE_S, deadline.left_s() / 2)
+        wait_until = min(loop.time() + wait_s, deadline.at - answer_s)
         look = own.PullLookRequest(
             subscription_id=subscription.subscription_id,
             session_id=request.consumer.session_id,

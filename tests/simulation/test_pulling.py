@@ -342,6 +342,17 @@ def test_receipts_that_were_cut_or_are_of_another_subscription_settle_nothing() 
     play(scenario)
 
 
+@pytest.mark.parametrize("timeout_s", [0.2, 5.0])
+def test_a_wait_that_the_deadline_cuts_short_blames_no_partition(timeout_s: float) -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        await create_queue(cluster)
+        request = pb.PullRequest(topic="t", subscription="q", request_id="a", wait_ms=5_000)
+        answer = await ask(cluster, 1, methods.PULL, request, timeout_s=timeout_s)
+        assert not answer.statuses
+
+    play(scenario, partitions=3)
+
+
 def test_a_request_with_too_many_ranges_settles_nothing() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)
