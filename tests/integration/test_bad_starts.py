@@ -15,6 +15,7 @@ import pytest_asyncio
 from node import startup
 from node.local_cluster import LocalCluster
 from node.local_node import LocalNode, free_ports
+from quorumq import connect
 from tests.integration.disks import small_disk
 from tests.integration.load import WITHIN_S
 from tests.integration.watching import until_none
@@ -107,6 +108,11 @@ async def test_peers_that_may_have_moved(cluster: LocalCluster, tmp_path: Path) 
     """Of two nodes, so that the one alone leads nothing; it meets peers of the shared cluster. They
     may also have the addresses of former members: it says so, and waits for its own."""
     async with LocalCluster(2, base_dir=tmp_path) as other:
+        # A disk learns of a commit with later entries. Without them the node may start with an
+        # empty catalog, which knows of no members: then it refuses to run among strangers.
+        async with await connect(other.servers) as client:
+            await client.admin.create_topic("later")
+            await client.admin.delete_topic("later")
         await other.stop()
         node = other.nodes[2]
         peers = {
