@@ -153,7 +153,7 @@ class PartitionMachine:
         """A term began with a configuration, not with a leader's no-op: one replica goes on alone,
         as a person ordered (cluster/recovery.py). It does not know which leases and generations the
         others gave, and gives none of them again."""
-        if self.machine_version >= 3:
+        if self.machine_version >= 4:
             self.queues.skip_ids(_FORGOTTEN_MAX)
             self.positions.skip_generations(_FORGOTTEN_MAX)
 

@@ -147,7 +147,7 @@ def test_expired_records_wait_until_their_partition_can_make_dead_letters_of_the
         old.machine_version_max = MACHINE_VERSION
         old.start()
         catalog = cluster.brokers()[0].controller.catalog
-        await cluster.until(lambda: catalog.counters.machine_version == 3, "a newer version")
+        await cluster.until(lambda: catalog.counters.machine_version > 2, "a newer version")
         await ask(cluster, 1, methods.ALTER_SUBSCRIPTION, wanted)
         await store_each(cluster, {"ttl_ms": 1})
         (group_id,) = await led_groups(cluster)

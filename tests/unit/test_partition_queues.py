@@ -469,3 +469,14 @@ def test_with_too_many_dead_letters_on_their_way_others_wait_for_room(reason: st
     (lease_id,) = p.queue.leases
     p.turn(given_up=(GiveUp(lease_id, 0, 0, reason),))
     assert p.queue.dead_letter_records == DEAD_LETTERS_MAX + 4
+
+
+@pytest.mark.parametrize(("machine_version", "sessions"), [(3, 2), (4, 0)])
+def test_a_recovery_ends_sessions_only_where_all_replicas_do_so(
+    machine_version: int, sessions: int
+) -> None:
+    p = Partition()
+    p.machine.machine_version = machine_version
+    p.two_sessions()
+    p.machine.lost_majority()
+    assert len(p.queue.sessions) == sessions
