@@ -334,10 +334,14 @@ class _Pipe:
         loop = asyncio.get_running_loop()
         while True:
             while self._messages:
-                wait_s = self._messages[0][0] - loop.time()
-                if wait_s > 0:
-                    await asyncio.sleep(wait_s)
-                    continue  # it may have been lost meanwhile
+                if (arrives_at := self._messages[0][0]) > loop.time():
+                    # No sleep: a call that is cancelled ends at once, however slow its way is.
+                    arrival = loop.call_at(arrives_at, self._tell)
+                    try:
+                        await self._change()
+                    finally:
+                        arrival.cancel()
+                    continue
                 message = self._messages.popleft()[1]
                 self._tell()
                 return message
