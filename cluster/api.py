@@ -380,6 +380,11 @@ class Cluster:
         """A node that is silent for so long may be removed."""
         return self.host.options.dead_after_ms
 
+    @property
+    def running_clock(self) -> Clock:
+        """Its monotonic time leaves out the time for which this process stood still."""
+        return self.host.running_clock
+
     def clock_ahead_ms(self) -> int:
         """This node's wall clock minus the median of all nodes' clocks."""
         return self.host.peers.clock_ahead_ms(self.node_id)

@@ -46,6 +46,7 @@ from cluster.peers import News, Peers
 from cluster.raft.configuration import Configuration
 from cluster.raft.messages import AppendEntries, Heartbeat, PreVote
 from cluster.raft.state import RaftOptions, RandomSource
+from cluster.running_clock import RunningClock
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
 from cluster.tasks import TaskGroup
 from cluster.turn import GROUP_BYTES, Outbox, TurnBatch
@@ -79,6 +80,7 @@ class Host:
         self.transport = transport
         self.calls = PeerCalls(transport)
         self.clock = clock
+        self.running_clock = RunningClock(clock, tick_ms=options.tick_ms)
         self.options = options
         self.groups: dict[int, Group] = {}
         self.peers = Peers(node_id, clock, silence_ticks=options.peer_silence_ticks)
@@ -382,6 +384,7 @@ class Host:
 
     async def _tick(self) -> None:
         self._ticks += 1
+        self.running_clock.tick()
         if len(self._wanted) < _ELECTING_MAX:
             self._clocks.look_on()
         for node_id in self.peers.tick():

@@ -55,7 +55,6 @@ class Broker:
         self.me = bootstrap.me
         self.engine = platform.engine
         self.counters = counters
-        self._clock = platform.clock
         self._options = options
         self._tail_budget = TailBudget(options.tail_budget_bytes)
         self.catalog = catalog = TopicCatalog()
@@ -136,7 +135,7 @@ class Broker:
             consumed=consumed,
             reader=self.engine,
             log=log,
-            clock=self._clock,
+            clock=self.cluster.running_clock,
             clock_offset_ms=self.cluster.clock_ahead_ms,
             clock_skew_ms_max=self._options.clock_skew_ms_max,
             counters=self.counters,

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from node.rpc.call import Call
@@ -14,7 +14,7 @@ from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
-HEARTBEAT_S = 15.0
+HEARTBEAT_INTERVAL_MS_MAX = 15_000
 WINDOW_RECORDS_MAX, WINDOW_BYTES = 100_000, 64 << 20
 SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX = 5_000, 3_600_000
 _OUT_BYTES_MAX = 1 << 20  # of deliveries that wait for the connection
@@ -27,7 +27,8 @@ class ConsumeStreamCall(Call, Protocol):
 
 class ConsumerStream:
     """`draining`: the node goes away, and the consumer has to go elsewhere. `count_error` is given
-    the reason of each trouble that the consumer is told of."""
+    the reason of each trouble that the consumer is told of. `hold_ms`: how long the consumer keeps
+    its records without being heard. `lacks_leader` is asked of its `partitions`."""
 
     def __init__(
         self,
@@ -36,11 +37,22 @@ class ConsumerStream:
         draining: asyncio.Event,
         wall_ms: Callable[[], int],
         count_error: Callable[[str], None],
+        hold_ms: int,
+        partitions: Sequence[int],
+        lacks_leader: Callable[[int], bool],
     ) -> None:
         self.call = call
         self._draining = draining
         self._wall_ms = wall_ms
         self._count_error = count_error
+        # Half of a lease may be over when this node is lost, and the consumer notices that after
+        # two intervals. The last sixth is for going to another node.
+        self._interval_ms = min(
+            max(hold_ms, SESSION_TIMEOUT_MS_MIN) // 6, HEARTBEAT_INTERVAL_MS_MAX
+        )
+        self._partitions = partitions
+        self._lacks_leader = lacks_leader
+        self._troubled: dict[int, bool] = {}  # as last told; whether by `_tell_leaderless`
         self._out: deque[wire.ConsumeResponse] = deque()
         self._out_bytes = self._out_answers = 0
         self._refused: RequestRefused | None = None
@@ -51,8 +63,8 @@ class ConsumerStream:
 
     def say(self, **event: Any) -> None:
         response = wire.ConsumeResponse(**event)
-        if "status" in event and response.status.HasField("error"):
-            self._count_error(reason_of(response.status.error))
+        if "status" in event:
+            self._note(response.status)
         self._count(response, 1)
         self._out.append(response)
         self._woken.set()
@@ -65,6 +77,7 @@ class ConsumerStream:
                 subscription_id=consumer.subscription_id,
                 session_timeout_ms=consumer.session_timeout_ms,
                 node_id=node_id,
+                heartbeat_interval_ms=self._interval_ms,
             )
         )
 
@@ -80,6 +93,13 @@ class ConsumerStream:
         while self._out_answers > _OUT_ANSWERS_MAX:
             self._written.clear()
             await self._written.wait()
+
+    def _note(self, status: wire.PartitionStatus) -> None:
+        if status.HasField("error"):
+            self._count_error(reason_of(status.error))
+            self._troubled[status.partition] = False
+        else:
+            self._troubled.pop(status.partition, None)
 
     def _count(self, response: wire.ConsumeResponse, times: int) -> None:
         size = len(response.delivery.batch)
@@ -110,12 +130,34 @@ class ConsumerStream:
         self.refuse(RequestRefused("NODE_DRAINING", text))
 
     async def break_silence(self) -> None:
-        """The consumer hears something every HEARTBEAT_S. Until cancelled."""
+        """The consumer hears something in every interval. Until cancelled."""
+        knew_none = False
         while True:
             self._is_silent = True
-            await asyncio.sleep(HEARTBEAT_S / 2)
-            if self._is_silent:
+            await asyncio.sleep(self._interval_ms / 2000)
+            knows_none = all(map(self._lacks_leader, self._partitions))
+            if knew_none and knows_none:  # at two looks: an election is no news
+                self._tell_leaderless()
+            knew_none = knows_none
+            self._tell_led()
+            if self._is_silent and not self._out:
                 self.say(heartbeat=wire.Heartbeat(sent_at_ms=self._wall_ms()))
+
+    def _tell_leaderless(self) -> None:
+        """This node may be cut off, while leaders count the consumer's silence. Requests that wait
+        for a leader would tell it too late to go elsewhere."""
+        text = "this node knows no leader of the partition, and may be cut off: try another node"
+        error = RequestRefused("NO_LEADER", text).error
+        for partition in self._partitions:
+            if partition not in self._troubled:
+                self.say(status=wire.PartitionStatus(partition=partition, error=error))
+                self._troubled[partition] = True
+
+    def _tell_led(self) -> None:
+        """Where the session has told trouble itself, it also tells the end of it."""
+        for partition, is_told_here in list(self._troubled.items()):
+            if is_told_here and not self._lacks_leader(partition):
+                self.say(status=wire.PartitionStatus(partition=partition))
 
     async def write_all(self) -> None:
         """Until the end. Raises RequestRefused."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 
 from cluster.api import Platform
 from cluster.tasks import TaskGroup
@@ -105,6 +106,9 @@ class Consuming:
             draining=self._draining,
             wall_ms=self._clock.wall_ms,
             count_error=self._counters.count_error,
+            hold_ms=_hold_ms(consumer, subscription),
+            partitions=partitions,
+            lacks_leader=partial(self._router.lacks_leader, topic),
         )
         session: ConsumeSession | StreamSession
         if subscription.kind is SubscriptionKind.STREAM:
@@ -244,6 +248,16 @@ class Consuming:
     def _settings_of(self, subscription_id: str) -> QueueSettings | None:
         row = self._router.catalog.subscription_by_id(subscription_id)
         return None if row is None else queue_settings(row.settings)
+
+
+def _hold_ms(consumer: own.OpenConsumer, subscription: Subscription) -> int:
+    """How long the consumer keeps its records if no leader hears of it."""
+    timeout_ms = consumer.session_timeout_ms
+    if subscription.kind is SubscriptionKind.STREAM:
+        return timeout_ms
+    settings = queue_settings(subscription.settings)
+    lease_ms = consumer.lease_ms if consumer.HasField("lease_ms") else settings.lease_ms
+    return min(timeout_ms, lease_ms or timeout_ms)
 
 
 def _partitions(asked: Iterable[int], topic: Topic) -> list[int]:

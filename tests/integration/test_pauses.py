@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+
+import pytest
+
 from cluster.tasks import TaskGroup
 from node.local_cluster import LocalCluster
 from quorumq import Client
@@ -10,6 +14,7 @@ from tests.integration.load import ClientLoad, leader_of
 from tests.integration.stubs import TIMEOUT_S, Stored, Stubs, batch, read_all, stubs
 
 STALE_REQUESTS = 20
+HOLD_MS = 8_000
 
 
 async def test_a_leader_stands_still_for_seconds(
@@ -54,6 +59,36 @@ async def test_what_a_stale_leader_is_given_goes_to_the_new_one(
         stored = (await read_all(cluster.nodes[node_id].client_endpoint, topic))[0]
         assert stored[:2] == [Stored(0, b"", b"first"), Stored(1, b"", b"new")]
         assert {record.offset: record.value for record in stored[2:]} == told
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("is_replaced", [True, False], ids=["one-node", "all-nodes"])
+async def test_a_paused_leader_that_wakes_expires_nobody(
+    cluster: LocalCluster, client: Client, topic: str, is_replaced: bool
+) -> None:
+    """It also serves the consumers, and stands still for longer than sessions and leases last."""
+    await client.admin.create_topic(topic)
+    for name, kind in (("session", "queue"), ("lease", "queue"), ("stream", "stream")):
+        await client.admin.create_subscription(topic, name, kind=kind)
+    await client.send(topic, b"held")
+    async with (
+        client.consumer(topic, "session", session_timeout_ms=HOLD_MS) as by_session,
+        client.consumer(topic, "lease", lease_ms=HOLD_MS) as by_lease,
+        client.consumer(topic, "stream", session_timeout_ms=HOLD_MS) as member,
+    ):
+        consumers = by_session, by_lease, member
+        held = [await anext(consumer) for consumer in consumers]
+        paused = [await leader_of(client, topic)] if is_replaced else list(cluster.nodes)
+        for node_id in paused:
+            cluster.pause(node_id)
+        await asyncio.sleep(1.5 * HOLD_MS / 1000)  # the fault itself
+        for node_id in paused:
+            cluster.resume(node_id)
+        await client.send(topic, b"next")
+        for consumer, record in zip(consumers, held, strict=True):
+            assert (await anext(consumer)).value == b"next", consumer.subscription
+            record.ack()
+            await record.settled()
 
 
 async def give(stale: Stubs, topic: str, value: bytes) -> int:

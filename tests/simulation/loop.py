@@ -195,18 +195,20 @@ def run_simulation(
 
 class SimClock:
     """A node's clock (cluster.interfaces.Clock) on the virtual loop. The wall clock may be set and
-    may drift; the monotonic one cannot be moved."""
+    may drift. Both jump by `stood_still_ms`, as they do for a process that was paused."""
 
     def __init__(self, *, wall_ms_at_start: int = 1_700_000_000_000) -> None:
         self._loop = events.get_running_loop()
         self.wall_offset_ms = wall_ms_at_start
         self.drift = 0.0  # extra wall seconds a second
+        self.stood_still_ms = 0
 
     def wall_ms(self) -> int:
-        return self.wall_offset_ms + int(self._loop.time() * 1000 * (1.0 + self.drift))
+        elapsed_ms = int(self._loop.time() * 1000 * (1.0 + self.drift))
+        return self.wall_offset_ms + self.stood_still_ms + elapsed_ms
 
     def monotonic_ms(self) -> int:
-        return int(self._loop.time() * 1000)
+        return self.stood_still_ms + int(self._loop.time() * 1000)
 
 
 def _names(loop: asyncio.AbstractEventLoop) -> list[str]:

@@ -315,7 +315,13 @@ def test_a_consumer_that_asks_and_never_reads_is_heard_no_further() -> None:
     async def scenario() -> None:
         call = cast(ConsumeStreamCall, StalledCall())
         stream = ConsumerStream(
-            call, draining=asyncio.Event(), wall_ms=lambda: 0, count_error=lambda _: None
+            call,
+            draining=asyncio.Event(),
+            wall_ms=lambda: 0,
+            count_error=lambda _: None,
+            hold_ms=30_000,
+            partitions=[0],
+            lacks_leader=lambda _: False,
         )
         writing = asyncio.create_task(stream.write_all())
         said = 0

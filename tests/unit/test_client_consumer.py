@@ -29,6 +29,7 @@ class ScriptedNode:
         self.settlements: list[pb.Settlement] = []
         self.outcomes: list[pb.SettlementResult] = []
         self.heartbeats = 0
+        self.heartbeat_interval_ms = 0  # as nodes of 0.1.0 tell
         self._call: InProcessCall | None = None
         self._is_open = asyncio.Event()
         self._refusal: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -74,7 +75,11 @@ class ScriptedNode:
     ) -> None:
         self.openings.append((await anext(requests)).open)
         session_id = self.openings[-1].session_id or f"session {len(self.openings)}"
-        opened = pb.Opened(session_id=session_id, session_timeout_ms=30_000)
+        opened = pb.Opened(
+            session_id=session_id,
+            session_timeout_ms=30_000,
+            heartbeat_interval_ms=self.heartbeat_interval_ms,
+        )
         await call.write(pb.ConsumeResponse(opened=opened))
         self._call = call
         self._is_open.set()
@@ -111,12 +116,16 @@ class ScriptedNode:
         return admin_pb2.ListSubscriptionsResponse()
 
 
-def play(scenario: Callable[[ScriptedNode, quorumq.Consumer], Awaitable[None]]) -> None:
+def play(
+    scenario: Callable[[ScriptedNode, quorumq.Consumer], Awaitable[None]],
+    *,
+    lease_ms: int | None = None,
+) -> None:
     async def main(random: Random) -> None:
         node, network = ScriptedNode(), InProcessNetwork()
         server = network.serve("node:1", node.handlers(), status_of=status_of)
         client = await quorumq.connect("node:1", channels=network.channel, rng=random)
-        async with client, client.consumer("t", "q") as consumer:
+        async with client, client.consumer("t", "q", lease_ms=lease_ms) as consumer:
             await scenario(node, consumer)
         await server.stop()
 
@@ -332,3 +341,26 @@ def test_a_silent_node_is_left() -> None:
         assert len(node.openings) == 2
 
     play(scenario)
+
+
+def test_a_delivery_that_takes_longer_than_heartbeats_arrives_in_the_end() -> None:
+    async def scenario(node: ScriptedNode, consumer: quorumq.Consumer) -> None:
+        node.heartbeat_interval_ms = 1_000
+        node.refuse("NODE_DRAINING")
+        await asyncio.sleep(15)
+        assert len(node.openings) == 4, "two streams were left early, and the next one is not"
+        await node.deliver(1, 0)
+        assert (await anext(consumer)).offset == 0
+
+    play(scenario)
+
+
+def test_an_extension_that_found_no_leader_is_repeated_before_the_lease_ends() -> None:
+    async def scenario(node: ScriptedNode, consumer: quorumq.Consumer) -> None:
+        node.outcomes = [pb.SettlementResult(error=RequestRefused("NO_LEADER", "none").error)]
+        await node.deliver(1, 0)
+        await anext(consumer)
+        await asyncio.sleep(9)
+        assert [one.extend.lease_ms for one in node.settlements] == [10_000, 10_000]
+
+    play(scenario, lease_ms=10_000)

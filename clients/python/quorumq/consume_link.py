@@ -7,6 +7,7 @@ partition: so what was on its way is sent again, and what the program holds stay
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from contextlib import suppress
 
 from quorumq import methods
@@ -40,7 +41,9 @@ from quorumq.v1.messaging_pb2 import ConsumeRequest
 
 BACK_S_MAX = 3.0
 SERVES_OTHERS_S = 60.0
-SILENCE_S_MAX = 20.0  # nodes say something every 15 s, and sessions end after 30
+SILENCE_S_MAX = 20.0  # nodes say something every 15 s at least
+SLOW_NETWORK_S = 60.0  # two streams that fell silent within it are taken for a slow network
+HEARTBEATS = 5  # per session timeout: most of it is left when the node is lost
 
 # Batches travel as bytes, see read_batch.py.
 _CONSUME = method(methods.CONSUME.path, methods.CONSUME.kind, ConsumeRequest, OpaqueConsumeResponse)
@@ -72,12 +75,13 @@ class ConsumeLink:
         self._opening = opening
         self._inbox = inbox
         self._timeout_s = timeout_s
-        self._heartbeat_s = opening.session_timeout_ms / 3000
+        self._heartbeat_s = opening.session_timeout_ms / 1000 / HEARTBEATS
         self._wake = asyncio.Event()
         self._has_new_window = False
         self._is_closing = False
         self._failures = 0
         self._patience = Patience()
+        self._silent_at: deque[float] = deque(maxlen=2)  # when the last streams fell silent
         self._queued: dict[int, None] = {}  # partitions that gave records of a queue
         self._failing_since: float | None = None
         self._leaderless_since: float | None = None
@@ -135,6 +139,8 @@ class ConsumeLink:
         finally:
             responses.close()
             writer.cancel()
+            if responses.is_silent:
+                self._silent_at.append(asyncio.get_running_loop().time())
 
     async def _write_all(self, stream: _Stream) -> None:
         try:
@@ -212,6 +218,7 @@ class ConsumeLink:
                 self.settler.lose_all(lost)
             elif event == "opened":
                 self._opened(node, response.opened)
+                responses.limit_silence(self._silence_s_max(response.opened))
             elif event == "record_skipped":
                 self._inbox.skip(response.record_skipped)
             elif event == "status":
@@ -245,9 +252,18 @@ class ConsumeLink:
         self._opening.session_id = opened.session_id
         self._opening.topic_id = opened.topic_id
         self._opening.subscription_id = opened.subscription_id
-        self._heartbeat_s = opened.session_timeout_ms / 3000
+        self._heartbeat_s = opened.session_timeout_ms / 1000 / HEARTBEATS
         self.is_open = True
         self._inbox.tell()
+
+    def _silence_s_max(self, opened: messaging_pb2.Opened) -> float:
+        """A node whose machine is lost closes no connection. It has to be left before the session
+        or a lease ends. But on a slow network a large delivery would then never arrive."""
+        since = asyncio.get_running_loop().time() - SLOW_NETWORK_S
+        is_slow = sum(at > since for at in self._silent_at) == 2
+        if is_slow or not opened.heartbeat_interval_ms:
+            return SILENCE_S_MAX
+        return min(2 * opened.heartbeat_interval_ms / 1000, SILENCE_S_MAX)
 
     async def _failed(self, node: NodeConnection, error: QuorumqError) -> None:
         """Wait as long as there is reason to. Raises `error` if there is no hope."""

@@ -187,6 +187,7 @@ class HeldRecords:
         "active_at",
         "again",
         "asked_below",
+        "extension",
         "first_offset",
         "is_begun",
         "is_waiting",
@@ -212,6 +213,7 @@ class HeldRecords:
         self.waiters: dict[int, asyncio.Future[None]] = {}  # for the outcome, by offset
         self.is_waiting = False  # there is something to be told
         self.is_begun = False  # the program has got some of it
+        self.extension: Action | None = None  # the last one that was asked for
         self.kept_until = 0.0  # loop time; at least, if the lease was extended
         self.active_at = 0.0  # see lease_keeper.py
         self.asked_below = 0

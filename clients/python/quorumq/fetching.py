@@ -33,6 +33,7 @@ BUFFERED_BYTES_MAX = 8 * 1024 * 1024
 SILENCE_S_MAX = 45.0  # nodes say something every 15 s
 LEFT_NODE_AVOIDED_S = 5.0
 STAY_S_MIN, STAY_S_MAX = 2.0, 600.0
+_LOOKS = 8  # at a silent stream, until it counts as lost
 
 
 @dataclass(slots=True)
@@ -332,7 +333,8 @@ class Responses(Generic[R]):
     """What a node says on a stream. One that says nothing for `silence_s_max` while somebody waits
     counts as lost. `close` it in the end.
 
-    One timer a stream: to begin and end one for each response took longer than to read it."""
+    One timer a stream: to begin and end one for each response took longer than to read it. Silence
+    is counted in its rings: while the program blocks the event loop, the node is not to blame."""
 
     def __init__(
         self,
@@ -344,34 +346,40 @@ class Responses(Generic[R]):
         self._stream = stream
         self._node = node
         self._silence_s_max = silence_s_max
-        self._waits_since = inf
-        self._is_silent = False
+        self._looks: int | None = None  # since somebody waits
+        self.is_silent = False
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(silence_s_max, self._look)
+        self._timer = self._loop.call_later(silence_s_max / _LOOKS, self._look)
+
+    def limit_silence(self, silence_s_max: float) -> None:
+        self._silence_s_max = silence_s_max
+        self._timer.cancel()
+        self._look()
 
     async def next(self) -> R | None:
         """None at the end of the stream. Raises ConnectionLost, CallFailed."""
-        self._waits_since = self._loop.time()
+        self._looks = 0
         try:
             return await anext(self._stream)
         except StopAsyncIteration:
             return None
         except CallFailed:
-            if self._is_silent:
+            if self.is_silent:
                 why = f"{self._node.endpoint} was silent for {self._silence_s_max:g} s"
                 raise ConnectionLost(why) from None
             raise
         finally:
-            self._waits_since = inf
+            self._looks = None
 
     def close(self) -> None:
         self._timer.cancel()
         self._stream.cancel()
 
     def _look(self) -> None:
-        left_s = self._silence_s_max - max(0.0, self._loop.time() - self._waits_since)
-        if left_s > 0:
-            self._timer = self._loop.call_later(left_s, self._look)
-        else:
-            self._is_silent = True
+        if self._looks is not None:
+            self._looks += 1
+        if self._looks == _LOOKS:
+            self.is_silent = True
             self._stream.cancel()
+        else:
+            self._timer = self._loop.call_later(self._silence_s_max / _LOOKS, self._look)

@@ -147,7 +147,8 @@ class Settler:
         lease_ms = self.lease_ms if lease_ms is None else lease_ms
         if lease_ms and self.lease_ms and held.lease_id:
             held.kept_until = asyncio.get_running_loop().time() + lease_ms / 1000
-            self._leases.append((held, Action(extend=messaging_pb2.Extend(lease_ms=lease_ms))))
+            held.extension = Action(extend=messaging_pb2.Extend(lease_ms=lease_ms))
+            self._leases.append((held, held.extension))
             self._wake()
 
     def refuse(self, held: HeldRecords, error: QuorumqError) -> None:
@@ -348,9 +349,10 @@ class Settler:
     def _not_done(self, part: _Part, error: QuorumqError) -> None:
         """Say it again later, or, if it can not be done at all, that processing failed."""
         held, first, last, action = part
-        if first < 0:
-            return  # an extension is asked for again before the lease ends
-        if not error.retriable and error.outcome_known:
+        is_final = not error.retriable and error.outcome_known
+        if first < 0 and (is_final or action is not held.extension or not held.left):
+            return  # an older extension could shorten what a later one gave
+        if is_final:
             if action.HasField("retry"):
                 held.set_states(first, last, LOST)
                 self._ended(held, last + 1 - first)
@@ -358,6 +360,9 @@ class Settler:
             action = Action(retry=messaging_pb2.Retry(reason=cut_reason(str(error))))
         wait_s = TOLD_AGAIN_S if error.retry_after_ms is None else error.retry_after_ms / 1000
         self._slow[held.partition] = asyncio.get_running_loop().time() + wait_s
+        if first < 0:
+            self._leases.append((held, action))  # the next one is due only when the lease ends
+            return
         if not error.outcome_known:
             held.asked_below = max(held.asked_below, last + 1)
         held.set_states(first, last, OTHERWISE)

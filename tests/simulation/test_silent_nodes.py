@@ -1,0 +1,102 @@
+"""A machine that loses its power or its network closes no connection, and a process that stands
+still says nothing. A live consumer keeps what it holds all the same (house §4.7)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from quorumq import Consumer
+from tests.conformance.delivery_backends import ClusterBackend
+from tests.simulation.cluster import SimCluster
+from tests.simulation.consuming_harness import SimConsumer, create_queue
+from tests.simulation.reading_harness import leading_node, play, store_values
+
+PARTITIONS = 3
+NEVER_S = 1e6
+
+
+@asynccontextmanager
+async def holding(cluster: SimCluster, kind: str, **options: Any) -> AsyncIterator[Consumer]:
+    """A consumer with one record per partition, which must still be its own in the end."""
+    revoked: list[int] = []
+    async with await ClusterBackend(cluster).connect() as client:
+        await client.admin.create_subscription("t", kind, kind=kind)
+        async with client.consumer("t", kind, on_revoked=revoked.append, **options) as consumer:
+            for partition in range(PARTITIONS):
+                await client.send("t", b"", partition=partition)
+            held = [await anext(consumer) for _ in range(PARTITIONS)]
+            yield consumer
+            for record in held:
+                record.ack()
+                await record.settled()
+            assert not revoked
+
+
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("keeps_clients", [False, True], ids=["silent", "cut-off"])
+@pytest.mark.parametrize(
+    ("kind", "option", "time_ms"),
+    [
+        ("queue", "session_timeout_ms", 5_000),
+        ("queue", "lease_ms", 5_000),
+        ("stream", "session_timeout_ms", 5_000),
+    ],
+)
+def test_a_consumer_leaves_a_lost_node_before_it_loses_anything(
+    kind: str, option: str, time_ms: int, keeps_clients: bool, seed: int
+) -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        silent: list[str] = []
+        cluster.clients.latency_s = lambda endpoint: NEVER_S if endpoint in silent else 0.001
+        async with holding(cluster, kind, **{option: time_ms}) as consumer:
+            await asyncio.sleep(cluster.random.uniform(0, time_ms / 1000))
+            (serving,) = (b for b in cluster.brokers() if b.counters.consume_streams_now)
+            node = cluster.nodes[serving.router.node_id]
+            cluster.network.isolate(node.node_id, cluster.nodes)
+            if not keeps_clients:
+                silent.append(node.client_endpoint)
+            assert not await consumer.getmany(timeout_ms=time_ms + 5_000), "they came again"
+
+    play(scenario, seed=seed, partitions=PARTITIONS)
+
+
+def test_a_node_tells_soon_that_it_knows_no_leader_and_then_that_it_does() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        await create_queue(cluster)
+        await store_values(cluster, 1)
+        other = next(n for n in cluster.nodes if n != leading_node(cluster).node_id)
+        async with SimConsumer(cluster, other, window_records=1, lease_ms=5_000) as consumer:
+
+            def troubles() -> list[bool]:
+                return [r.status.HasField("error") for r in consumer.others if r.HasField("status")]
+
+            await consumer.until(1)
+            cluster.network.isolate(other, cluster.nodes)
+            await cluster.until(troubles, "status", within_s=2.0)
+            cluster.network.heal()
+            await asyncio.sleep(10)
+            assert troubles() == [True, False]
+
+    play(scenario)
+
+
+def test_a_leader_that_stood_still_expires_no_lease() -> None:
+    """It leads on, as when all nodes stood still. Nobody could extend a lease meanwhile."""
+
+    async def scenario(cluster: SimCluster) -> None:
+        async with holding(cluster, "queue", lease_ms=2_000) as consumer:
+            for node in cluster.nodes.values():
+                node.clock.stood_still_ms += 60_000
+            async with await ClusterBackend(cluster).connect() as client:
+                await client.send("t", b"new", partition=0)
+            new = await anext(consumer)
+            assert new.value == b"new"
+            new.ack()
+            assert not await consumer.getmany(timeout_ms=5_000), "they came again"
+
+    play(scenario, partitions=PARTITIONS)
