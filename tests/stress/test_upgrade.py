@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ from node.partition.commands import MACHINE_VERSION, MACHINE_VERSION_MIN
 from node.startup import EXIT_OK, WrongVersion
 from quorumq import Client, connect
 from tests.integration.metrics import metrics
+from tests.integration.queue_load import QueueLoad
 from tests.integration.watching import in_sync, until_none
 from tests.stress.chaos import PARTITIONS, Traffic
 
@@ -25,9 +28,8 @@ BATCH_BYTES = 64
 
 @pytest.fixture(scope="module")
 def old_code(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The environment in which this interpreter runs nodes of older code. Until the first release
-    nodes may store things and speak to each other in new ways at any time. So the older code is
-    this very code, but it knows machine version 1 alone and refuses what needs a newer one."""
+    """The environment in which this interpreter runs nodes of older code. No release has machine
+    version 1. So it is this very code, but it knows that version alone."""
     folder = tmp_path_factory.mktemp("old")
     for room in ("cluster", "node", "clients/python"):
         shutil.copytree(REPOSITORY / room, folder / room)
@@ -36,6 +38,25 @@ def old_code(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
         text, count = known.subn("MACHINE_VERSION = 1", (folder / path).read_text())
         assert count == 1, f"{path} does not say which machine versions it knows"
         (folder / path).write_text(text)
+    return running_from(folder)
+
+
+@pytest.fixture
+def released_code(tmp_path: Path) -> dict[str, str]:
+    """The same for the last release: the commit that ran `make released`."""
+
+    def git(*arguments: str) -> bytes:
+        return subprocess.check_output(["git", *arguments], cwd=REPOSITORY)
+
+    if not (REPOSITORY / ".git").exists() or b"true" in git("rev-parse", "--is-shallow-repository"):
+        pytest.skip("needs the git history back to the last release")
+    release = git("rev-list", "-1", "HEAD", "--", "proto/released.binpb").decode().strip()
+    subprocess.run(["tar", "-x"], cwd=tmp_path, input=git("archive", release), check=True)
+    subprocess.run(["make", "-s", "generate", f"PY={sys.executable}"], cwd=tmp_path, check=True)
+    return running_from(tmp_path)
+
+
+def running_from(folder: Path) -> dict[str, str]:
     return {"PYTHONPATH": f"{folder}:{folder / 'clients/python'}", "PYTHONSAFEPATH": "1"}
 
 
@@ -50,12 +71,9 @@ async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
     ):
         await client.admin.create_topic("load", partitions=PARTITIONS)
         traffic = Traffic(client, other, "load")
-        for node_id, node in cluster.nodes.items():
+        for node_id in cluster.nodes:
             assert (await client.admin.get_cluster()).machine_version == MACHINE_VERSION_MIN
-            assert await cluster.stop_node(node_id) == EXIT_OK
-            node.environment.clear()
-            await cluster.restart(node_id)
-            await in_sync(client, "load")
+            await upgrade(cluster, client, node_id)
             if node_id == 1:
                 await copy_between_versions(cluster, client)
         await until_none(lambda: outdated(cluster, client))
@@ -66,6 +84,31 @@ async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
         cluster.nodes[3].environment.update(old_code)
         await cluster.restart(3, wait=False)
         assert await cluster.nodes[3].wait_ended(timeout_s=20.0) == WrongVersion.exit_code
+
+
+@pytest.mark.timeout(180)
+async def test_consumers_keep_what_they_hold_through_an_upgrade_from_the_last_release(
+    released_code: dict[str, str],
+) -> None:
+    async with (
+        LocalCluster(environment=released_code, settings=SETTINGS) as cluster,
+        await connect(cluster.servers) as client,
+        QueueLoad(client, "load").running() as load,
+    ):
+        for node_id in cluster.nodes:
+            await upgrade(cluster, client, node_id)
+            await load.progress()
+            if node_id == 1:
+                await copy_between_versions(cluster, client)
+        await until_none(lambda: outdated(cluster, client))
+        await load.progress()
+
+
+async def upgrade(cluster: LocalCluster, client: Client, node_id: int) -> None:
+    assert await cluster.stop_node(node_id) == EXIT_OK
+    cluster.nodes[node_id].environment.clear()
+    await cluster.restart(node_id)
+    await in_sync(client, "load")
 
 
 async def copy_between_versions(cluster: LocalCluster, client: Client) -> None:
