@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from random import Random
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from node import codec
 from node.partition.commands import (
@@ -348,6 +350,13 @@ def test_the_queue_knows_of_each_record_what_the_model_does(seeds: range) -> Non
             _compare(Random(seed))
         except AssertionError as error:
             raise AssertionError(f"seed {seed}: {error}") from error
+
+
+@settings(max_examples=150, deadline=None, derandomize=True)
+@given(st.randoms(use_true_random=False))
+def test_every_record_has_one_state_whatever_commands_come(random: Random) -> None:
+    """The same with choices that prefer the ends of ranges, and shrink to a short failure."""
+    _compare(random)
 
 
 def _compare(random: Random) -> None:
