@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from heapq import heappop, heappush, heapreplace
 
+from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 
 TENANT_RECORDS = 100
@@ -24,17 +25,21 @@ class _Tenant:
     """A row is in both heaps, and may be in one when it is leased."""
 
     by_priority: list[tuple[int, int, int]] = field(default_factory=list)  # priority, offset, row
-    by_age: list[tuple[int, int]] = field(default_factory=list)  # offset, row
-    picked: int = 0
+    by_age: list[tuple[int, int]] = field(default_factory=list)  # first offset, row
+    # By row: which of its entries in `by_age` counts. New records join old rows, so a row gets
+    # younger as its records are leased.
+    first_offsets: dict[int, int] = field(default_factory=dict)
+    picked: int = 0  # rows with records: those that are gone must not use up the oldest one's turn
 
     def pop(self) -> int:
-        """The row that is next, 0 = none."""
-        if not self.by_priority:
-            return 0
-        self.picked += 1
-        if self.picked % _OLDEST_EVERY or not self.by_age:
+        """The row that is next, 0 = that entry was out of date. `by_priority` must have one."""
+        if (self.picked + 1) % _OLDEST_EVERY or not self.by_age:
             return heappop(self.by_priority)[-1]
-        return heappop(self.by_age)[-1]
+        offset, row_id = heappop(self.by_age)
+        if self.first_offsets.get(row_id) != offset:
+            return 0
+        del self.first_offsets[row_id]
+        return row_id
 
 
 class ReadyRows:
@@ -68,7 +73,9 @@ class ReadyRows:
             if row := self._queue.waiting.get(row_id):
                 tenant = self._tenants.get(row.history.tenant) or self._begin(row.history.tenant)
                 heappush(tenant.by_priority, (-row.history.priority, row.base_offset, row_id))
-                heappush(tenant.by_age, (row.base_offset, row_id))
+                first, _ = next(runs(row.base_offset, row.bits))
+                tenant.first_offsets[row_id] = first
+                heappush(tenant.by_age, (first, row_id))
                 self._entries += 2
         if self._entries > 4 * len(self._queue.waiting) + _STALE_MAX:
             self._forget_stale()
@@ -78,9 +85,10 @@ class ReadyRows:
         while self._turns:
             given, number = self._turns[0]
             tenant = self._tenants[number]
-            while row_id := tenant.pop():
+            while tenant.by_priority:
                 self._entries -= 1
-                if left(row_id):
+                if (row_id := tenant.pop()) and left(row_id):
+                    tenant.picked += 1
                     self._least = given
                     return row_id
             heappop(self._turns)
@@ -109,6 +117,6 @@ class ReadyRows:
             for entry in heap
         )
         for tenant in self._tenants.values():
-            tenant.by_priority, tenant.by_age = [], []
+            tenant.by_priority, tenant.by_age, tenant.first_offsets = [], [], {}
         self._entries = 0
         self.add(found)

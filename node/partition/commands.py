@@ -15,8 +15,7 @@ from node.partition.holes import Hole
 from node.partition.queue_turn import QueueTurn
 
 # The newest commands this code can apply, and the oldest: a rolling upgrade mixes two neighbours.
-# 2 added queue subscriptions and shared partitions, 3 dead letters of expired records, 4 ends
-# sessions after a recovery.
+# 2 added queues and shared partitions, 3 dead letters of expired records, 4 `lost_majority`.
 MACHINE_VERSION = 4
 MACHINE_VERSION_MIN = 1
 

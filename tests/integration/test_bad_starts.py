@@ -109,7 +109,7 @@ async def test_peers_that_may_have_moved(cluster: LocalCluster, tmp_path: Path) 
     may also have the addresses of former members: it says so, and waits for its own."""
     async with LocalCluster(2, base_dir=tmp_path) as other:
         # A disk learns of a commit with later entries. Without them the node may start with an
-        # empty catalog, which knows of no members: then it refuses to run among strangers.
+        # empty catalog, which knows of no members: then it refuses to run among unknown peers.
         async with await connect(other.servers) as client:
             await client.admin.create_topic("later")
             await client.admin.delete_topic("later")

@@ -112,6 +112,24 @@ def test_higher_priorities_come_first_and_lower_ones_come_too() -> None:
     play(scenario)
 
 
+def test_the_oldest_record_is_overtaken_seven_times_at_most() -> None:
+    """However many were delivered before it by their priority."""
+
+    async def scenario(cluster: SimCluster) -> None:
+        await create_newest(cluster)
+        async with SimConsumer(cluster, 1, window_records=1) as consumer:
+            await store_each(cluster, {"priority": 9}, {"priority": 9})
+            for number in range(60):
+                await store_each(cluster, {"value": b"low"} if number == 40 else {"priority": 9})
+                if number == 40:
+                    await store_each(cluster, {"priority": 9})
+                await consumer.until(number + 1)
+                await consumer.ack(consumer.received[number])
+        assert b"low" in values(consumer)[42 : 42 + 8]
+
+    play(scenario)
+
+
 @pytest.mark.parametrize("changes_leader", [False, True])
 def test_a_priority_overtakes_whatever_was_stored_before_anybody_consumed(
     changes_leader: bool,
