@@ -84,10 +84,11 @@ class StreamCommits:
             if not result.HasField("error"):
                 self._feed.committed(partition, generation, result.position)
                 self._refused.pop(partition, None)
-            elif result.error.retriable and (owned := self._feed.owned.get(partition)):
-                if generation is None:  # a late repeat must not undo what later owners commit
+            elif result.error.retriable:
+                if generation is None and (owned := self._feed.owned.get(partition)):
                     last.generation = owned.generation
-                self._refused[partition] = last
+                if last.HasField("generation"):  # else a late repeat could undo a later owner's
+                    self._refused[partition] = last
             for _ in range(count):
                 self._stream.say(committed=pb.Committed(result=result))
             await self._stream.room_for_answers()

@@ -188,10 +188,17 @@ class StreamSession:
 
         async def let_go(partition: int) -> None:
             await self._commits.finish(partition, expiry)
-            if (owned := self._feed.owned.get(partition)) is not None:
+            owned = self._feed.owned.get(partition)
+            if partition in self._returning and not self._lacks_leader(partition):
+                owned = await self._ask_partition(partition, _CLOSE_S_MAX, is_coming_back=True)
+            if owned is not None:
                 await self._give_back(owned)
 
-        await ask_all(list(self._feed.owned), let_go, comes_last=self._lacks_leader)
+        await ask_all(self._held(), let_go, comes_last=self._lacks_leader)
+
+    def _held(self) -> list[int]:
+        """Its partitions, with those that it had on an older stream and may still have."""
+        return [*self._feed.owned, *(p for p in self._returning if p in self._had)]
 
     # --- what it should have ---------------------------------------------------------------------
 
@@ -221,7 +228,7 @@ class StreamSession:
             session_timeout_ms=consumer.session_timeout_ms,
             silent_ms=self._silent_ms(),
             wanted=self._opened.partitions,
-            owned=[*self._feed.owned, *(p for p in self._returning if p in self._had)],
+            owned=self._held(),
             is_leaving=is_leaving,
             leader_term=self._sharing_term,
             consumer_name=consumer.consumer_name,

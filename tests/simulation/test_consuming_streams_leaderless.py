@@ -225,3 +225,25 @@ def test_who_gets_a_partition_back_late_finishes_what_had_arrived_of_it() -> Non
                 assert picky.assigned[2].position == 6
 
     play(scenario, partitions=4, copies=2)
+
+
+def test_who_changed_its_node_in_an_outage_closes_without_a_repeat() -> None:
+    """That node could not learn yet that the partition is the consumer's."""
+
+    async def scenario(cluster: SimCluster) -> None:
+        await create_stream(cluster)
+        backend = ClusterBackend(cluster)
+        async with await backend.connect() as client:
+            (subscription,) = await client.admin.list_subscriptions("t")
+            async with client.consumer("t", subscription.name) as consumer:
+                await client.send("t", b"done", partition=1)
+                record = await anext(consumer)
+                await cluster.nodes[3].crash()
+                await asyncio.sleep(17)
+                asyncio.get_running_loop().call_later(14, cluster.nodes[3].start)
+                record.ack()
+            await client.send("t", b"new", partition=1)
+            async with asyncio.timeout(10), client.consumer("t", subscription.name) as consumer:
+                assert (await anext(consumer)).value == b"new"
+
+    play(scenario, partitions=2, copies=2)
