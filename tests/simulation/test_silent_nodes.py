@@ -6,18 +6,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
 from quorumq import Consumer
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.cluster import SimCluster
+from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.reading_harness import leading_node, play, store_values
 
 PARTITIONS = 3
 NEVER_S = 1e6
+
+
+def serving(cluster: SimCluster) -> SimNode:
+    (broker,) = (b for b in cluster.brokers() if b.counters.consume_streams_now)
+    return cluster.nodes[broker.router.node_id]
 
 
 @asynccontextmanager
@@ -55,14 +61,50 @@ def test_a_consumer_leaves_a_lost_node_before_it_loses_anything(
         cluster.clients.latency_s = lambda endpoint: NEVER_S if endpoint in silent else 0.001
         async with holding(cluster, kind, **{option: time_ms}) as consumer:
             await asyncio.sleep(cluster.random.uniform(0, time_ms / 1000))
-            (serving,) = (b for b in cluster.brokers() if b.counters.consume_streams_now)
-            node = cluster.nodes[serving.router.node_id]
+            node = serving(cluster)
             cluster.network.isolate(node.node_id, cluster.nodes)
             if not keeps_clients:
                 silent.append(node.client_endpoint)
             assert not await consumer.getmany(timeout_ms=time_ms + 5_000), "they came again"
 
     play(scenario, seed=seed, partitions=PARTITIONS)
+
+
+@pytest.mark.parametrize("kind", ["queue", "stream"])
+def test_in_an_outage_nodes_are_left_seldom_and_after_it_at_once_again(kind: str) -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with holding(cluster, kind, session_timeout_ms=5_000) as consumer:
+            for node_id in cluster.nodes:
+                cluster.network.isolate(node_id, cluster.nodes)
+            seen = []
+            for _ in range(70):
+                await asyncio.sleep(0.5)
+                seen.append([b.counters.consume_streams_now for b in cluster.brokers()])
+            assert sum(before != after for before, after in pairwise(seen)) <= 8
+            cluster.network.heal()
+            assert not await consumer.getmany(timeout_ms=8_000)
+            cluster.network.isolate(serving(cluster).node_id, cluster.nodes)
+            assert not await consumer.getmany(timeout_ms=10_000), "they came again"
+
+    play(scenario, partitions=12)
+
+
+def test_an_extension_without_a_leader_holds_up_neither_flush_nor_close() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with await ClusterBackend(cluster).connect() as client:
+            await client.admin.create_subscription("t", "q", kind="queue", lease_ms=30_000)
+            async with client.consumer("t", "q") as consumer:
+                for partition in (1, 0):
+                    await client.send("t", b"", partition=partition)
+                    record = await anext(consumer)
+                await cluster.nodes[3].crash()  # partition 1 needs it
+                await asyncio.sleep(17)
+                record.ack()
+                async with asyncio.timeout(10):
+                    await consumer.flush()
+                    await consumer.close()
+
+    play(scenario, partitions=2, copies=2)
 
 
 def test_a_node_tells_soon_that_it_knows_no_leader_and_then_that_it_does() -> None:

@@ -351,6 +351,11 @@ def test_a_delivery_that_takes_longer_than_heartbeats_arrives_in_the_end() -> No
         assert len(node.openings) == 4, "two streams were left early, and the next one is not"
         await node.deliver(1, 0)
         assert (await anext(consumer)).offset == 0
+        for _ in range(60):
+            await asyncio.sleep(1)
+            await node.say(heartbeat=pb.Heartbeat())
+        await asyncio.sleep(3)
+        assert len(node.openings) == 5, "a minute later silence counts as before"
 
     play(scenario)
 

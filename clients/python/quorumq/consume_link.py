@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from contextlib import suppress
+from functools import partial
 
 from quorumq import methods
 from quorumq.channel import CallFailed, RequestStream, method
@@ -42,6 +43,7 @@ from quorumq.v1.messaging_pb2 import ConsumeRequest
 BACK_S_MAX = 3.0
 SERVES_OTHERS_S = 60.0
 SILENCE_S_MAX = 20.0  # nodes say something every 15 s at least
+TROUBLE_TOLD_S = 20.0  # by then a new stream has heard of all partitions without a leader
 SLOW_NETWORK_S = 60.0  # two streams that fell silent within it are taken for a slow network
 HEARTBEATS = 5  # per session timeout: most of it is left when the node is lost
 
@@ -133,7 +135,7 @@ class ConsumeLink:
         stream = node.channel.bidi_stream(_CONSUME)
         self.settler.begin_stream()
         writer = self._tasks.start(self._write_all(stream), name=f"writer to {node.endpoint}")
-        responses = Responses(stream, node, silence_s_max=SILENCE_S_MAX)
+        responses = Responses(stream, node, silence_s_max=lambda: SILENCE_S_MAX)
         try:
             await self._take_all(node, responses)
         finally:
@@ -198,6 +200,8 @@ class ConsumeLink:
         self, node: NodeConnection, responses: Responses[OpaqueConsumeResponse]
     ) -> None:
         leaderless: dict[int, None] = {}
+        loop = asyncio.get_running_loop()
+        all_told_at = loop.time() + TROUBLE_TOLD_S
         while (response := await responses.next()) is not None:
             event = response.WhichOneof("event")
             if event == "delivery":
@@ -218,11 +222,15 @@ class ConsumeLink:
                 self.settler.lose_all(lost)
             elif event == "opened":
                 self._opened(node, response.opened)
-                responses.limit_silence(self._silence_s_max(response.opened))
+                responses.limit_silence(partial(self._silence_s_max, response.opened))
             elif event == "record_skipped":
                 self._inbox.skip(response.record_skipped)
             elif event == "status":
+                had_trouble = bool(leaderless)
                 note_status(leaderless, response.status)
+                has_ended = had_trouble and not leaderless
+                if has_ended or (not had_trouble and loop.time() > all_told_at):
+                    self._patience = Patience()  # what comes now is no part of an earlier outage
                 self._tell_damage(response.status)
             elif event == "go_away":
                 node.avoid(LEFT_NODE_AVOIDED_S)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Generic, NamedTuple
@@ -52,6 +52,7 @@ class Patience:
 
     def __init__(self) -> None:
         self._stays: dict[int, tuple[float, float]] = {}  # partition -> until when, for how long
+        self._last_stay = -inf, 0.0  # since a node was left last
 
     def is_over(self, leaderless: Iterable[int], *, first_s: float = 0.0) -> bool:
         """Whether to leave the node that says so of these partitions. `first_s`: how long to stay
@@ -62,10 +63,13 @@ class Patience:
             until, stay_s = self._stays.get(partition, (-inf, 0.0))
             if now > until + STAY_S_MAX:  # it had a leader since
                 until, stay_s = now + first_s, max(first_s, STAY_S_MIN)
+                # Or each partition of the same outage would be a reason to leave once more.
+                until, stay_s = max((until, stay_s), self._last_stay)
             if now >= until:
                 is_over = True
                 stay_s = min(2 * stay_s, STAY_S_MAX)
                 until = now + stay_s
+                self._last_stay = until, stay_s
             self._stays[partition] = until, stay_s
         return is_over
 
@@ -330,8 +334,8 @@ def note_status(leaderless: dict[int, None], status: messaging_pb2.PartitionStat
 
 
 class Responses(Generic[R]):
-    """What a node says on a stream. One that says nothing for `silence_s_max` while somebody waits
-    counts as lost. `close` it in the end.
+    """What a node says on a stream. One that says nothing for `silence_s_max()` while somebody
+    waits counts as lost. `close` it in the end.
 
     One timer a stream: to begin and end one for each response took longer than to read it. Silence
     is counted in its rings: while the program blocks the event loop, the node is not to blame."""
@@ -341,7 +345,7 @@ class Responses(Generic[R]):
         stream: ResponseStream[R],
         node: NodeConnection,
         *,
-        silence_s_max: float = SILENCE_S_MAX,
+        silence_s_max: Callable[[], float] = lambda: SILENCE_S_MAX,
     ) -> None:
         self._stream = stream
         self._node = node
@@ -349,9 +353,9 @@ class Responses(Generic[R]):
         self._looks: int | None = None  # since somebody waits
         self.is_silent = False
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(silence_s_max / _LOOKS, self._look)
+        self._timer = self._loop.call_later(silence_s_max() / _LOOKS, self._look)
 
-    def limit_silence(self, silence_s_max: float) -> None:
+    def limit_silence(self, silence_s_max: Callable[[], float]) -> None:
         self._silence_s_max = silence_s_max
         self._timer.cancel()
         self._look()
@@ -365,7 +369,7 @@ class Responses(Generic[R]):
             return None
         except CallFailed:
             if self.is_silent:
-                why = f"{self._node.endpoint} was silent for {self._silence_s_max:g} s"
+                why = f"{self._node.endpoint} was silent for {self._silence_s_max():g} s"
                 raise ConnectionLost(why) from None
             raise
         finally:
@@ -382,4 +386,4 @@ class Responses(Generic[R]):
             self.is_silent = True
             self._stream.cancel()
         else:
-            self._timer = self._loop.call_later(self._silence_s_max / _LOOKS, self._look)
+            self._timer = self._loop.call_later(self._silence_s_max() / _LOOKS, self._look)

@@ -14,7 +14,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import chain, groupby
 from typing import NamedTuple
 
 from quorumq.consumed import (
@@ -123,7 +123,13 @@ class Settler:
 
     @property
     def _is_settled(self) -> bool:
-        return not (self._waiting or self._unanswered or self._leases)
+        """Nobody waits for an extension in a slow partition: it is repeated for as long as that
+        has no leader."""
+        told = ((part.held, part.action) for one in self._unanswered.values() for part in one.parts)
+        return not self._waiting and all(
+            held.partition in self._slow and action.HasField("extend")
+            for held, action in chain(self._leases, told)
+        )
 
     def take(self, held: HeldRecords) -> None:
         if held.left:
