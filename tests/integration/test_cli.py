@@ -9,6 +9,8 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
+
 from node.cli import failures
 from node.cli.lines import LINE_BYTES_MAX
 from node.local_cluster import LocalCluster
@@ -254,6 +256,7 @@ async def test_a_cluster_that_is_not_healthy(cluster: LocalCluster) -> None:
     assert any(problem.startswith("node 2 is dead: ") for problem in told["problems"])
 
 
+@pytest.mark.longer
 async def test_without_a_majority_one_can_read_and_nothing_is_stored_within_the_time_given(
     cluster: LocalCluster, topic: str
 ) -> None:

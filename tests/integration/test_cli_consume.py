@@ -7,6 +7,8 @@ import json
 import signal
 from pathlib import Path
 
+import pytest
+
 from node.cli import failures
 from node.local_cluster import LocalCluster
 from tests.integration.command import WITHIN_S, begun, quorumq
@@ -185,6 +187,7 @@ async def test_an_interrupted_command_gives_its_record_back(
     assert (again["value"], again["failed_attempts"]) == ("1", 0)
 
 
+@pytest.mark.longer
 async def test_without_a_majority_nothing_is_taken_for_done(
     cluster: LocalCluster, topic: str
 ) -> None:
@@ -215,6 +218,7 @@ async def test_a_record_as_large_as_its_topic_allows_is_consumed(
     assert len(consumed.out) == len(value) + 1
 
 
+@pytest.mark.longer
 async def test_who_waits_for_an_operation_is_told_of_an_outage(
     cluster: LocalCluster, topic: str
 ) -> None:

@@ -98,6 +98,7 @@ async def test_a_full_disk_refuses_appends_until_there_is_room(tmp_path: Path, t
             assert stored.base_offset == 1
 
 
+@pytest.mark.longer
 async def test_a_full_disk_is_freed_by_a_shorter_retention(tmp_path: Path, topic: str) -> None:
     """Though there is no room to write again what is left."""
     settings = {"disk_free_bytes_min": "96MiB", "retention_interval_ms": 500}
