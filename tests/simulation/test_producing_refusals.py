@@ -10,7 +10,6 @@ from quorumq import methods
 from quorumq.errors import OutcomeUnknown, QuorumqError
 from quorumq.v1 import messaging_pb2, records_pb2
 from tests.simulation.cluster import SimCluster
-from tests.simulation.loop import SimClock
 from tests.simulation.test_producing import batch, play, produce, stored
 
 
@@ -152,9 +151,8 @@ def test_only_producers_without_a_name_are_forgotten() -> None:
         for producer in (nameless, named):
             ours = identity(producer.producer_id, producer.epoch, 0)
             await produce(cluster, 1, partition=0, batch=batch(b"a", b"b"), producer=ours)
-        clock, month_ms = SimClock(), 30 * 86_400_000
-        for node in cluster.nodes.values():
-            node.clock.monotonic_ms = lambda: clock.monotonic_ms() + month_ms  # type: ignore[method-assign]
+        for broker in cluster.brokers():  # a month of work; a clock that jumps is a pause
+            broker.cluster.host.running_clock._ran_ms += 30 * 86_400_000
         await asyncio.sleep(200.0)  # leaders look at a few producers at a time
         ours = identity(nameless.producer_id, nameless.epoch, 2)
         error = await refused(cluster, partition=0, batch=batch(b"c"), producer=ours)
