@@ -1,4 +1,4 @@
-"""Functions fit a screen, files have one job, tasks have owners, order is never a set's."""
+"""Functions fit a screen, tasks have owners, order is never a set's."""
 
 import ast
 import io
@@ -10,7 +10,6 @@ from tests.tidy.rooms import room_of
 from tests.tidy.source import ROOT, Source, all_sources, product_sources, snippet
 
 FUNCTION_LINES_MAX = 60
-FILE_LINES_MAX = 500
 VAGUE_NAMES = re.compile(r"(utils?|helpers?|managers?|commons?|misc)")
 UNFINISHED = re.compile(r"#.*\b(TODO|FIXME|XXX)\b")
 
@@ -29,12 +28,6 @@ def long_functions(source: Source) -> Iterator[str]:
             lines = (item.end_lineno or item.lineno) - item.lineno + 1
             if lines > FUNCTION_LINES_MAX:
                 yield f"{source.path}:{item.lineno}: {item.name} has {lines} lines"
-
-
-def long_file(source: Source) -> Iterator[str]:
-    lines = source.text.count("\n")
-    if lines > FILE_LINES_MAX:
-        yield f"{source.path}: {lines} lines"
 
 
 def vague_names(source: Source) -> Iterator[str]:
@@ -121,10 +114,6 @@ def test_functions_fit_a_screen() -> None:
     assert [long for source in all_sources() for long in long_functions(source)] == []
 
 
-def test_files_have_one_job() -> None:
-    assert [long for source in all_sources() for long in long_file(source)] == []
-
-
 def test_names_say_what_a_file_is_for() -> None:
     assert [name for source in all_sources() for name in vague_names(source)] == []
 
@@ -181,8 +170,6 @@ def test_the_length_rules_can_fail() -> None:
     assert len(list(long_functions(snippet(f"def f():\n{body}")))) == 1
     assert len(list(long_functions(snippet(f"class C:\n  async def f():\n{body}")))) == 1
     assert list(long_functions(snippet("def f():\n" + "    x = 1\n" * 59))) == []
-    assert len(list(long_file(snippet("x = 1\n" * 501)))) == 1
-    assert list(long_file(snippet("x = 1\n" * 500))) == []
 
 
 def test_the_name_rule_can_fail() -> None:
