@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import runpy
 import shutil
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
@@ -200,3 +201,8 @@ class LocalCluster:
             node.kill()
         if not self.keep_files:
             await asyncio.to_thread(shutil.rmtree, self.base_dir, ignore_errors=True)
+
+
+if __name__ == "__main__":
+    # The command is run by name because node.cli imports this module.
+    runpy.run_module("node.cli.local", run_name="__main__")
