@@ -2,12 +2,33 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Mapping
+from fractions import Fraction
 from pathlib import Path
 
-_SIZE = re.compile(r"([0-9]+) ?(B|KiB|MiB|GiB|TiB)?")
-_UNITS = {None: 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
+_QUANTITY = re.compile(r"([0-9]{1,30}(?:\.[0-9]{1,30})?|\.[0-9]{1,30})\s*([A-Za-z]+)\s*")
+_DURATION = re.compile(f"(?:{_QUANTITY.pattern})+")
+_UNIT_BYTES = {"b": 1} | {
+    prefix + suffix: base**power
+    for power, prefix in enumerate("kmgt", start=1)
+    for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024))
+}
+# Time units are case-sensitive because "1M" often means a month.
+_UNIT_MS = {
+    name: length_ms
+    for names, length_ms in (
+        ("ms", 1),
+        ("s sec second seconds", 1_000),
+        ("m min minute minutes", 60_000),
+        ("h hour hours", 3_600_000),
+        ("d day days", 86_400_000),
+        ("w week weeks", 604_800_000),
+    )
+    for name in names.split()
+}
+_INTEGER = re.compile(r"-?[0-9]{1,100}")
 _NUMBER_MAX = (1 << 53) - 1
 _HOST = re.compile(r"(\[[0-9A-Fa-f:.%a-z]+\]|[A-Za-z0-9._*-]*)")
 
@@ -44,14 +65,36 @@ def parse_number(least: int) -> Callable[[object], int]:
 
 
 def parse_bytes(least: int) -> Callable[[object], int]:
-    """A number of bytes, or a number with B, KiB, MiB, GiB or TiB."""
+    """Returns a parser for a size: a number of bytes, or a number with a unit.
+
+    kB, MB, GB and TB are powers of 1000; KiB, MiB, GiB and TiB are powers of 1024. Units are
+    case-insensitive. A fraction of a byte is rounded up, because 0 often means "unlimited".
+    """
 
     def parse(value: object) -> int:
-        if isinstance(value, str) and (match := _SIZE.fullmatch(value.strip())):
-            return _bounded(int(match[1]) * _UNITS[match[2]], least)
-        if isinstance(value, str):
-            raise ValueRefused(f"{value!r} is not a size such as 65536, 64KiB or 1GiB")
-        return _bounded(_integer(value), least)
+        if not isinstance(value, str) or _INTEGER.fullmatch(value.strip()):
+            return _bounded(_integer(value), least)
+        match = _QUANTITY.fullmatch(value.strip())
+        if match is None or match[2].lower() not in _UNIT_BYTES:
+            raise ValueRefused(f"{value!r} is not a size such as 65536, 64KiB or 1GB")
+        return _bounded(math.ceil(Fraction(match[1]) * _UNIT_BYTES[match[2].lower()]), least)
+
+    return parse
+
+
+def parse_duration_ms(least: int) -> Callable[[object], int]:
+    """Returns a parser for a duration: a number of milliseconds, or text such as 7d or 1h30m."""
+
+    def parse(value: object) -> int:
+        if not isinstance(value, str) or _INTEGER.fullmatch(value.strip()):
+            return _bounded(_integer(value), least)
+        parts = _QUANTITY.findall(value)
+        if not _DURATION.fullmatch(value.strip()) or any(unit not in _UNIT_MS for _, unit in parts):
+            raise ValueRefused(f"{value!r} is not a duration such as 500ms, 30s, 5m, 1h30m or 7d")
+        total_ms = sum(Fraction(number) * _UNIT_MS[unit] for number, unit in parts)
+        if total_ms.denominator != 1:
+            raise ValueRefused(f"{value!r} is not a whole number of milliseconds")
+        return _bounded(int(total_ms), least)
 
     return parse
 
@@ -59,7 +102,7 @@ def parse_bytes(least: int) -> Callable[[object], int]:
 def _integer(value: object) -> int:
     if isinstance(value, int) and not isinstance(value, bool):
         return value
-    if isinstance(value, str) and re.fullmatch(r"-?[0-9]+", value.strip()):
+    if isinstance(value, str) and _INTEGER.fullmatch(value.strip()):
         return int(value)
     raise ValueRefused(f"{value!r} is not a whole number")
 
@@ -116,6 +159,6 @@ def show(value: object, name: str) -> str:
     """A default as people write it: sizes with their unit."""
     if isinstance(value, int) and "bytes" in name:
         for unit in ("TiB", "GiB", "MiB", "KiB"):
-            if value and value % _UNITS[unit] == 0:
-                return f"{value // _UNITS[unit]} {unit}"
+            if value and value % _UNIT_BYTES[unit.lower()] == 0:
+                return f"{value // _UNIT_BYTES[unit.lower()]} {unit}"
     return str(value)

@@ -191,7 +191,7 @@ def test_sizes_have_units() -> None:
         7 << 20,
         1 << 30,
     ]
-    for wrong in ("7KB", "-1", "1.5MiB", "", "MiB"):
+    for wrong in ("7K", "-1", "1,5MiB", "", "MiB"):
         with pytest.raises(ValueRefused):
             parse(wrong)
 
