@@ -42,3 +42,6 @@ from quorumq.records import Header as Header
 from quorumq.records import Record as Record
 from quorumq.records import RecordMetadata as RecordMetadata
 from quorumq.records import RecordOptions as RecordOptions
+from quorumq.servers import DEFAULT_SERVERS as DEFAULT_SERVERS
+
+__version__ = "0.1.0"

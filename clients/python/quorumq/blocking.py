@@ -412,7 +412,9 @@ class BlockingClient(Blocking[Client]):
             self._thread.close()
 
 
-def connect(servers: str | Sequence[str], *, timeout_ms: int = 10_000) -> BlockingClient:
+def connect(
+    servers: str | Sequence[str] | None = None, *, timeout_ms: int = 10_000
+) -> BlockingClient:
     """See `quorumq.connect`."""
     thread = LoopThread()
     try:
@@ -423,5 +425,5 @@ def connect(servers: str | Sequence[str], *, timeout_ms: int = 10_000) -> Blocki
     return BlockingClient(client, thread)
 
 
-async def _connected(servers: str | Sequence[str], timeout_ms: int) -> Client:
+async def _connected(servers: str | Sequence[str] | None, timeout_ms: int) -> Client:
     return await connect_client(servers, timeout_ms=timeout_ms)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Coroutine, Generator, Mapping, Sequence
 from random import Random
 from types import TracebackType
@@ -21,11 +20,11 @@ from quorumq.pulling import Outcome, PulledRecord, pull, settle
 from quorumq.reader import MAX_MESSAGE_BYTES, Reader
 from quorumq.records import Record, RecordMetadata, RecordOptions
 from quorumq.requests import Headers, Requests
+from quorumq.servers import bootstrap_endpoints, unreachable_hint
 from quorumq.stream_positions import PartitionListener
 from quorumq.v1 import messaging_pb2
 
 ABORT_TIMEOUT_MS = 1_000
-_ENDPOINT = re.compile(r"(\[[^\[\]]+\]|[^\[\]:/]+):[0-9]+")  # gRPC would take `http://` for a name
 
 
 class Client:
@@ -338,7 +337,7 @@ class Connecting:
 
 
 def connect(
-    servers: str | Sequence[str],
+    servers: str | Sequence[str] | None = None,
     *,
     timeout_ms: int = 10_000,
     channels: ChannelFactory | None = None,
@@ -348,15 +347,12 @@ def connect(
     can be reached is enough; the others are learned. Raises ValueError for what is no host:port,
     Unavailable when none answers within `timeout_ms`.
 
+    Without `servers`, the client uses the environment variable QUORUMQ_SERVERS, or else
+    DEFAULT_SERVERS, where `quorumq dev` listens.
+
     `channels` makes the channel to an endpoint, by default over gRPC; `rng` decides what is left
     to chance: a simulation gives both."""
-    given = servers.split(",") if isinstance(servers, str) else servers
-    endpoints = [server.strip() for server in given if server.strip()]
-    if not endpoints:
-        raise ValueError("connect needs at least one host:port")
-    for endpoint in endpoints:
-        if not _ENDPOINT.fullmatch(endpoint):
-            raise ValueError(f"{endpoint!r} is not host:port, as in 127.0.0.1:9400 or [::1]:9400")
+    endpoints = bootstrap_endpoints(servers)
     return Connecting(_connected(endpoints, timeout_ms, channels or _grpc, rng or Random()))
 
 
@@ -371,7 +367,9 @@ async def _connected(
         if not isinstance(error, QuorumqError) or not (error.retriable or not error.outcome_known):
             raise
         asked = ", ".join(endpoints)
-        raise Unavailable(f"none of {asked} answered within {timeout_ms} ms: {error}") from None
+        raise Unavailable(
+            f"none of {asked} answered within {timeout_ms} ms: {error}{unreachable_hint(endpoints)}"
+        ) from None
     return Client(connection)
 
 
