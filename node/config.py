@@ -197,6 +197,12 @@ class NodeConfig:
         "bytes proposed in one partition and not committed; more is THROTTLED",
         least=16 << 20,
     )
+    connections_max: int = _number(
+        0,
+        "client connections open at a time; further ones are closed; 0 = as many as the limit on"
+        " open files allows",
+        least=0,
+    )
     calls_max: int = _number(10_000, "calls and streams open at a time; more is THROTTLED")
     read_streams_max: int = _number(2_000, "Read streams open at a time; more is THROTTLED")
     read_inflight_bytes_max: int = _bytes(

@@ -33,6 +33,7 @@ from quorumq.v1 import errors_pb2
 
 _REQUEST_BYTES_MAX = 8 << 10
 _REQUEST_TIMEOUT_S = 5.0
+_CONNECTIONS_MAX = 64
 _CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
@@ -231,6 +232,7 @@ class MetricsServer:
     def __init__(self, sources: Sources) -> None:
         self._sources = sources
         self._server: asyncio.Server | None = None
+        self._connections: dict[asyncio.StreamWriter, None] = {}  # oldest first
 
     async def start(self, endpoint: str) -> None:
         """`host:port`. Raises OSError when it cannot listen there."""
@@ -249,15 +251,25 @@ class MetricsServer:
             await self._server.wait_closed()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._connections) >= _CONNECTIONS_MAX:
+            # Dropping the oldest keeps idle sockets from locking out a health check.
+            oldest = next(iter(self._connections))
+            del self._connections[oldest]
+            oldest.transport.abort()
+        self._connections[writer] = None
         try:
             async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                 request = await reader.readuntil(b"\r\n\r\n")
-                writer.write(await self._answer(request))
-                await writer.drain()
+                answer = await self._answer(request)
+                if not writer.is_closing():
+                    writer.transport.set_write_buffer_limits(0)  # drain() waits for every byte
+                    writer.write(answer)
+                    await writer.drain()
         except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             return  # not worth a line: scanners and half-open connections do this all day
         finally:
-            writer.close()
+            self._connections.pop(writer, None)
+            writer.transport.abort()  # close() would wait forever for a peer that does not read
 
     async def _answer(self, request: bytes) -> bytes:
         method, _, rest = request.split(b"\r\n", 1)[0].decode("latin-1").partition(" ")

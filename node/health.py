@@ -13,10 +13,10 @@ import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import SERVICE_NAME
 from grpc_health.v1.health import aio as health
-from grpc_reflection.v1alpha import reflection
 
 from cluster.api import Cluster
 from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.protocols.grpc.reflection import add_reflection
 from quorumq.v1 import admin_pb2, messaging_pb2
 
 _SERVICES = tuple(
@@ -39,8 +39,7 @@ class Health:
 
     def add_to(self, server: grpc.aio.Server) -> None:
         health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
-        names = (*_SERVICES, SERVICE_NAME, reflection.SERVICE_NAME)
-        reflection.enable_server_reflection(names, server)
+        add_reflection(server, (*_SERVICES, SERVICE_NAME))
 
     async def follow(self, cluster: Cluster) -> None:
         """Say at any time what is so, from the cluster's founding on."""

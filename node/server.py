@@ -44,13 +44,17 @@ from node.config import NodeConfig
 from node.disk_watch import DiskWatch
 from node.exposition import MetricsServer, Sources
 from node.health import Health
+from node.metadata.catalog_access import shown
 from node.metadata.topic_settings import FEATURE_LEVEL
 from node.metrics import NodeCounters, watch_loop
 from node.partition.commands import NewerMachineVersion
 from node.produce.service import ProduceLimits
+from node.protocols.connection_limit import client_connections_max, raise_open_files_limit
+from node.protocols.grpc.binding import bind
+from node.protocols.grpc.options import server_options
 from node.rpc.ending import note_starters
 from node.rpc.errors import status_of
-from node.rpc.grpc_adapter import SERVER_OPTIONS, GrpcAdapter
+from node.rpc.grpc_adapter import GrpcAdapter
 from node.rpc.peer_channel import PeerChannel, PeerServices
 from node.rpc.services import ServiceOptions, Services
 from node.storage.checkpoints import CorruptCheckpoint
@@ -100,6 +104,9 @@ class Node:
         self.transport: TcpTransport
         self._peer_server: PeerServer
         self._health = Health()
+        self._connections_max = client_connections_max(
+            raise_open_files_limit(), config.connections_max
+        )
         self._grpc_adapter = GrpcAdapter(self.counters, calls_max=config.calls_max)
         self._metrics: MetricsServer | None = None
         self._tasks = TaskGroup("node", on_failure=self._task_failed)
@@ -136,7 +143,7 @@ class Node:
             channels=lambda node_id: PeerChannel(self.transport, node_id),
             disk=watch,
             counters=self.counters,
-            options=_service_options(config),
+            options=_service_options(config, self._connections_max),
         )
         self._peer_server = PeerServer(
             broker.cluster,
@@ -177,6 +184,7 @@ class Node:
         def bind_cluster(cluster_id: str) -> None:
             folder.bind_cluster(cluster_id)
             identity.cluster_id = cluster_id
+            self._grpc_adapter.cluster_id = shown(cluster_id)
 
         platform = Platform(
             engine=folder.engine,
@@ -196,7 +204,10 @@ class Node:
 
     async def _serve_clients(self, services: Services) -> None:
         note_starters(asyncio.get_running_loop())
-        server = grpc.aio.server(options=SERVER_OPTIONS)
+        options = server_options(
+            calls_max=self.config.calls_max, connections_max=self._connections_max
+        )
+        server = grpc.aio.server(options=options)
         server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(services.handlers()))
         self._health.add_to(server)
         await self._serve(server, self.config.listen)
@@ -221,8 +232,8 @@ class Node:
         try:
             await self._metrics.start(self.config.metrics_listen)
         except OSError as error:
-            raise startup.PortInUse(
-                f"cannot listen on {self.config.metrics_listen}: {error}"
+            raise startup.listen_failure(
+                "metrics_listen", self.config.metrics_listen, error
             ) from error
 
     async def stop(self) -> None:
@@ -251,17 +262,13 @@ class Node:
         try:
             await self._peer_server.listen(endpoint)
         except OSError as error:
-            raise startup.PortInUse(f"cannot listen on {endpoint}: {error}") from error
+            raise startup.listen_failure("peer_listen", endpoint, error) from error
 
     async def _serve(self, server: grpc.aio.Server, endpoint: str) -> None:
-        host, _, number = endpoint.rpartition(":")
-        everywhere = host in ("", "*")  # gRPC knows neither
         try:
-            port = server.add_insecure_port(f"[::]:{number}" if everywhere else endpoint)
-        except RuntimeError as error:
-            raise startup.PortInUse(f"cannot listen on {endpoint}: {error}") from error
-        if not port:
-            raise startup.PortInUse(f"cannot listen on {endpoint}")
+            await bind(server, endpoint)
+        except OSError as error:
+            raise startup.listen_failure("listen", endpoint, error) from error
         await server.start()
         self._server = server
 
@@ -345,7 +352,7 @@ async def _run_until(node: Node, signalled: asyncio.Event) -> BaseException | No
     return error
 
 
-def _service_options(config: NodeConfig) -> ServiceOptions:
+def _service_options(config: NodeConfig, connections_max: int) -> ServiceOptions:
     return ServiceOptions(
         produce=ProduceLimits(
             node_bytes_max=config.inflight_bytes_max,
@@ -355,7 +362,8 @@ def _service_options(config: NodeConfig) -> ServiceOptions:
         queue_bytes_max=config.uncommitted_bytes_max,
         read_streams_max=config.read_streams_max,
         read_inflight_bytes_max=config.read_inflight_bytes_max,
-        limits={name: getattr(config, name) for name in _SHOWN_LIMITS},
+        limits={name: getattr(config, name) for name in _SHOWN_LIMITS}
+        | {"connections_max": connections_max},
     )
 
 

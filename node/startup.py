@@ -6,6 +6,8 @@ exits with the code.
 
 from __future__ import annotations
 
+import errno
+
 EXIT_OK = 0
 EXIT_FAILED = 1
 EXIT_CONFIG = 2
@@ -72,3 +74,28 @@ class WrongVersion(StartupError):
 
     exit_code = 17
     reason = "WRONG_VERSION"
+
+
+class AddressUnavailable(StartupError):
+    """No interface has the address, or its name does not resolve. Both can be temporary while a
+    machine boots, so a supervisor should start the node again."""
+
+    exit_code = 18
+    reason = "ADDRESS_UNAVAILABLE"
+
+
+class PortNotPermitted(StartupError):
+    """The process lacks the privilege to listen on the port."""
+
+    exit_code = PortInUse.exit_code
+    reason = "PORT_NOT_PERMITTED"
+
+
+def listen_failure(setting: str, endpoint: str, error: OSError) -> StartupError:
+    """Classifies a failure to listen on `endpoint`, the value of `setting`."""
+    message = f"cannot listen on {endpoint} ({setting}): {error.strerror or error}"
+    if error.errno == errno.EADDRINUSE:
+        return PortInUse(message)
+    if error.errno in (errno.EACCES, errno.EPERM):
+        return PortNotPermitted(f"{message}; use a port above 1023 or grant CAP_NET_BIND_SERVICE")
+    return AddressUnavailable(f"{message}; it must be an address of this machine")

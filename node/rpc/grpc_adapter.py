@@ -13,11 +13,10 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from node.metrics import NodeCounters
-from node.produce.ingest import REQUEST_BYTES_MAX
 from node.rpc.call import Handler
 from node.rpc.errors import RequestRefused, bad_request, reason_of, refused_of, status_of
 from node.rpc.methods import PRODUCE, PRODUCE_STREAM
-from quorumq.channel import CallFailed, Kind, Method
+from quorumq.channel import CLUSTER_ID_HEADER, CallFailed, Kind, Method
 
 # Of all that brings no records. gRPC knows one limit for all methods, so these are measured here.
 # It takes 50 ms to decode that many bytes of the smallest fields there are.
@@ -25,19 +24,6 @@ SMALL_REQUEST_BYTES_MAX = 2 << 20
 # In each of its lists. Methods allow that many or fewer, and some look at all before they count.
 LIST_ITEMS_MAX = 20_000
 _BRING_RECORDS = (PRODUCE.path, PRODUCE_STREAM.path)
-
-SERVER_OPTIONS: tuple[tuple[str, int], ...] = (
-    # A little above what a request may have: it is then refused with a reason, and ends no stream.
-    # Not more, since gRPC has received a message before anybody can ask whether there is room.
-    ("grpc.max_receive_message_length", REQUEST_BYTES_MAX + SMALL_REQUEST_BYTES_MAX),
-    ("grpc.max_send_message_length", -1),
-    ("grpc.so_reuseport", 0),  # a port in use is an error
-    ("grpc.keepalive_time_ms", 20_000),
-    ("grpc.keepalive_timeout_ms", 10_000),
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.min_ping_interval_without_data_ms", 10_000),
-    ("grpc.http2.max_ping_strikes", 3),
-)
 
 _QUIET_S = 0.05
 
@@ -51,6 +37,7 @@ class GrpcAdapter:
         self._counters = counters
         self._calls_max = calls_max
         self._begun = 0
+        self.cluster_id = ""  # as GetMetadata reports it; set before the server starts
 
     def generic_handlers(self, handlers: Mapping[str, Handler]) -> list[grpc.GenericRpcHandler]:
         """One of each service in `handlers`, which are by path."""
@@ -87,6 +74,7 @@ class GrpcAdapter:
         async def behaviour(request: bytes, context: _Context) -> Any:
             self._enter()
             try:
+                self._check_cluster(context)
                 self._check_room()
                 return await function(_decoded(method, request), context)
             except Exception as failure:  # becomes the call's status; bugs are logged there
@@ -104,6 +92,7 @@ class GrpcAdapter:
         async def behaviour(request: bytes, context: _Context) -> None:
             self._enter()
             try:
+                self._check_cluster(context)
                 self._check_room()
                 async with aclosing(function(_decoded(method, request), context)) as responses:
                     async for response in responses:
@@ -125,6 +114,7 @@ class GrpcAdapter:
         async def behaviour(requests: AsyncIterator[bytes], context: _Context) -> None:
             self._enter()
             try:
+                self._check_cluster(context)
                 self._check_room()
                 await function(_all_decoded(method, requests), context)
                 return
@@ -149,6 +139,15 @@ class GrpcAdapter:
     def _enter(self) -> None:
         self._begun += 1
         self._counters.calls_now += 1
+
+    def _check_cluster(self, context: _Context) -> None:
+        """Rejects a call that is addressed to another cluster. The header is optional."""
+        for name, expected in context.invocation_metadata() or ():
+            if name == CLUSTER_ID_HEADER and expected and expected != self.cluster_id:
+                raise RequestRefused(
+                    "WRONG_CLUSTER",
+                    f"this node belongs to cluster {self.cluster_id}, not to {expected!s}",
+                )
 
     def _check_room(self) -> None:
         if self._counters.calls_now > self._calls_max:

@@ -16,6 +16,9 @@ import grpc
 
 from quorumq.errors import Metadata
 
+# Request metadata that names the cluster a call is meant for.
+CLUSTER_ID_HEADER = "quorumq-cluster-id"
+
 Q = TypeVar("Q")  # a request
 R = TypeVar("R")  # a response
 Q_contra = TypeVar("Q_contra", contravariant=True)

@@ -81,6 +81,13 @@ class Unreachable(Unavailable):
     reason = "UNREACHABLE"
 
 
+class WrongCluster(Unreachable):
+    """The address now belongs to another cluster than the one this client first connected to.
+    Nothing was done there. If the cluster was replaced on purpose, create a new client."""
+
+    reason = "WRONG_CLUSTER"
+
+
 class ResourceExhausted(_KnownError):
     """A bound is reached (THROTTLED, WINDOW_EXCEEDED, DEDUP_FULL): certainly not stored."""
 
@@ -281,6 +288,7 @@ BY_REASON: dict[str, type[QuorumqError]] = {
     "NODE_DRAINING": Unavailable,
     "DISK_FULL": Unavailable,
     "NOT_LEADER": Unavailable,
+    "WRONG_CLUSTER": WrongCluster,
     "THROTTLED": ResourceExhausted,
     "WINDOW_EXCEEDED": ResourceExhausted,
     "DEDUP_FULL": ResourceExhausted,

@@ -1,0 +1,1 @@
+"""Protocol adapters. They translate requests and contain no broker logic."""

@@ -1,0 +1,49 @@
+"""Divides the process's file descriptors between client connections and the rest of the node.
+
+RocksDB treats a file that it cannot open as a disk failure, so connections must never take the
+last descriptors.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import resource
+
+logger = logging.getLogger(__name__)
+
+# RocksDB keeps up to 512 files open, the peer port admits 100 unidentified connections and the
+# metrics port 64. The remainder covers members' connections, compactions and the event loops.
+RESERVED_DESCRIPTORS_MIN = 896
+_RECOMMENDED_LIMIT_MIN = 4_096
+# macOS reports an unlimited hard limit but may reject a soft limit above OPEN_MAX.
+_SOFT_LIMITS = (1 << 20, 10_240)
+
+
+def raise_open_files_limit() -> int:
+    """Raises the soft limit on open files toward the hard limit, and returns the result."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY:
+        return _SOFT_LIMITS[0]
+    for limit in _SOFT_LIMITS:
+        wanted = limit if hard == resource.RLIM_INFINITY else min(limit, hard)
+        if wanted > soft:
+            with contextlib.suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                return wanted
+    return soft
+
+
+def client_connections_max(open_files_max: int, configured: int) -> int:
+    """Returns how many client connections to admit. `configured` is the setting; 0 is automatic."""
+    eighth = open_files_max // 8
+    available = max(open_files_max - max(RESERVED_DESCRIPTORS_MIN, eighth), eighth)
+    admitted = min(configured or available, available)
+    if configured > available or open_files_max < _RECOMMENDED_LIMIT_MIN:
+        logger.warning(
+            "the limit on open files is %d, and this node accepts at most %d client connections;"
+            " raise the hard limit (ulimit -Hn, or LimitNOFILE with systemd)",
+            open_files_max,
+            admitted,
+        )
+    return admitted
