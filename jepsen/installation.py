@@ -22,6 +22,7 @@ _SOURCES = (
     "pyproject.toml",
     "cluster/**/*.py",
     "node/**/*.py",
+    "clients/python/hatch_build.py",
     "clients/python/pyproject.toml",
     "clients/python/quorumq/**/*.py",
 )

@@ -44,4 +44,4 @@ from quorumq.records import RecordMetadata as RecordMetadata
 from quorumq.records import RecordOptions as RecordOptions
 from quorumq.servers import DEFAULT_SERVERS as DEFAULT_SERVERS
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"

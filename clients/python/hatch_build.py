@@ -1,0 +1,84 @@
+"""Generates the protobuf modules when the client or the server is built.
+
+Both distributions use this hook. It lives in the client's folder so that the client's source
+distribution can be built without the rest of the repository. `make proto` runs it as a script,
+whose argument is the tree to generate into.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+
+def generate(protos: Path, packages: Mapping[str, str], tree: Path) -> None:
+    """Compiles each package under `protos` and replaces its folder in `tree` with the result.
+
+    `packages` maps a protobuf package, such as `quorumq/v1`, to a folder relative to `tree`.
+    If the compiler fails, `tree` is unchanged.
+    """
+    sources = []
+    for package in packages:
+        found = sorted((protos / package).glob("*.proto"))
+        if not found:
+            raise FileNotFoundError(
+                f"no .proto files in {protos / package}: build from a complete checkout "
+                "of the repository or from a source distribution"
+            )
+        sources += [path.relative_to(protos).as_posix() for path in found]
+    with tempfile.TemporaryDirectory() as output:
+        options = [f"--{kind}_out={output}" for kind in ("python", "pyi", "grpc_python")]
+        compiler = [sys.executable, "-m", "grpc_tools.protoc", "--proto_path=."]
+        subprocess.run([*compiler, *options, *sources], cwd=protos, check=True)
+        for package, folder in packages.items():
+            target = tree / folder
+            if target.exists():
+                shutil.rmtree(target)
+            shutil.copytree(Path(output, package), target)
+            (target / "__init__.py").write_text('"""Generated from proto/. Do not edit."""\n')
+
+
+class ProtobufHook(BuildHookInterface[Any]):
+    """Adds generated modules to a wheel, and their sources to a source distribution."""
+
+    _output: tempfile.TemporaryDirectory[str] | None = None
+
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        root = Path(self.root)
+        packages: dict[str, str] = self.config["packages"]
+        # In a checkout, the client's folder has no proto/ of its own.
+        protos = root / "proto" if (root / "proto").is_dir() else root.parent.parent / "proto"
+        included = build_data["force_include"]
+        if self.target_name == "sdist":
+            included.update({str(protos / name): f"proto/{name}" for name in packages})
+        elif version == "editable":
+            generate(protos, packages, root)
+        else:
+            # The source tree stays untouched: it may be read-only, or nodes may be running from it.
+            self._output = tempfile.TemporaryDirectory()
+            tree = Path(self._output.name)
+            generate(protos, packages, tree)
+            included.update({str(tree / folder): name for name, folder in packages.items()})
+
+    def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
+        if self._output is not None:
+            self._output.cleanup()
+
+
+def main() -> None:
+    repository = Path(__file__).resolve().parents[2]
+    project = tomllib.loads((repository / "pyproject.toml").read_text(encoding="utf-8"))
+    packages = project["tool"]["hatch"]["build"]["hooks"]["custom"]["packages"]
+    generate(repository / "proto", packages, Path(sys.argv[1]))
+
+
+if __name__ == "__main__":
+    main()
