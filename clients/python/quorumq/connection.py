@@ -15,6 +15,7 @@ from random import Random
 
 from quorumq import methods
 from quorumq.channel import CallFailed, Channel, ChannelFactory, Method, Q, R
+from quorumq.cluster_pin import ClusterPin, PinnableChannel
 from quorumq.errors import (
     Closed,
     ConnectionLost,
@@ -24,6 +25,7 @@ from quorumq.errors import (
     TopicReplaced,
     Unavailable,
     Unreachable,
+    WrongCluster,
     from_message,
     from_status,
 )
@@ -40,6 +42,8 @@ CONNECT_TIMEOUT_S = 2.0
 ATTEMPT_TIMEOUT_S = 12.0  # above the 10 s that a node holds a request at most
 METADATA_TIMEOUT_S = 1.5
 NEW_TOPIC_KNOWN_WITHIN_S = 10.0
+
+_TRY_ANOTHER_NODE = ("UNREACHABLE", "WRONG_CLUSTER", "CONNECTION_LOST", "TIMEOUT", "NODE_DRAINING")
 
 Link = ProduceLink[bytes, ProduceStreamResponse]
 
@@ -68,6 +72,8 @@ class NodeConnection:
         self.endpoint = endpoint
         self.failures = 0  # in a row
         self.retry_at = 0.0  # loop time; before it, others are preferred
+        self.unreachable: Unreachable | None = None  # why the last call could not be sent
+        self._closed = False
         self._channels = channels
         self._channel: Channel | None = None
         self._abandoned: list[Channel] = []
@@ -81,6 +87,11 @@ class NodeConnection:
         if self._channel is None:
             self._channel = self._channels(self.endpoint)
         return self._channel
+
+    @property
+    def is_working(self) -> bool:
+        """Whether it has been used, and the last use did not fail."""
+        return self._channel is not None and not self.failures
 
     def usable(self, now: float) -> bool:
         return now >= self.retry_at
@@ -101,6 +112,7 @@ class NodeConnection:
     def succeeded(self) -> None:
         self.failures = 0
         self.retry_at = 0.0
+        self.unreachable = None
 
     def failed(self) -> None:
         self.failures += 1
@@ -116,12 +128,13 @@ class NodeConnection:
         next one is to be made anew."""
         if self._link is not None:
             self._link.break_off(why)
-        if self._channel is not None:
+        if self._channel is not None and not self._closed:
             self._abandoned.append(self._channel)
             self._tasks.start(self._close_abandoned(), name=f"end of {self.endpoint}")
             self._channel = self._channels(self.endpoint)
 
     async def close(self) -> None:
+        self._closed = True
         if self._link is not None:
             self._ended_links.append(self._link)
         for link in self._ended_links:
@@ -202,6 +215,9 @@ class Connection:
         self.tasks = Tasks(report)
         self.closed = False
         self._channels = channels
+        self._pin = ClusterPin()
+        self._seeds = frozenset(servers)
+        self._forgotten: list[NodeConnection] = []  # until they are closed
         self._nodes: dict[str, NodeConnection] = {}
         self._current: NodeConnection | None = None  # where calls go, until it fails
         self._routes: dict[str, TopicRoute] = {}
@@ -214,9 +230,15 @@ class Connection:
         node = self._nodes.get(endpoint)
         if node is None:
             node = self._nodes[endpoint] = NodeConnection(
-                endpoint, self._channels, self.rng, self.tasks
+                endpoint, self._new_channel, self.rng, self.tasks
             )
         return node
+
+    def _new_channel(self, endpoint: str) -> Channel:
+        channel = self._channels(endpoint)
+        if isinstance(channel, PinnableChannel):
+            channel.use_pin(self._pin)
+        return channel
 
     def pick(self) -> NodeConnection:
         """A node to ask: the one asked last while it answers, else a random one of those that have
@@ -273,8 +295,8 @@ class Connection:
             left_s = deadline - loop.time()
             try:
                 if not node.usable(loop.time()):
-                    raise Unreachable(f"no node answers, the last one asked was {node.endpoint}")
-                response = await _attempt(node, method, request, min(left_s, attempt_s))
+                    raise _no_node_answers(node)
+                response = await _attempt(node, self._pin, method, request, min(left_s, attempt_s))
                 node.succeeded()
                 return response
             except QuorumqError as error:
@@ -299,7 +321,7 @@ class Connection:
         in_doubt = isinstance(error, OutcomeUnknown) and not error.outcome_known
         if not (error.retriable or (repeatable and in_doubt)):
             return None
-        if error.reason in ("UNREACHABLE", "CONNECTION_LOST", "TIMEOUT", "NODE_DRAINING"):
+        if error.reason in _TRY_ANOTHER_NODE:
             now = asyncio.get_running_loop().time()
             return max(0.0, self.pick().retry_at - now)
         if error.reason == "NO_LEADER" and node is self._current:
@@ -367,7 +389,7 @@ class Connection:
     async def close(self) -> None:
         self.closed = True
         await self.tasks.close()
-        for node in list(self._nodes.values()):
+        for node in [*self._nodes.values(), *self._forgotten]:
             await node.close()
 
     async def metadata(
@@ -382,7 +404,31 @@ class Connection:
         for info in response.nodes:
             if info.client_endpoint:
                 self.node(info.client_endpoint)
+        # A node without a controller may be cut off, and then lists only itself.
+        if response.HasField("controller") and not self.closed:
+            self._forget_stale({info.client_endpoint for info in response.nodes})
         return response
+
+    def _forget_stale(self, listed: set[str]) -> None:
+        """Forgets learned endpoints that the cluster no longer lists, unless they still work."""
+        unlisted = self._nodes.keys() - listed - self._seeds
+        if not unlisted:
+            return
+        # A leader's endpoint would be added again at once, without its record of failures.
+        for route in self._routes.values():
+            unlisted -= {leader.client_endpoint for leader in route.leaders if leader is not None}
+        for endpoint in sorted(unlisted):
+            if self._nodes[endpoint].is_working:
+                continue
+            node = self._nodes.pop(endpoint)
+            if node is self._current:
+                self._current = None
+            self._forgotten.append(node)
+            self.tasks.start(self._close_forgotten(node), name=f"end of {endpoint}")
+
+    async def _close_forgotten(self, node: NodeConnection) -> None:
+        await node.close()
+        self._forgotten.remove(node)
 
     async def _topic_metadata(self, name: str, *, timeout_s: float) -> admin_pb2.TopicMetadata:
         response = await self.metadata([name], timeout_s=timeout_s)
@@ -399,17 +445,35 @@ class Connection:
             self._refreshing.pop(route.name, None)
 
 
-async def _attempt(node: NodeConnection, method: Method[Q, R], request: Q, timeout_s: float) -> R:
+def _no_node_answers(node: NodeConnection) -> Unreachable:
+    if isinstance(node.unreachable, WrongCluster):
+        return WrongCluster(node.unreachable.message)
+    cause = "" if node.unreachable is None else f": {node.unreachable.message}"
+    return Unreachable(f"no node answers, the last one asked was {node.endpoint}{cause}")
+
+
+async def _attempt(
+    node: NodeConnection, pin: ClusterPin, method: Method[Q, R], request: Q, timeout_s: float
+) -> R:
     try:
         await node.channel.ready(min(timeout_s, CONNECT_TIMEOUT_S))
     except CallFailed as failure:
+        error = from_status(failure.code, failure.details, failure.trailers)
+        if error.reason == "THROTTLED":
+            raise error from None
         node.failed()
-        raise Unreachable(failure.details) from None
+        kind = WrongCluster if isinstance(error, WrongCluster) else Unreachable
+        node.unreachable = kind(failure.details)  # never raised, so it holds no request alive
+        raise kind(failure.details) from None
+    node.unreachable = None
     try:
-        return await node.channel.unary(method, request, timeout_s=timeout_s)
+        response = await node.channel.unary(method, request, timeout_s=timeout_s)
+        if isinstance(response, admin_pb2.GetMetadataResponse):
+            pin.check(node.endpoint, response.cluster_id)
+        return response
     except CallFailed as failure:
         error = from_status(failure.code, failure.details, failure.trailers)
-        if error.reason in ("CONNECTION_LOST", "TIMEOUT", "NODE_DRAINING"):
+        if error.reason in _TRY_ANOTHER_NODE:
             node.failed()
         if isinstance(error, RequestTimeout):
             error.message = (

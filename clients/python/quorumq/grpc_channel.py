@@ -3,15 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any, Generic, Self
 
 import grpc
 import grpc.aio
 
 from quorumq.channel import CallFailed, Method, Q, R, RequestStream, ResponseStream
+from quorumq.cluster_pin import WRONG_CLUSTER_TRAILER, ClusterPin
+from quorumq.connection import report
 from quorumq.errors import Metadata
+from quorumq.http_proxy import is_loopback, proxy_hint
+from quorumq.methods import GET_METADATA
+from quorumq.tasks import Tasks
+from quorumq.v1.admin_pb2 import GetMetadataRequest
 
 MESSAGE_BYTES_MAX = 20 * 1024 * 1024  # a batch of 16 MiB and what stands around it
+
+# gRPC resolves a name again only after an attempt has failed, so a longer timeout would delay
+# finding a node whose former address drops packets.
+_HANDSHAKE_TIMEOUT_S = 5
+# After a failed lookup gRPC's resolver backs off for up to two minutes, and no option changes
+# that. A channel that has been failing for this long is therefore replaced.
+_REPLACE_AFTER_S = _HANDSHAKE_TIMEOUT_S + 1
+_FAILING_WAIT_S = 0.25  # how long a caller waits for an endpoint whose last attempt failed
 
 _OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -19,12 +34,15 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
     # Nodes allow a ping every 10 s, also without calls.
     ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 10_000),
+    ("grpc.http2.ping_timeout_ms", 10_000),  # this is what bounds the wait for a ping's reply
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
     # A node that comes back is to be noticed soon: gRPC's own backoff grows to two minutes.
     ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 500),  # also bounds one attempt to connect
     ("grpc.max_reconnect_backoff_ms", 1_000),
+    # Despite its name, this option is the timeout of one attempt to connect.
+    ("grpc.min_reconnect_backoff_ms", _HANDSHAKE_TIMEOUT_S * 1_000),
+    ("grpc.dns_min_time_between_resolutions_ms", 500),  # the default is 30 s
     # Channels to one endpoint do not share a connection: closing one must not break another.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),  # the library retries, with the same identity
@@ -32,39 +50,116 @@ _OPTIONS: tuple[tuple[str, int], ...] = (
 
 
 class GrpcChannel:
-    """One connection to one `host:port`, made when first used and again when it broke."""
+    """One connection to one `host:port`, made when first used and again when it broke.
+
+    With a pin, every call names its cluster so that a node of another cluster rejects it. Older
+    nodes ignore that header, so `ready` also asks each new connection for its cluster id.
+    """
 
     def __init__(self, endpoint: str) -> None:
         self._endpoint = endpoint
-        self._channel = grpc.aio.insecure_channel(endpoint, options=_OPTIONS)
+        self._channel = _open(endpoint)
         self._calls: dict[str, Any] = {}  # a multicallable of each path in use
+        self._pin = ClusterPin()
+        self._verified = False  # the current connection leads to the pinned cluster
+        self._verification: asyncio.Task[CallFailed | None] | None = None
+        self._failing_since: float | None = None  # loop time
+        self._tasks = Tasks(report)
+        self._closed = False
 
     @property
     def endpoint(self) -> str:
         return self._endpoint
 
+    def use_pin(self, pin: ClusterPin) -> None:
+        self._pin = pin
+
     async def ready(self, timeout_s: float) -> None:
+        if self._verified and self._is_connected():
+            return
         try:
             async with asyncio.timeout(timeout_s):
-                while True:
-                    state = self._channel.get_state(try_to_connect=True)
-                    if state == grpc.ChannelConnectivity.READY:
-                        return
-                    if state == grpc.ChannelConnectivity.SHUTDOWN:
-                        raise CallFailed(grpc.StatusCode.CANCELLED, "the channel is closed")
-                    # An attempt was refused a moment ago; gRPC makes the next one by itself. To
-                    # wait for that would be to wait while others could be asked: a refusal takes
-                    # so little time that nobody sees CONNECTING.
-                    if state == grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-                        raise self._no_connection()
-                    await self._channel.wait_for_state_change(state)
+                await self._connect()
+                while self._pin.cluster_id and not self._verified:
+                    await self._join_verification()
+                    await self._connect()
         except TimeoutError:
             raise self._no_connection() from None
 
-    def _no_connection(self) -> CallFailed:
-        return CallFailed(grpc.StatusCode.UNAVAILABLE, f"no connection to {self._endpoint}")
+    def _is_connected(self) -> bool:
+        return self._channel.get_state() == grpc.ChannelConnectivity.READY
+
+    async def _connect(self) -> None:
+        while not self._closed:
+            state = self._channel.get_state(try_to_connect=True)
+            if state == grpc.ChannelConnectivity.READY:
+                self._failing_since = None
+                return
+            self._verified = False
+            if state != grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                wait_s = None if self._failing_since is None else _FAILING_WAIT_S
+                async with asyncio.timeout(wait_s):
+                    await self._channel.wait_for_state_change(state)
+                continue
+            now = asyncio.get_running_loop().time()
+            if self._failing_since is None:
+                self._failing_since = now
+            if now - self._failing_since < _REPLACE_AFTER_S:
+                # gRPC retries in the background. Meanwhile the caller can use another node.
+                raise self._no_connection()
+            self._failing_since = now
+            await self._replace()
+        raise CallFailed(grpc.StatusCode.CANCELLED, "the channel is closed")
+
+    async def _replace(self) -> None:
+        """Drops the connection and the resolved addresses."""
+        old, self._channel = self._channel, _open(self._endpoint)
+        self._calls = {}
+        self._verified = False
+        await old.close()
+
+    async def _join_verification(self) -> None:
+        """Concurrent callers share one request, which outlives their timeouts."""
+        task = self._verification
+        if task is None or task.done():
+            name = f"cluster id of {self._endpoint}"
+            task = self._verification = self._tasks.start(self._verify(), name=name)
+        await asyncio.wait([task])
+        if not task.cancelled() and (failure := task.result()) is not None:
+            raise CallFailed(failure.code, failure.details, failure.trailers)
+
+    async def _verify(self) -> CallFailed | None:
+        """Asks the node for its cluster id. Returns why the node cannot be used, if it cannot."""
+        try:
+            # Without the header, nodes of every version answer with their own id.
+            response = await self._unary(
+                GET_METADATA, GetMetadataRequest(), _HANDSHAKE_TIMEOUT_S, None
+            )
+            self._pin.check(self._endpoint, response.cluster_id)
+        except CallFailed as failure:
+            if WRONG_CLUSTER_TRAILER in failure.trailers and not self._closed:
+                await self._replace()  # the name may resolve to the right cluster next time
+            if failure.code == grpc.StatusCode.ABORTED:
+                return CallFailed(failure.code, failure.details, failure.trailers)
+            return self._no_connection(f": {failure.details}")
+        self._verified = bool(response.cluster_id)
+        return None if self._verified else self._no_connection(": it has not joined a cluster yet")
+
+    def _call_failed(self, code: grpc.StatusCode, trailers: Metadata) -> None:
+        # gRPC may reconnect before `ready` is called again, which would then miss the change.
+        if code == grpc.StatusCode.UNAVAILABLE or WRONG_CLUSTER_TRAILER in trailers:
+            self._verified = False
+
+    def _no_connection(self, cause: str = "") -> CallFailed:
+        details = f"no connection to {self._endpoint}{cause or proxy_hint(self._endpoint)}"
+        return CallFailed(grpc.StatusCode.UNAVAILABLE, details)
 
     async def unary(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
+        return await self._unary(method, request, timeout_s, self._pin.metadata)
+
+    async def _unary(
+        self, method: Method[Q, R], request: Q, timeout_s: float, metadata: Metadata | None
+    ) -> R:
         call = self._calls.get(method.path)
         if call is None:
             call = self._calls[method.path] = self._channel.unary_unary(
@@ -73,9 +168,10 @@ class GrpcChannel:
                 response_deserializer=method.decode_response,
             )
         try:
-            response: R = await call(request, timeout=timeout_s)
+            response: R = await call(request, timeout=timeout_s, metadata=metadata)
             return response
         except grpc.aio.AioRpcError as error:
+            self._call_failed(error.code(), _pairs(error.trailing_metadata()))
             raise _failure(error) from None
         except grpc.aio.UsageError as error:
             raise CallFailed(grpc.StatusCode.CANCELLED, str(error)) from None
@@ -91,7 +187,7 @@ class GrpcChannel:
             request_serializer=method.encode_request,
             response_deserializer=method.decode_response,
         )
-        return _Responses(call(request))
+        return _Responses(call(request, metadata=self._pin.metadata), self._call_failed)
 
     def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]:
         call = self._channel.stream_stream(
@@ -99,15 +195,18 @@ class GrpcChannel:
             request_serializer=method.encode_request,
             response_deserializer=method.decode_response,
         )
-        return _Requests[Q, R](call())
+        return _Requests[Q, R](call(metadata=self._pin.metadata), self._call_failed)
 
     async def close(self) -> None:
+        self._closed = True
         await self._channel.close()
+        await self._tasks.close()
 
 
 class _Responses(Generic[R]):
-    def __init__(self, call: Any) -> None:
+    def __init__(self, call: Any, on_failure: Callable[[grpc.StatusCode, Metadata], None]) -> None:
         self._call = call
+        self._on_failure = on_failure
 
     def __aiter__(self) -> Self:
         return self
@@ -122,8 +221,10 @@ class _Responses(Generic[R]):
             if code == grpc.StatusCode.OK:
                 raise StopAsyncIteration
             details, trailers = await call.details(), await call.trailing_metadata()
+            self._on_failure(code, _pairs(trailers))
             raise CallFailed(code, details or "", _pairs(trailers))
         except grpc.aio.AioRpcError as error:
+            self._on_failure(error.code(), _pairs(error.trailing_metadata()))
             raise _failure(error) from None
         except asyncio.CancelledError:
             # grpc.aio raises this too when the call itself was cancelled: tell the two apart.
@@ -154,6 +255,11 @@ class _Requests(_Responses[R], Generic[Q, R]):
             await self._call.done_writing()
         except grpc.aio.AioRpcError as error:
             raise _failure(error) from None
+
+
+def _open(endpoint: str) -> grpc.aio.Channel:
+    use_proxy = ("grpc.enable_http_proxy", int(not is_loopback(endpoint)))
+    return grpc.aio.insecure_channel(endpoint, options=(*_OPTIONS, use_proxy))
 
 
 def _task_is_cancelled() -> bool:
