@@ -181,7 +181,11 @@ class LocalNode:
         assert self._process is not None, f"node {self.node_id} was never started"
         if not self.is_running:
             raise self._unexpected_end()
-        options = (("grpc.initial_reconnect_backoff_ms", 20), ("grpc.max_reconnect_backoff_ms", 50))
+        options = (
+            ("grpc.initial_reconnect_backoff_ms", 20),
+            ("grpc.max_reconnect_backoff_ms", 50),
+            ("grpc.enable_http_proxy", 0),
+        )
         descriptor = os.pidfd_open(self._process.pid)
         loop = asyncio.get_running_loop()
         try:
