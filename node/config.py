@@ -13,6 +13,7 @@ orchestrators put their own there (QUORUMQ_SERVICE_HOST), and clients read QUORU
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import os
 import tomllib
@@ -24,6 +25,7 @@ from typing import Any
 from node.config_values import (
     ValueRefused,
     parse_bytes,
+    parse_duration_ms,
     parse_endpoint,
     parse_number,
     parse_path,
@@ -74,6 +76,19 @@ def _number(default: int, meaning: str, *, least: int = 1) -> Any:
     return _setting(default, parse_number(least), meaning)
 
 
+def _duration(default_ms: int, meaning: str, *, least: int = 1) -> Any:
+    return _setting(default_ms, parse_duration_ms(least), meaning)
+
+
+def _parse_keyword(value: object) -> str:
+    return parse_text(value).strip().lower()
+
+
+def _parse_log_level(value: object) -> str:
+    level = _parse_keyword(value)
+    return "warning" if level == "warn" else level
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
     """Checked and complete: raises ConfigError when its values contradict each other. Endpoints
@@ -115,11 +130,11 @@ class NodeConfig:
     )
 
     # --- logs
-    log_format: str = _text("json", "`json` or `console`")
-    log_level: str = _text("info", "`debug`, `info`, `warning` or `error`")
+    log_format: str = _setting("json", _parse_keyword, "`json` or `console`")
+    log_level: str = _setting("info", _parse_log_level, "`debug`, `info`, `warning` or `error`")
 
     # --- time
-    tick_ms: int = _number(50, "length of a tick, the unit of the next three settings", least=5)
+    tick_ms: int = _duration(50, "length of a tick, the unit of the next three settings", least=5)
     election_ticks: int = _number(
         10, "a leader that is silent for this long, or up to twice as long, is replaced", least=4
     )
@@ -127,23 +142,23 @@ class NodeConfig:
     quiesce_ticks: int = _number(
         4, "a partition that is idle for this long stops its clocks; 0 = never", least=0
     )
-    dead_after_ms: int = _number(
+    dead_after_ms: int = _duration(
         30_000,
         "a node that is silent for this long may be removed, or replaced by an empty one with its"
         " id; the same on all nodes",
         least=1_000,
     )
-    clock_skew_ms_max: int = _number(
+    clock_skew_ms_max: int = _duration(
         500, "a leader whose clock is further from the nodes' median does not use its own clock"
     )
-    grace_ms: int = _number(
+    grace_ms: int = _duration(
         10_000,
         "longest time that a node that stops takes to hand leaderships over and to end calls",
     )
-    retention_interval_ms: int = _number(
+    retention_interval_ms: int = _duration(
         5_000, "time between two checks for records to trim", least=10
     )
-    flush_slow_ms: int = _number(
+    flush_slow_ms: int = _duration(
         1_500, "a leader whose disk takes longer to flush hands its leaderships over"
     )
 
@@ -278,12 +293,25 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
     return {name: value for name, value in named.items() if value}
 
 
+def _decode(data: bytes) -> str:
+    """Decodes UTF-8, or UTF-16 with a byte order mark, and normalizes line endings."""
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    if not is_utf16 and (nul := data.find(0)) >= 0:  # probably UTF-16 without a mark
+        raise UnicodeDecodeError("utf-8", data, nul, nul + 1, "NUL byte")
+    text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
+    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
 def _read_file(path: Path) -> Mapping[str, object]:
     try:
-        content = tomllib.loads(path.read_text())
+        content = tomllib.loads(_decode(path.read_bytes()))
     except OSError as error:
         raise ConfigError("config", f"cannot read {path}: {error.strerror}") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        problem = f"line {line} is not valid {error.encoding.upper()}; save the file as UTF-8"
+        raise ConfigError("config", f"{path} is not TOML: {problem}") from error
+    except tomllib.TOMLDecodeError as error:
         raise ConfigError("config", f"{path} is not TOML: {error}") from error
     known = [setting.name for setting in SETTINGS]
     unknown = [key for key in content if key not in known]
