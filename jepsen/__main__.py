@@ -1,7 +1,6 @@
 """`python -m jepsen run --workload log --nemesis kill,partition --seconds 60`
 
-Exit codes: 0 nothing is wrong with what clients saw; 1 something is; 2 nobody can tell, or the run
-could not be done as asked.
+Exit codes: 0 if the history is valid, 1 if it is invalid, 2 if the run or check was incomplete.
 """
 
 from __future__ import annotations
@@ -31,23 +30,33 @@ from jepsen.workloads.workload import LIBRARY, STUBS, WorkloadOptions
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def cli() -> None:
-    """Break a real cluster, and judge what its clients saw."""
+    """Inject faults into a real cluster and check the clients' history."""
 
 
 @cli.command("run")
 @click.option("--workload", type=click.Choice(list(WORKLOADS)), default="log", show_default=True)
-@click.option("--nemesis", default="", help=f"NAME[:TARGET],…  Names: {', '.join(nemeses.names())}")
+@click.option(
+    "--nemesis", default="", help=f"Faults, as NAME[:TARGET],… Names: {', '.join(nemeses.names())}"
+)
 @click.option("--nodes", type=click.IntRange(1, 9), default=5, show_default=True)
 @click.option("--seconds", type=click.FloatRange(min=1), default=60.0, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option("--client", type=click.Choice([LIBRARY, STUBS]), default=LIBRARY, show_default=True)
-@click.option("--rate", type=click.FloatRange(min=1), default=1500.0, show_default=True)
+@click.option(
+    "--rate",
+    type=click.FloatRange(min=1),
+    default=1500.0,
+    show_default=True,
+    help="Operations per second across all clients.",
+)
 @click.option("--partitions", type=click.IntRange(1, 100), default=5, show_default=True)
 @click.option("--replication-factor", type=click.IntRange(1, 7), default=3, show_default=True)
 @click.option("--set", "settings", multiple=True, metavar="NAME=VALUE", help="A node setting.")
-@click.option("--keep-data", is_flag=True, help="Leave the nodes' folders.")
-@click.option("--variant", default="", help="A wrong one, see `variants`.")
-@click.option("--folder", type=click.Path(path_type=Path), help="Of this run. [results/jepsen/…]")
+@click.option("--keep-data", is_flag=True, help="Keep the nodes' data directories.")
+@click.option("--variant", default="", help="Inject this bug; see `variants`.")
+@click.option(
+    "--folder", type=click.Path(path_type=Path), help="Output directory. [results/jepsen/…]"
+)
 def run_command(
     workload: str,
     nemesis: str,
@@ -63,7 +72,7 @@ def run_command(
     variant: str,
     folder: Path | None,
 ) -> int:
-    """One run: a new cluster, clients at work, and faults."""
+    """Run one workload with faults on a new cluster."""
     options = RunOptions(
         workload=workload,
         nemeses=[name for name in nemesis.split(",") if name],
@@ -93,29 +102,29 @@ def run_command(
 @cli.command("suite")
 @click.argument("name", type=click.Choice(list(SUITES)))
 @click.argument("numbers", nargs=-1, type=click.IntRange(min=1), metavar="[NUMBER]…")
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the first run.")
-@click.option("--seconds", type=click.FloatRange(min=1), help="Of each run. [the suite's own]")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed of the first run.")
+@click.option("--seconds", type=click.FloatRange(min=1), help="Override the duration of each run.")
 def suite_command(name: str, numbers: tuple[int, ...], seed: int, seconds: float | None) -> int:
-    """Run all mixes of a suite, one after the other, or those with these numbers."""
+    """Run a suite, or only the runs with the given numbers."""
     if numbers and (last := len(SUITES[name][1])) < max(numbers):
-        raise click.UsageError(f"the suite {name} has {last} mixes")
+        raise click.UsageError(f"the suite {name} has {last} runs")
     return run_suite(name, numbers, seed=seed, seconds=seconds)
 
 
 @cli.command("variants")
 @click.argument("names", nargs=-1, metavar="[NAME]…")
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the first run.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed of the first run.")
 @click.option("--seconds", type=click.FloatRange(min=1), default=60.0, show_default=True)
 def variants_command(names: tuple[str, ...], seed: int, seconds: float) -> int:
-    """Test the tests: run wrong variants of quorumq, which have to be called invalid."""
+    """Verify that the checkers detect deliberately injected bugs."""
     return catch(names, seconds=seconds, seed=seed)
 
 
 @cli.command("check")
 @click.argument("folder", metavar="RUN", type=click.Path(exists=True, path_type=Path))
-@click.option("--edn", is_flag=True, help="Write the history for Jepsen's own checkers, too.")
+@click.option("--edn", is_flag=True, help="Also export the history for Jepsen's own checkers.")
 def check_command(folder: Path, edn: bool) -> int:
-    """Judge the history of a run again."""
+    """Check the history of an existing run."""
     for path in write_edn(folder) if edn else ():
         print(path)
     return judge(folder)
@@ -124,7 +133,7 @@ def check_command(folder: Path, edn: bool) -> int:
 @cli.command("report")
 @click.argument("folder", metavar="RUN", type=click.Path(exists=True, path_type=Path))
 def report_command(folder: Path) -> int:
-    """Write the page of a run that was judged before again."""
+    """Regenerate the HTML report of a checked run."""
     print(write_report(folder))
     return VALID
 

@@ -36,9 +36,9 @@ GAPS_MAX = 15
 EVENT_LETTERS_MAX = 400
 
 _MEANINGS = {
-    "valid": "Nothing that clients saw contradicts what quorumq promises.",
-    "invalid": "Clients saw what quorumq promises not to happen.",
-    "unknown": "Nobody can tell: something was not tested, or not looked at.",
+    "valid": "The history satisfies quorumq's guarantees.",
+    "invalid": "The history violates at least one of quorumq's guarantees.",
+    "unknown": "The result is inconclusive: the run or its checks were incomplete.",
 }
 
 
@@ -53,7 +53,7 @@ def write_report(run: Path) -> Path:
         _head(about, verdict),
         _cards(verdict, figures),
         _anomalies(verdict, figures, logs),
-        _section("What happened when", Timeline(figures, reigns).svg),
+        _section("Timeline", Timeline(figures, reigns).svg),
         _section(
             "Availability",
             _gaps(figures),
@@ -62,8 +62,8 @@ def write_report(run: Path) -> Path:
             _repairs(repairs(figures.faults)),
         ),
         _section("Operations", _operations(verdict, figures)),
-        _section("Warnings and errors of the nodes", _troubles(logs)),
-        _section("Again", _again(about)),
+        _section("Node warnings and errors", _troubles(logs)),
+        _section("Reproducing this run", _again(about)),
     ]
     style = STYLE.read_text(encoding="utf-8")
     title = escape(f"{verdict.verdict}: {run.name}")
@@ -98,9 +98,9 @@ def _cards(verdict: RunVerdict, figures: RunFigures) -> str:
     others = sum(verdict.counts.values()) - sum(verdict.counts.get(k, 0) for k in _COUNTED)
     cards = [
         ("operations", total("invoke"), ""),
-        ("done", total("ok"), ""),
-        ("refused", total("fail"), ""),
-        ("in doubt", total("info"), ""),
+        ("succeeded", total("ok"), ""),
+        ("failed", total("fail"), ""),
+        ("indeterminate", total("info"), ""),
         *([("records settled", settled, "")] if settled else []),
         *((kind, verdict.counts.get(kind, 0), "anomaly") for kind in _COUNTED),
         ("other anomalies", others, "anomaly"),
@@ -123,7 +123,7 @@ _COUNTED = ("lost", "duplicated")
 
 def _anomalies(verdict: RunVerdict, figures: RunFigures, logs: NodeLogs) -> str:
     parts = [f"<li>{escape(doubt)}</li>" for doubt in verdict.doubts]
-    doubts = _section("Not known", f"<ul>{''.join(parts)}</ul>") if parts else ""
+    doubts = _section("Incomplete checks", f"<ul>{''.join(parts)}</ul>") if parts else ""
     if not verdict.counts:
         return doubts
     found = []
@@ -164,7 +164,7 @@ def _event_text(event: HistoryEvent) -> str:
 def _gaps(figures: RunFigures) -> str:
     gaps = sorted(figures.gaps, key=_seconds, reverse=True)
     if not gaps:
-        return "<p>No partition kept a writer waiting for 50 ms.</p>"
+        return "<p>No partition was unavailable for 50 ms or more.</p>"
     rows = [
         (
             gap.partition,
@@ -175,9 +175,9 @@ def _gaps(figures: RunFigures) -> str:
         for gap in gaps[:GAPS_MAX]
     ]
     return (
-        "<p>The longest times in which somebody wrote to a partition and nobody got an "
-        "acknowledgement from it.</p>"
-    ) + _table(("partition", "from", "for", "faults meanwhile"), rows)
+        "<p>Longest outages: periods in which a partition had pending writes but acknowledged "
+        "none.</p>"
+    ) + _table(("partition", "start", "duration", "active faults"), rows)
 
 
 def _seconds(gap: Gap) -> float:
@@ -186,17 +186,17 @@ def _seconds(gap: Gap) -> float:
 
 def _failovers(found: dict[str, list[float]]) -> str:
     return _times(
-        "The same for partitions whose leader was hit by a fault that came alone. Less than 50 ms "
-        "counts as 0.",
-        "leaders hit",
+        "Failover time: the outage after a fault on a partition's leader. Overlapping faults are "
+        "excluded, and less than 50 ms counts as 0.",
+        "leaders affected",
         found,
     )
 
 
 def _repairs(found: dict[str, list[float]]) -> str:
     return _times(
-        "From the begin of a fault until every partition had all of its replicas again.",
-        "times",
+        "Recovery time: from the start of a fault until all partitions were fully replicated.",
+        "count",
         found,
     )
 
@@ -208,7 +208,7 @@ def _times(about: str, count: str, found: dict[str, list[float]]) -> str:
         (name, len(of), *(f"{percentile(sorted(of), share):.2f} s" for share in (0.5, 0.99, 1.0)))
         for name, of in sorted(found.items())
     ]
-    names = ("fault", count, "half within", "99 % within", "longest")
+    names = ("fault", count, "p50", "p99", "max")
     return f"<p>{about}</p>" + _table(names, rows)
 
 
@@ -226,9 +226,9 @@ def _steadiness(found: dict[str, Steadiness]) -> str:
         for name, of in sorted(found.items())
     ]
     return (
-        "<p>Leaders while the network was parted for long: when the last one changed, and the new "
-        "terms of the group that had most. Nodes are asked every second.</p>"
-    ) + _table(("fault", "times", "together", "last change after", "terms a minute"), rows)
+        "<p>Leader stability during long network partitions, sampled every second. The term rate "
+        "is the highest of any group.</p>"
+    ) + _table(("fault", "count", "total duration", "last leader change", "terms/min"), rows)
 
 
 def _operations(verdict: RunVerdict, figures: RunFigures) -> str:
@@ -240,8 +240,8 @@ def _operations(verdict: RunVerdict, figures: RunFigures) -> str:
             f"{percentile(latencies, s):,.1f} ms" if latencies else "" for s in (0.5, 0.99, 1.0)
         ]
         rows.append((f, *counts, *shares))
-    names = ("operation", "begun", "done", "refused", "in doubt", "half within", "99 % within")
-    return _table((*names, "longest"), rows)
+    names = ("operation", "invoked", "succeeded", "failed", "indeterminate", "p50", "p99")
+    return _table((*names, "max"), rows)
 
 
 def _troubles(logs: NodeLogs) -> str:
@@ -260,17 +260,17 @@ def _log_table(lines: Sequence[LogLine], lines_max: int) -> str:
         for line in lines[:lines_max]
     ]
     if not rows:
-        return "<p>No node said anything around that time.</p>"
+        return "<p>No log messages around that time.</p>"
     more = f"<p>and {len(lines) - lines_max:,} more</p>" if len(lines) > lines_max else ""
-    return _table(("time", "node", "level", "what it said"), rows, "log") + more
+    return _table(("time", "node", "level", "message"), rows, "log") + more
 
 
 def _again(about: dict[str, Any]) -> str:
     settings = " ".join(f"{name}={value}" for name, value in about["settings"].items()) or "none"
     return (
-        f"<pre>{escape(about['command'])}</pre><p>Settings of the nodes: {escape(settings)}. The "
-        "seed decides which faults come when; what the machine does in between, it does not. "
-        "<code>history.jsonl</code> beside this page has every operation.</p>"
+        f"<pre>{escape(about['command'])}</pre><p>Node settings: {escape(settings)}. The "
+        "seed fixes the fault schedule, but not process timing. "
+        "<code>history.jsonl</code> in this directory lists every operation.</p>"
     )
 
 

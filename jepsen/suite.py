@@ -74,7 +74,7 @@ SUITES = {
 }
 
 
-_HEAD = "| run | seed | verdict | done | in doubt | seconds |\n|---|---|---|---|---|---|"
+_HEAD = "| run | seed | verdict | succeeded | indeterminate | seconds |\n|---|---|---|---|---|---|"
 
 
 def run_suite(name: str, numbers: Sequence[int], *, seed: int, seconds: float | None = None) -> int:

@@ -37,8 +37,8 @@ class Timeline:
     @property
     def svg(self) -> str:
         about = (
-            f"{len(self._figures.faults)} faults in {self._ended - self._began:.0f} seconds, and "
-            "what became of rate, latency and leaders. The tables on this page have the figures."
+            f"{len(self._figures.faults)} faults in {self._ended - self._began:.0f} seconds, with "
+            "throughput, latency and leaders over time. The tables on this page have the figures."
         )
         return (
             f'<svg viewBox="0 0 {WIDTH} {self._y:g}" role="img" aria-label="{about}">'
@@ -49,19 +49,19 @@ class Timeline:
 
     def _draw_faults(self) -> None:
         figures = self._figures
-        self._heading("Faults", {"fault": "there", "starting": "healed, and nodes start again"})
+        self._heading("Faults", {"fault": "active", "starting": "nodes restarting"})
         names = list(dict.fromkeys(fault.name for fault in figures.faults))
         for name in names:
             self._label(name)
             for fault in figures.faults:
                 if fault.name == name:
                     if fault.recovered > fault.ended:
-                        title = f"nodes start again, until {fault.recovered:.1f} s"
+                        title = f"nodes restarting until {fault.recovered:.1f} s"
                         self._bar(fault.ended, fault.recovered, "starting", title)
                     self._bar(fault.began, fault.ended, "fault", describe(fault))
             self._y += LANE
         if figures.node_ends:
-            self._label("node ended by itself")
+            self._label("unplanned node exit")
             for seconds, what in figures.node_ends:
                 self._bar(seconds, seconds, "bad", f"{seconds:.1f} s: {json.dumps(what)}")
             self._y += LANE
@@ -70,8 +70,13 @@ class Timeline:
             self._y += LANE
 
     def _draw_rate(self) -> None:
-        kinds = {"written": "written", "settled": "settled", "info": "in doubt", "fail": "refused"}
-        self._heading("Done a second", kinds)
+        kinds = {
+            "written": "written",
+            "settled": "settled",
+            "info": "indeterminate",
+            "fail": "failed",
+        }
+        self._heading("Throughput (per second)", kinds)
         slices, width_s = self._slices(), self._figures.slice_s
         highest = max((n for _, part in slices for n in part.ends.values()), default=1) / width_s
         top, bottom = self._y, self._y + CHART
@@ -93,8 +98,8 @@ class Timeline:
 
     def _draw_latency(self) -> None:
         """On a logarithmic scale: half a millisecond matters as well as ten seconds."""
-        shares = {"max": ("slowest", 1.0), "p99": ("99 of 100", 0.99), "p50": ("half of them", 0.5)}
-        self._heading("Latency of writes", {name: text for name, (text, _) in shares.items()})
+        shares = {"max": 1.0, "p99": 0.99, "p50": 0.5}
+        self._heading("Write latency", {name: name for name in shares})
         slices = [(s, sorted(part.latencies)) for s, part in self._slices()]
         found = [(s, of) for s, of in slices if of]
         low = math.floor(math.log10(max(0.1, min((of[0] for _, of in found), default=1.0))))
@@ -108,14 +113,14 @@ class Timeline:
         for power in range(low, high + 1):
             ms = 10.0**power
             self._tick(scale(ms), f"{ms:g} ms" if ms < 1000 else f"{ms / 1000:g} s")
-        for name, (_, share) in shares.items():
+        for name, share in shares.items():
             for has_some, part in groupby(slices, key=lambda slice_: bool(slice_[1])):
                 if has_some:
                     self._line(name, [(s, scale(percentile(of, share))) for s, of in part])
         self._y = bottom
 
     def _draw_reigns(self, reigns: Sequence[Reign]) -> None:
-        self._heading("Leaders: node, and its term", {})
+        self._heading("Leaders (node, term)", {})
         groups = list(dict.fromkeys(reign.group for reign in reigns))
         for group in groups[:GROUPS_MAX]:
             self._label(group)
@@ -152,7 +157,7 @@ class Timeline:
             self._rect(x, top, max(width, 1), bottom - top, "band", "")
         if self._figures.looked_from >= 0:
             x = self._x(self._figures.looked_from)
-            title = "all is healed: every replica is read"
+            title = "final reads after all faults are healed"
             self._rect(x, top, WIDTH - RIGHT - x, bottom - top, "look", title)
         for seconds in self._ticks():
             self._parts.append(f'<path class="grid" d="M{self._x(seconds):g} {top:g}V{bottom:g}"/>')

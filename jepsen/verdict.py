@@ -29,8 +29,8 @@ class RunVerdict:
         """For people: the counts, and the first example of each kind."""
         ends = {kind: sum(of.get(kind, 0) for of in self.operations.values()) for kind in _TYPES}
         lines = [
-            f"{self.verdict}: {ends['invoke']:,} operations, {ends['ok']:,} done, "
-            f"{ends['fail']:,} not done, {ends['info']:,} in doubt"
+            f"{self.verdict}: {ends['invoke']:,} operations, {ends['ok']:,} succeeded, "
+            f"{ends['fail']:,} failed, {ends['info']:,} indeterminate"
         ]
         for kind, count in self.counts.items():
             example = next(anomaly for anomaly in self.anomalies if anomaly.kind == kind)
@@ -48,7 +48,7 @@ def check(run: Path) -> RunVerdict:
         findings = judge(read_history(run / "history.jsonl"), about["workload"])
     except (ValueError, KeyError, TypeError) as error:
         findings = Findings()
-        findings.doubt(f"the history can not be read: {error!r}")
+        findings.doubt(f"the history cannot be read: {error!r}")
     if error_text := about.get("error"):
         findings.doubt(f"the run ended early: {error_text}")
     operations: dict[str, dict[str, int]] = {}

@@ -54,7 +54,7 @@ class QueueChecker:
         for text in self._unread.values():
             findings.doubt(f"{text} could not be read to its end")
         if not self._has_drained:
-            findings.doubt("the queue was not drained, so nobody knows what was left in it")
+            findings.doubt("the queue was not drained, so its remaining records are unknown")
         self._judge_ends(findings)
         self._judge_dead_letters(findings)
         for again in self._holds.redelivered:

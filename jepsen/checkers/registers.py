@@ -96,7 +96,7 @@ def judge_register(register: object, calls: list[RegisterCall], findings: Findin
         bit = next(b for b, c in open_calls.items() if c is call)
         after = _answer(states, bit, open_calls)
         if after is None:
-            findings.doubt(f"register {register} has too many operations at a time to be judged")
+            findings.doubt(f"register {register} has too many concurrent operations to check")
             return
         if not after:
             values = " or ".join(sorted({str(value) for value, _ in states}))

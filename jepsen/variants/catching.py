@@ -19,7 +19,9 @@ from jepsen.verdict import read_verdict
 
 VARIANTS = {variant.name: variant for variant in (*REPLICATION, *DELIVERY)}
 RUNS_MAX = 3
-_HEAD = "| variant | what is wrong | run | found | runs | seconds |\n|---|---|---|---|---|---|"
+_HEAD = (
+    "| variant | injected bug | options | anomalies | runs | seconds |\n|---|---|---|---|---|---|"
+)
 
 
 def catch(names: Sequence[str], *, seconds: float, seed: int) -> int:
