@@ -5,8 +5,8 @@ machine.py    applies one command after the other
 producers.py  who produced what last: sequences, epochs, the window of known batches
 dedup.py      ids of stateless callers
 positions.py  how far stream subscriptions are
-queues.py     queue subscriptions; what changes one is in queue.py and queue_turn.py, what is known
-              of it in queue_state.py, queue_rows.py and offset_bits.py
+queues.py     queue subscriptions; queue.py implements one, with its input in queue_turn.py and its
+              data structures in queue_rows.py and offset_bits.py
 redrives.py   dead letters that go back, where they leave and where they arrive
 state.py      a frozen copy of it all, in segments
 retention.py  what is due: which records are too old or too many

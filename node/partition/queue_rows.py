@@ -20,6 +20,10 @@ from node.partition.state import FORMAT_VERSION, SegmentReader, UnknownFormat
 # Of each record that failed: memory on every replica.
 ATTEMPTS_KEPT, REASON_KEPT_MAX = 16, 200
 
+# A checkpoint writes blocks of rows: what changed is kept by block, since rows come and go by the
+# million between two checkpoints.
+ROWS_PER_BLOCK = 256
+
 
 @dataclass(slots=True)
 class Session:

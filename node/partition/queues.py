@@ -23,6 +23,7 @@ from node.partition.holes import Hole, Holes
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import (
+    ROWS_PER_BLOCK,
     DeadLetters,
     Lease,
     QueueCounts,
@@ -33,7 +34,6 @@ from node.partition.queue_rows import (
     encode_rows,
     encode_sessions,
 )
-from node.partition.queue_state import ROWS_PER_BLOCK
 from node.partition.state import FORMAT_VERSION, FrozenSegment, UnknownFormat, check_version
 
 _PREFIX = b"queues/"

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from node.partition.queue_rows import Waiting
-from node.partition.queue_state import ROWS_PER_BLOCK, QueueState
+from node.partition.queue_rows import ROWS_PER_BLOCK, Waiting
 
 _OFFSETS_MAX = 4_096  # from the first to the last record of a row
 _NEWEST = 256  # ids of rows that may be joined: every replica has to find the same ones
@@ -20,36 +19,41 @@ _Fate = tuple[int, ...]
 
 
 class RetryRows:
-    """In one turn of a queue. `rows_max`: see QueueTurn."""
+    """Merges failed records into a queue's waiting rows once there are `rows_max` of them.
 
-    def __init__(self, queue: QueueState, rows_max: int) -> None:
-        self._queue = queue
-        self._is_off = not rows_max or len(queue.waiting) < rows_max
+    An instance serves one turn and updates the queue's `waiting` and `changed_blocks` in place.
+    """
+
+    def __init__(
+        self, waiting: dict[int, Waiting], changed_blocks: dict[int, None], rows_max: int
+    ) -> None:
+        self._waiting = waiting
+        self._changed_blocks = changed_blocks
+        self._is_off = not rows_max or len(waiting) < rows_max
         self._rows: dict[_Fate, int] | None = None
 
-    def join(self, failed: Waiting, now_ms: int) -> bool:
+    def join(self, failed: Waiting, now_ms: int, next_id: int) -> bool:
         """Put its records into a row that is there. Where there is none, and there are many, what
         it keeps of its attempts goes, so that others can join it."""
         if self._is_off or failed.due_at_ms <= now_ms:
             return False
-        queue = self._queue
         if self._rows is None:
-            newest = range(max(1, queue.next_id - _NEWEST), queue.next_id)
-            rows = ((row_id, queue.waiting.get(row_id)) for row_id in newest)
+            newest = range(max(1, next_id - _NEWEST), next_id)
+            rows = ((row_id, self._waiting.get(row_id)) for row_id in newest)
             self._rows = {_fate(row): row_id for row_id, row in rows if row and _is_shared(row)}
         fate = _fate(failed)
         row_id = self._rows.get(fate, 0)
-        row = queue.waiting.get(row_id)
+        row = self._waiting.get(row_id)
         if row is not None:
             first = min(row.base_offset, failed.base_offset)
             bits = row.bits << (row.base_offset - first)
             bits |= failed.bits << (failed.base_offset - first)
             if bits.bit_length() <= _OFFSETS_MAX:
-                queue.waiting[row_id] = replace(row, base_offset=first, bits=bits)
-                queue.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+                self._waiting[row_id] = replace(row, base_offset=first, bits=bits)
+                self._changed_blocks[row_id // ROWS_PER_BLOCK] = None
                 return True
         failed.history = replace(failed.history, attempts=())
-        self._rows[fate] = queue.next_id  # it will be this one
+        self._rows[fate] = next_id  # it will be this one
         return False
 
 
