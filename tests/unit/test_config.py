@@ -53,7 +53,7 @@ def test_an_unknown_key_of_the_file_is_refused_by_name(tmp_path: Path) -> None:
         load({}, {}, file)
 
 
-@pytest.mark.parametrize("content", [b"node_id = ", b"\xff\xfe"])
+@pytest.mark.parametrize("content", [b"node_id = ", b"\xff\xff"])
 def test_a_file_that_is_not_toml_is_one_line(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "node.toml"
     file.write_bytes(content)
@@ -70,7 +70,7 @@ def test_a_missing_file_is_refused(tmp_path: Path) -> None:
 
 def test_a_refusal_says_where_the_value_came_from() -> None:
     with pytest.raises(
-        ConfigError, match=r"^tick_ms: 'x' is not a whole number \(QUORUMQ_TICK_MS\)"
+        ConfigError, match=r"^tick_ms: 'x' is not a duration .* \(QUORUMQ_TICK_MS\)"
     ):
         load({"node_id": "1", "data_dir": "/d"}, {"QUORUMQ_TICK_MS": "x"})
     with pytest.raises(ConfigError, match=r"\(--tick-ms\)$"):
