@@ -4,7 +4,7 @@ the one that the simulator runs with. tests/conformance holds both to the same b
     Engine        an ordered store of bytes on one disk       node/storage/engine.py
     LogStore      one group's log and hard state in it        node/storage/raft_log.py
     SnapshotStore one group's durable checkpoint in it        node/storage/checkpoints.py
-    Machine       what the entries of a group mean            node/partition_store.py, controller
+    Machine       what the entries of a group mean            node/replica/store.py, controller
     Transport     messages between nodes                      cluster/transport.py
     Clock         wall and monotonic milliseconds             node/server.py
 

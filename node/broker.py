@@ -4,8 +4,8 @@ stores and does for partitions. server.py gives it the real ones, the simulator 
     start: place in a cluster -> controller's replica -> partitions as the catalog says
     stop:  refuse new work -> hand every leadership over -> end
 
-Background work, each a task of its own: opening and deleting replicas (node/local_replicas.py),
-maintenance of partition leaders (node/leader_maintenance.py), room for new data.
+Background work, each a task of its own: opening and deleting replicas (node/replica/local.py),
+maintenance of partition leaders (node/replica/maintenance.py), room for new data.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.interfaces import LogStore, SnapshotStore, StorageError
 from cluster.tasks import TaskGroup
 from node.config import default_of
-from node.leader_maintenance import LeaderMaintenance
-from node.local_replicas import LocalReplica, LocalReplicas
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_codec import CATALOG_CODEC
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topic_settings import settings_of_number
-from node.metrics import NodeCounters
-from node.partition_store import PartitionStore
+from node.observability.counters import NodeCounters
+from node.replica.local import LocalReplica, LocalReplicas
+from node.replica.maintenance import LeaderMaintenance
+from node.replica.store import PartitionStore
 from node.storage.checkpoints import CheckpointStore
 from node.storage.raft_log import RaftLog
 from node.storage.reclaim import Reclaimer, ReclaimOptions

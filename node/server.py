@@ -38,26 +38,28 @@ from cluster.interfaces import (
 from cluster.peer_server import PeerServer
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
-from node import collector, logs, startup
+from node import startup
 from node.broker import Broker, BrokerOptions
 from node.config import NodeConfig
-from node.disk_watch import DiskWatch
-from node.exposition import MetricsServer, Sources
-from node.health import Health
 from node.metadata.catalog_access import shown
 from node.metadata.topic_settings import FEATURE_LEVEL
-from node.metrics import NodeCounters, watch_loop
+from node.observability import logs
+from node.observability.counters import NodeCounters, watch_loop
+from node.observability.exposition import MetricsServer, Sources
+from node.observability.health import Health
 from node.partition.commands import NewerMachineVersion
 from node.produce.service import ProduceLimits
 from node.protocols.connection_limit import client_connections_max, raise_open_files_limit
+from node.protocols.grpc.adapter import GrpcAdapter
 from node.protocols.grpc.binding import bind
+from node.protocols.grpc.ending import note_starters
 from node.protocols.grpc.options import server_options
-from node.rpc.ending import note_starters
+from node.replica import collector
 from node.rpc.errors import status_of
-from node.rpc.grpc_adapter import GrpcAdapter
 from node.rpc.peer_channel import PeerChannel, PeerServices
-from node.rpc.services import ServiceOptions, Services
+from node.services import ServiceOptions, Services
 from node.storage.checkpoints import CorruptCheckpoint
+from node.storage.disk_watch import DiskWatch
 from node.storage.engine import EngineSettings
 from node.storage.folder import FORMAT_VERSION, ROOM_TO_OPEN_BYTES, DataFolder, FolderLimits
 from node.storage.reclaim import ReclaimOptions

@@ -12,13 +12,13 @@ from heapq import nsmallest
 from itertools import islice
 from typing import NamedTuple
 
-from node.local_replicas import LocalReplica
 from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, History, Lease, Row, Waiting, within
-from node.partition_store import row_columns
-from node.produce.batches import records_of
+from node.records.batches import records_of
+from node.replica.local import LocalReplica
+from node.replica.store import row_columns
 from node.rpc.call import Deadline
 from node.v1 import command_pb2
 from quorumq.v1 import admin_pb2 as pb

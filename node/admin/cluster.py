@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import Protocol
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -17,9 +16,10 @@ from cluster.api import Cluster, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.partition_router import PartitionRouter
-from node.produce import ingest
+from node.records import ingest
 from node.rpc.call import Call, Deadline
 from node.rpc.fan_out import ask_all
+from node.storage.disk_watch import DiskRoom
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2, records_pb2
 
@@ -29,17 +29,6 @@ _DISK = peer_method("admin.disk", Empty, pb.NodeInfo)
 _CLUSTER_TIMEOUT_S = 3.0
 _NODE_TIMEOUT_S = 0.5
 _GROUPS_AT_ONCE = 1_000  # looked at before the loop gets its turn
-
-
-class DiskRoom(Protocol):
-    """Of the data folder's disk, as it is now. `full`: this node refuses appends."""
-
-    @property
-    def free_bytes(self) -> int: ...
-    @property
-    def total_bytes(self) -> int: ...
-    @property
-    def full(self) -> bool: ...
 
 
 class AdminCluster:

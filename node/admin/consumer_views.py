@@ -7,14 +7,14 @@ import asyncio
 from collections.abc import Iterable
 from heapq import nsmallest
 
-from node.consume.leader_link import FindQueue
-from node.consume.owners import PartitionOwners
-from node.consume.pulling import sessions_of
-from node.local_replicas import LocalReplica
+from node.consume.queue.leader.leader_link import FindQueue
+from node.consume.queue.session.pull import sessions_of
+from node.consume.stream.owners import PartitionOwners
 from node.metadata.partition_router import PartitionRouter
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_turn import SettlementOutcome
+from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
 from node.v1 import consume_pb2 as own
 from quorumq.v1 import admin_pb2 as pb

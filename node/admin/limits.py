@@ -7,17 +7,17 @@ from cluster.controller import model
 from node.admin.consumers import RELEASES_MAX
 from node.admin.records import CANCELS_MAX
 from node.consume.consumer_stream import WINDOW_RECORDS_MAX
-from node.consume.key_order import WAITING_RECORDS_MAX
-from node.consume.pulling import RECORDS_MAX as PULLED_RECORDS_MAX
-from node.consume.session import SETTLES_MAX
-from node.consume.settling import RANGES_MAX, SETTLEMENTS_MAX
+from node.consume.queue.scheduling.key_order import WAITING_RECORDS_MAX
+from node.consume.queue.session.pull import RECORDS_MAX as PULLED_RECORDS_MAX
+from node.consume.queue.session.session import SETTLES_MAX
+from node.consume.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
 from node.metadata import model as topic_model
 from node.metadata.subscription_settings import LEASED_RECORDS_MAX
 from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition import commands
 from node.partition.dedup import RECORDS_MAX as DEDUP_RECORDS_MAX
-from node.produce import ingest
-from node.produce.batches import SPLIT_RECORDS_MAX
+from node.records import ingest
+from node.records.batches import SPLIT_RECORDS_MAX
 
 # A "queue" is a queue subscription in one partition.
 QUEUE_LIMITS = {

@@ -8,13 +8,13 @@ import asyncio
 import heapq
 
 from cluster.api import Cluster, Group
-from node.local_replicas import LocalReplica
 from node.metadata.partition_router import PartitionRouter, propose
 from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition.commands import Trim, Trimmed
-from node.partition_store import PartitionStore
-from node.produce.batches import cut
 from node.read.offsets import out_of_range
+from node.records.batches import cut
+from node.replica.local import LocalReplica
+from node.replica.store import PartitionStore
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import records_pb2

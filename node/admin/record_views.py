@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from node.admin.browsing import browse
-from node.consume.leader_link import FindQueue
-from node.local_replicas import LocalReplica
+from node.consume.queue.leader.leader_link import FindQueue
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition.commands import CancelRecords, RecordsCancelled
+from node.replica.local import LocalReplica
 from quorumq.v1 import admin_pb2 as pb
 
 

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from cluster.api import Cluster
-from node.admin.cluster import AdminCluster, DiskRoom
+from node.admin.cluster import AdminCluster
 from node.admin.consumer_views import ConsumerViews
 from node.admin.consumers import AdminConsumers
 from node.admin.leaders import AdminLeaders
@@ -18,13 +18,14 @@ from node.admin.records import AdminRecords
 from node.admin.subscription_views import SubscriptionViews
 from node.admin.subscriptions import AdminSubscriptions
 from node.admin.topics import AdminTopics
-from node.consume.leader_link import FindQueue
-from node.consume.owners import PartitionOwners
+from node.consume.queue.leader.leader_link import FindQueue
+from node.consume.stream.owners import PartitionOwners
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.service import MetadataService
 from node.read.offsets import Offsets
 from node.rpc.call import Call
+from node.storage.disk_watch import DiskRoom
 from quorumq import methods
 from quorumq.channel import Method
 

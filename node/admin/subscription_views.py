@@ -7,11 +7,11 @@ stored in between.
 
 from __future__ import annotations
 
-from node.consume.leader_link import FindQueue
-from node.local_replicas import LocalReplica
+from node.consume.queue.leader.leader_link import FindQueue
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition import commands
-from node.partition.queue import Queue
+from node.replica.local import LocalReplica
+from node.replica.progress import progress_of
 from node.rpc.errors import RequestRefused, of_reply
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2 as messaging
@@ -52,16 +52,16 @@ class SubscriptionViews:
         await local.group.read_index()
         machine, subscription_id = local.store.machine, request.name
         if machine.positions.get(subscription_id) or machine.queues.get(subscription_id):
-            return seen(local, subscription_id)
+            return progress_of(local, subscription_id)
         position = _start_offset(local, request.start)
         if request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
             await self._router.ensure_machine_version(local, 2)
             open_queue = commands.OpenQueue(local.store.stamp(), subscription_id, position)
             local.moves_back()
             await propose(local, open_queue)
-            return seen(local, subscription_id)
+            return progress_of(local, subscription_id)
         await _commit(local, subscription_id, position)
-        return seen(local, subscription_id)
+        return progress_of(local, subscription_id)
 
     async def _seek(
         self, local: LocalReplica, request: pb.SeekRequest
@@ -136,7 +136,7 @@ async def _describe(
     local: LocalReplica, request: pb.DescribeSubscriptionRequest
 ) -> pb.SubscriptionPartition:
     await local.group.read_index()
-    return seen(local, request.name)
+    return progress_of(local, request.name)
 
 
 async def _forget(
@@ -156,43 +156,3 @@ def _start_offset(local: LocalReplica, start: messaging.StartPosition) -> int:
             return local.store.offset_appended_at(start.time_ms)
         case _:
             return local.store.machine.next_offset
-
-
-def seen(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPartition:
-    """A partition without a position counts as read from its first record."""
-    machine = local.store.machine
-    queue = machine.queues.get(subscription_id)
-    if queue is not None:
-        return _seen_queue(local, queue)
-    known = machine.positions.get(subscription_id)
-    position = known.position if known is not None else machine.first_offset
-    owner = machine.positions.owners.get(subscription_id)
-    backlog = machine.count_records(position, machine.shared_end)
-    # Behind them may be some that came back to another subscription.
-    row = local.store.find(machine.live_offset(position)) if backlog else None
-    age_ms = local.store.stamp().wall_time_ms - row.append_time_ms if row is not None else 0
-    return pb.SubscriptionPartition(
-        partition=local.partition,
-        ack_floor=position,
-        backlog_records=backlog,
-        oldest_unsettled_ms=max(0, age_ms),
-        session_id=owner.session_id if owner is not None else "",
-        generation=known.generation if known is not None else 0,
-        next_offset=machine.next_offset,
-    )
-
-
-def _seen_queue(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartition:
-    machine = local.store.machine
-    now_ms = local.store.stamp().wall_time_ms
-    oldest = local.store.find(queue.settled.floor)
-    return pb.SubscriptionPartition(
-        partition=local.partition,
-        ack_floor=queue.settled.floor,
-        backlog_records=queue.backlog_records(machine.next_offset),
-        leased_records=queue.leased_records,
-        delayed_records=queue.delayed_records,
-        dead_lettering_records=queue.dead_letter_records,
-        oldest_unsettled_ms=max(0, now_ms - oldest.append_time_ms) if oldest is not None else 0,
-        next_offset=machine.next_offset,
-    )

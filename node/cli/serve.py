@@ -13,8 +13,9 @@ from typing import Any
 import click
 import uvloop
 
-from node import config, logs, startup
+from node import config, startup
 from node.cli import failures
+from node.observability import logs
 
 # Set by node/local_cluster.py to its own process id: the node then dies with it.
 PARENT_VARIABLE = "QUORUMQ_LAUNCHER_PID"

@@ -18,14 +18,14 @@ from dataclasses import dataclass
 
 from cluster.controller import commands as c
 from cluster.tasks import TaskGroup
-from node.consume.leading import Leading
 from node.consume.passing_time import passing_ms
-from node.local_replicas import LocalReplica
+from node.consume.queue.leader.registry import DispatcherRegistry
 from node.metadata import commands as t
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.subscription_settings import IDLE_EXPIRY_MS_MAX, idle_expiry_ms
+from node.replica.local import LocalReplica
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_all
@@ -53,7 +53,11 @@ class IdleSubscriptions:
     """One per node."""
 
     def __init__(
-        self, router: PartitionRouter, access: CatalogAccess, leading: Leading, tasks: TaskGroup
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        leading: DispatcherRegistry,
+        tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._access = access

@@ -8,38 +8,38 @@ from functools import partial
 
 from cluster.api import Platform
 from cluster.tasks import TaskGroup
-from node.admin.cluster import DiskRoom
 from node.consume.consumer_stream import (
     ConsumerStream,
     ConsumeStreamCall,
     check_session_timeout,
     checked_window,
 )
-from node.consume.dead_letters import DeadLetterMover
+from node.consume.dead_letters.mover import DeadLetterMover
+from node.consume.dead_letters.redrive_coordinator import RedriveCoordinator
+from node.consume.dead_letters.redriver import Redriver
 from node.consume.idle_subscriptions import IdleSubscriptions
-from node.consume.leading import Leading
-from node.consume.node_link import LinkStream
-from node.consume.owners import PartitionOwners
-from node.consume.pulling import Pulling, pull_request, sessions_of
-from node.consume.receipts import subscription_of
-from node.consume.redriver import Redriver
-from node.consume.redriving import Redriving
-from node.consume.session import ConsumeSession
-from node.consume.settling import Settling
-from node.consume.stream_session import StreamSession
+from node.consume.queue.leader.registry import DispatcherRegistry
+from node.consume.queue.receipts import subscription_of
+from node.consume.queue.session.node_link import LinkStream
+from node.consume.queue.session.pull import PullService, pull_request, sessions_of
+from node.consume.queue.session.session import ConsumeSession
+from node.consume.queue.session.settlements import SettlementForwarder
+from node.consume.stream.owners import PartitionOwners
+from node.consume.stream.session import StreamSession
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, no_partition
 from node.metadata.subscription_settings import QueueSettings, check_lease, queue_settings
-from node.metrics import NodeCounters
-from node.produce.ingest import PRIORITY_MAX
+from node.observability.counters import NodeCounters
 from node.read.positions import PositionService
 from node.read.request import accepts_zstd, check_message_bytes
 from node.read.service import ReadService
+from node.records.ingest import PRIORITY_MAX
 from node.rpc.call import HOLD_S, Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from node.rpc.methods import FORWARDED_CONSUME
 from node.rpc.peer_channel import NodeChannels
+from node.storage.disk_watch import DiskRoom
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
@@ -48,7 +48,7 @@ SESSION_TIMEOUT_MS = 30_000
 NAME_BYTES_MAX = 200
 
 
-class Consuming:
+class ConsumeService:
     """One per node."""
 
     def __init__(
@@ -72,7 +72,7 @@ class Consuming:
         self._random = platform.random
         self._clock = platform.clock
         self._dead_letters = DeadLetterMover(router, tasks, disk)
-        self.leading = Leading(
+        self.leading = DispatcherRegistry(
             router=router,
             settings_of=self._settings_of,
             random=platform.random,
@@ -80,9 +80,9 @@ class Consuming:
             gave_up=self._dead_letters.move,
         )
         redriver = Redriver(router, access, tasks, disk, counters)
-        Redriving(router, access, redriver, tasks)
-        self._settling = Settling(router, self.leading)
-        self._pulling = Pulling(router, self.leading)
+        RedriveCoordinator(router, access, redriver, tasks)
+        self._settling = SettlementForwarder(router, self.leading)
+        self._pulling = PullService(router, self.leading)
         self.owners = PartitionOwners(router, tasks)
         IdleSubscriptions(router, access, self.leading, tasks)
         self._reading = reading

@@ -30,11 +30,11 @@ from cluster.api import (
 )
 from cluster.controller import commands as c
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
-from node import codec
-from node.local_replicas import LocalReplica, LocalReplicas
 from node.metadata.catalog import TopicCatalog
 from node.metadata.model import Topic, is_topic_name
 from node.partition import commands
+from node.replica import codec
+from node.replica.local import LocalReplica, LocalReplicas
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, not_enabled, of_reply, refused_of
 from node.rpc.fan_out import ask_all

@@ -11,7 +11,7 @@ from functools import lru_cache
 
 from node.metadata.partition_router import full_name
 from node.metadata.record_filter import FILTER_BYTES_MAX, FilterError, record_filter
-from node.produce.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
+from node.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
 from node.rpc.errors import RequestRefused, check_within, not_enabled
 from node.rpc.field_masks import refuse_unknown_fields
 from quorumq.v1 import admin_pb2 as pb

@@ -13,7 +13,7 @@ from cluster.controller.model import REPLICATION_FACTOR_MAX
 from node.metadata.catalog import TopicCatalog
 from node.metadata.model import PARTITIONS_PER_TOPIC_MAX, Topic
 from node.partition import commands
-from node.produce.ingest import FEATURE_LEVELS, BatchLimits, features_at
+from node.records.ingest import FEATURE_LEVELS, BatchLimits, features_at
 from quorumq.v1 import admin_pb2 as pb
 
 FEATURE_LEVEL = len(FEATURE_LEVELS)  # the highest that this node supports
@@ -54,7 +54,7 @@ FIELDS = tuple(_RANGES)
 
 @dataclass(frozen=True, slots=True)
 class TopicSettings:
-    """node.leader_maintenance.MaintenanceSettings. 0 = no limit."""
+    """node.replica.maintenance.MaintenanceSettings. 0 = no limit."""
 
     limits: BatchLimits
     machine: commands.Settings

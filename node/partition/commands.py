@@ -69,7 +69,7 @@ class Reason(StrEnum):
     OFFSET_OUT_OF_RANGE = "OFFSET_OUT_OF_RANGE"
     FEATURE_NOT_ENABLED = "FEATURE_NOT_ENABLED"
     OPERATION_CONFLICT = "OPERATION_CONFLICT"
-    # Found out before anything is proposed (node/produce/ingest.py).
+    # Found out before anything is proposed (node/records/ingest.py).
     RECORD_TOO_LARGE = "RECORD_TOO_LARGE"
     BATCH_TOO_LARGE = "BATCH_TOO_LARGE"
     MALFORMED_BATCH = "MALFORMED_BATCH"

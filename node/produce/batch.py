@@ -17,8 +17,8 @@ from node.metadata.model import Topic
 from node.metadata.topic_settings import settings_of
 from node.partition import commands
 from node.partition.commands import Append, ProducerSequence
-from node.produce.batches import split_by_dedup_id
-from node.produce.ingest import BatchRefused, ingest
+from node.records.batches import split_by_dedup_id
+from node.records.ingest import BatchRefused, ingest
 from node.v1 import wire_pb2 as wire
 
 

@@ -18,18 +18,18 @@ from functools import partial
 
 from cluster.api import Leadership, ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import Engine
-from node import codec
-from node.admin.cluster import DiskRoom
-from node.local_replicas import LocalReplica
 from node.metadata.partition_router import PartitionRouter, topic_deleted
-from node.metrics import NodeCounters
+from node.observability.counters import NodeCounters
 from node.partition import commands
 from node.partition.commands import Append, Appended
 from node.produce.batch import Budget, ProducedBatch, State
-from node.produce.ingest import BatchRefused
 from node.produce.links import Links
 from node.produce.split_answer import SplitAnswer, results_of
+from node.records.ingest import BatchRefused
+from node.replica import codec
+from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused, of_reply, reason_of, refused_of
+from node.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
 from quorumq.errors import TRY_AGAIN, QuorumqError, Unreachable, unfinished
 from quorumq.v1 import errors_pb2 as pb

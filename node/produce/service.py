@@ -12,23 +12,23 @@ from functools import partial
 from cluster.api import RandomSource
 from cluster.interfaces import Engine
 from cluster.tasks import TaskGroup
-from node.admin.cluster import DiskRoom
 from node.config import default_of
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topic_settings import settings_of
-from node.metrics import NodeCounters
+from node.observability.counters import NodeCounters
 from node.partition.commands import ProducerSequence
 from node.produce.batch import Budget, ProducedBatch
-from node.produce.batches import PartitionShare, split_by_partition
-from node.produce.ingest import ENVELOPE_BYTES_MAX, NUMBER_MAX
 from node.produce.links import Links
-from node.produce.received import ReceivedProduce
 from node.produce.send_queue import SendQueue
 from node.produce.split_answer import Answer, SplitAnswer
 from node.produce.stream import ProduceSession, ProduceStreamCall, StreamRequest
+from node.records.batches import PartitionShare, split_by_partition
+from node.records.ingest import ENVELOPE_BYTES_MAX, NUMBER_MAX
 from node.rpc.call import HOLD_S, Call, Deadline
 from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request, refused_of
+from node.rpc.produce_request import ReceivedProduce
+from node.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
 
 

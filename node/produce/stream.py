@@ -7,7 +7,7 @@ import asyncio
 from collections import deque
 from typing import Protocol
 
-from node.metrics import NodeCounters
+from node.observability.counters import NodeCounters
 from node.produce.batch import Budget, ProducedBatch
 from node.rpc.call import Call
 from node.rpc.errors import RequestRefused, reason_of

@@ -1,1 +1,1 @@
-"""Protocol adapters. They translate requests and contain no broker logic."""
+"""Requests enter here. Each subpackage adapts one wire protocol to `node.api`."""

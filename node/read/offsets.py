@@ -10,13 +10,13 @@ import asyncio
 from collections.abc import Sequence
 from functools import partial
 
-from node.local_replicas import LocalReplica
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topic_settings import BYTES_LIMIT
-from node.partition_store import PartitionStore, StoredBatch
-from node.produce.batches import cut, first_created, records_of
-from node.produce.ingest import NUMBER_MAX
+from node.records.batches import cut, first_created, records_of
+from node.records.ingest import NUMBER_MAX
+from node.replica.local import LocalReplica
+from node.replica.store import PartitionStore, StoredBatch
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request, not_enabled
 from node.rpc.fan_out import ask_all

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from node.local_replicas import LocalReplica
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, propose
@@ -16,7 +15,8 @@ from node.partition.commands import (
     PositionCommitted,
     PositionsCommitted,
 )
-from node.produce.ingest import NUMBER_MAX
+from node.records.ingest import NUMBER_MAX
+from node.replica.local import LocalReplica
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request, of_reply
 from node.rpc.fan_out import ask_all

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from node.metadata.model import Topic
-from node.produce.ingest import NUMBER_MAX
 from node.read.offsets import check_start, check_time_by
+from node.records.ingest import NUMBER_MAX
 from node.rpc.errors import RequestRefused, bad_request, not_enabled
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb

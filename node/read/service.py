@@ -8,13 +8,13 @@ from contextlib import aclosing
 from functools import partial
 
 from node.metadata.partition_router import PartitionRouter
-from node.metrics import NodeCounters
+from node.observability.counters import NodeCounters
+from node.protocols.grpc.ending import end_call
 from node.read.budget import ReadBudget
 from node.read.offsets import Offsets
 from node.read.request import check_limits, check_partitions
 from node.read.session import ReadSession
 from node.rpc.call import Call, Deadline
-from node.rpc.ending import end_call
 from node.rpc.errors import RequestRefused, reason_of
 from node.rpc.peer_channel import NodeChannels
 from node.v1 import wire_pb2 as wire

@@ -19,15 +19,15 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from cluster.tasks import TaskGroup
-from node.local_replicas import LocalReplica
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
-from node.metrics import NodeCounters
+from node.observability.counters import NodeCounters
 from node.read.budget import BudgetShare, ReadBudget
 from node.read.local import Cursor, LocalSource, cut_delivery
 from node.read.offsets import Offsets
 from node.read.relay import RelaySource, relay_request
 from node.read.request import Taken
+from node.replica.local import LocalReplica
 from node.rpc.call import HOLD_S, Deadline
 from node.rpc.errors import RequestRefused, refused_of
 from node.rpc.peer_channel import NodeChannels

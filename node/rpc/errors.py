@@ -20,7 +20,7 @@ from cluster.api import (
 )
 from cluster.interfaces import StorageError
 from node.partition import commands
-from node.produce.ingest import BatchRefused
+from node.records.ingest import BatchRefused
 from quorumq.channel import CallFailed
 from quorumq.errors import BY_REASON, QuorumqError
 from quorumq.v1 import errors_pb2 as pb

@@ -6,7 +6,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from node.produce.received import received_call, received_message
+from node.rpc.produce_request import received_call, received_message
 from node.v1 import consume_pb2 as consume
 from node.v1 import forward_pb2 as forward
 from node.v1 import wire_pb2 as wire

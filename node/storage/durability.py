@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from cluster.interfaces import StorageError
-from node.metrics import FLUSH_BOUNDS, Histogram
+from node.observability.counters import FLUSH_BOUNDS, Histogram
 
 _log = logging.getLogger(__name__)
 

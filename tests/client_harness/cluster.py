@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from node.produce.ingest import BatchLimits, BatchRefused, ingest
+from node.records.ingest import BatchLimits, BatchRefused, ingest
 from node.rpc.call import Handler
 from quorumq import methods
 from quorumq.channel import Method

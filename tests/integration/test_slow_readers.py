@@ -1,5 +1,5 @@
 """Clients that open a Read and take nothing, over real connections: a node ends their calls when
-others wait for the memory, which takes more than gRPC offers (node/rpc/ending.py)."""
+others wait for the memory, which takes more than gRPC offers (node/protocols/grpc/ending.py)."""
 
 from __future__ import annotations
 

@@ -19,9 +19,9 @@ from random import Random
 
 from cluster.raft.state import RaftOptions
 from node.partition.commands import ADDRESSED
-from node.partition_store import row_features
 from node.produce.service import ProduceLimits
-from node.rpc.services import ServiceOptions
+from node.replica.store import row_features
+from node.services import ServiceOptions
 from tests.simulation.broker_faults import Faults
 from tests.simulation.callers import Caller, Mixed, Plain, Sequenced, Unary
 from tests.simulation.cluster import SimCluster, SimNode

@@ -21,12 +21,12 @@ from cluster.controller.model import MACHINE_VERSION
 from cluster.identity import Identity
 from cluster.interfaces import Receiver, Transport
 from node.broker import Broker, BrokerOptions
-from node.local_replicas import LocalReplica
 from node.metadata import commands as t
 from node.metadata.topic_settings import FEATURE_LEVEL
-from node.metrics import NodeCounters
+from node.observability.counters import NodeCounters
+from node.replica.local import LocalReplica
 from node.rpc.errors import status_of
-from node.rpc.services import ServiceOptions, Services
+from node.services import ServiceOptions, Services
 from quorumq.testing.in_process import InProcessNetwork, InProcessServer
 from tests.simulation.loop import SimClock
 from tests.simulation.memory_engine import MemoryEngine

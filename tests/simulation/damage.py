@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from node.local_replicas import LocalReplica
+from node.replica.local import LocalReplica
 from node.storage import keys
 from node.storage.log_meta import seal, unseal
 from tests.simulation.cluster import SimCluster, SimNode

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import grpc
 
-from node.consume.session import SETTLES_MAX
-from node.consume.settling import RANGES_MAX, SETTLEMENTS_MAX
+from node.consume.queue.session.session import SETTLES_MAX
+from node.consume.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
 from node.metadata import subscription_settings, topic_settings
 from quorumq.v1 import admin_pb2 as pb
 from tests.tidy.source import ROOT

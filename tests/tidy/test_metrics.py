@@ -12,10 +12,10 @@ from typing import Any
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
-from node.exposition import NodeCollector
 from node.metadata.catalog import TopicCatalog
-from node.metrics import FLUSH_BOUNDS, Histogram, NodeCounters
-from node.replica_metrics import replica_metrics
+from node.observability.counters import FLUSH_BOUNDS, Histogram, NodeCounters
+from node.observability.exposition import NodeCollector
+from node.observability.replica_metrics import replica_metrics
 from tests.tidy.source import ROOT
 
 # What follows a metric's name where it is read; a page calls a histogram as a whole by its name.

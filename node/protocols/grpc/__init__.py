@@ -1,1 +1,1 @@
-"""The gRPC server for clients."""
+"""Serves the broker API over gRPC."""

@@ -1,0 +1,178 @@
+"""Redrives as operations: the node that leads partition 0 of a dead-letter topic asks the leaders
+of its partitions, one after the other, to move the next dead letters (redriver.py).
+
+It keeps nothing that matters. How many an operation has moved is in the log of each partition, and
+what is allowed is told as a sum; so whoever takes over begins anew with the first partition and
+moves none too many.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass
+
+from cluster.controller import commands as c
+from cluster.controller.model import Operation, OperationKind, OperationState
+from cluster.tasks import TaskGroup
+from node.consume.dead_letters.mover import retry_after_s
+from node.consume.dead_letters.redriver import Redriver
+from node.metadata.catalog_access import CatalogAccess
+from node.metadata.model import Topic
+from node.metadata.partition_router import PartitionRouter
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused
+from node.v1 import consume_pb2 as pb
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import errors_pb2
+
+logger = logging.getLogger(__name__)
+
+_LOOK_S = 0.25
+_TELL_S = 1.0  # each time costs an entry of the controller's log
+_ASK_S = 10.0
+_STEP_RECORDS = 1_000
+
+
+@dataclass(slots=True)
+class _Progress:
+    """`moved`: in the partitions before the present one, and `here` in that one."""
+
+    moved: int = 0
+    here: int = 0
+    stuck_records: int = 0
+    stuck: errors_pb2.Error | None = None
+    trouble: str = ""
+    told_at: float = 0.0
+
+    @property
+    def count(self) -> int:
+        return self.moved + self.here
+
+
+class RedriveCoordinator:
+    """One per node."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        redriver: Redriver,
+        tasks: TaskGroup,
+    ) -> None:
+        self._router = router
+        self._access = access
+        self._redriver = redriver
+        self._tasks = tasks
+        self._running: dict[str, None] = {}  # operations that this node carries out
+        tasks.start(self._watch(), name="redrive operations")
+
+    async def _watch(self) -> None:
+        seen_version = 0
+        rows: list[Operation] = []
+        while True:
+            await asyncio.sleep(_LOOK_S)
+            catalog = self._access.catalog
+            if catalog.version != seen_version:
+                seen_version = catalog.version
+                running = catalog.running_operations()
+                rows = [row for row in running if row.kind == OperationKind.REDRIVE]
+            for row in rows:
+                topic = catalog.topic(row.owner)
+                if row.operation_id not in self._running and topic and self._is_mine(row, topic):
+                    self._running[row.operation_id] = None
+                    self._tasks.start(self._run(row, topic), name=f"redrive {row.operation_id}")
+
+    def _is_mine(self, row: Operation, topic: Topic) -> bool:
+        """It goes on, and here."""
+        known = self._access.catalog.operation(row.operation_id)
+        is_running = known is not None and known.state == OperationState.RUNNING
+        return is_running and self._router.led_here(topic.group_ids[0]) is not None
+
+    async def _run(self, row: Operation, topic: Topic) -> None:
+        wanted, progress = admin.RedriveRequest.FromString(row.arguments), _Progress()
+        try:
+            for group_id in topic.group_ids:
+                if not await self._empty(row, topic, group_id, wanted, progress):
+                    return
+                progress.moved, progress.here = progress.count, 0
+            await self._end(row, progress)
+        except RequestRefused as refused:  # of the controller: begun anew, by whoever leads then
+            logger.info("redrive %s goes on later: %s", row.operation_id, refused)
+        finally:
+            del self._running[row.operation_id]
+
+    async def _empty(
+        self,
+        row: Operation,
+        topic: Topic,
+        group_id: int,
+        wanted: admin.RedriveRequest,
+        progress: _Progress,
+    ) -> bool:
+        """Returns when all of the partition that is wanted was moved; False = it is not for this
+        node to go on."""
+        loop = asyncio.get_running_loop()
+        rate, left = wanted.records_per_s_max, wanted.max_records - progress.moved
+        position, failures, is_done = 0, 0, False
+        while not is_done and (left > progress.here or not wanted.max_records):
+            if not self._is_mine(row, topic):
+                return False
+            began_at, before = loop.time(), progress.here
+            count = min(_STEP_RECORDS, rate or _STEP_RECORDS)
+            if wanted.max_records:
+                count = min(count, left - progress.here)
+            request = pb.RedriveStepRequest(
+                operation=row.number,
+                wanted=row.arguments,
+                from_offset=position,
+                count_max=count if wanted.dry_run else progress.here + count,
+            )
+            try:
+                answer = await self._router.ask(
+                    group_id, self._redriver.step, request, Deadline(_ASK_S)
+                )
+            except RequestRefused as refused:
+                failures, progress.trouble = failures + 1, f"waits: {refused}"
+                await self._tell(row, progress)
+                await asyncio.sleep(retry_after_s(failures))
+                continue
+            failures, progress.trouble = 0, ""
+            position, is_done = answer.next_offset, answer.has_ended
+            progress.here = answer.count + (progress.here if wanted.dry_run else 0)
+            progress.stuck_records += answer.stuck_records
+            if answer.HasField("stuck_error"):
+                progress.stuck = progress.stuck or answer.stuck_error
+            await self._tell(row, progress)
+            if rate and not wanted.dry_run:
+                moved = min(progress.here - before, count)  # more, if others did before
+                await asyncio.sleep(moved / rate - (loop.time() - began_at))
+        return True
+
+    async def _tell(self, row: Operation, progress: _Progress, *, at_once: bool = False) -> None:
+        """Raises RequestRefused."""
+        now = asyncio.get_running_loop().time()
+        if at_once or now >= progress.told_at + _TELL_S:
+            progress.told_at = now
+            update = c.UpdateOperation(
+                operation_id=row.operation_id,
+                steps_done=progress.count,
+                steps_total=progress.count,
+                progress=progress.trouble[:200],
+            )
+            await self._access.command(lambda: update, c.Done, Deadline(_ASK_S))
+
+    async def _end(self, row: Operation, progress: _Progress) -> None:
+        """Raises RequestRefused."""
+        await self._tell(row, progress, at_once=True)
+        finish = c.FinishOperation(operation_id=row.operation_id, state=OperationState.SUCCEEDED)
+        if progress.stuck is not None:
+            reason = errors_pb2.Reason.Name(progress.stuck.reason).removeprefix("REASON_")
+            finish = c.FinishOperation(
+                operation_id=row.operation_id,
+                state=OperationState.FAILED,
+                reason=reason,
+                message=f"{progress.stuck_records} dead letters stay where they are:"
+                f" {progress.stuck.message}",
+            )
+        await self._access.command(lambda: finish, c.Done, Deadline(_ASK_S))

@@ -1,0 +1,1 @@
+"""Turns leases and settlements into log entries on the partition leader."""

@@ -1,0 +1,199 @@
+"""A consumer's stream between the node that serves it and one that leads partitions, as the latter
+sees it. Where these are the same node, the one talks to the other as it is."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any, Self
+
+from cluster.api import NotLeader
+from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.consume.queue.leader.queue_leader import QueueLeader
+from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.consume.queue.scheduling.messages import delivery_of
+from node.read.request import record_skipped
+from node.replica.local import LocalReplica
+from node.rpc.errors import RequestRefused, refused_of
+from node.v1 import consume_pb2 as pb
+from node.v1 import wire_pb2 as wire
+
+FindQueue = Callable[[int, str], tuple[LocalReplica, QueueLeader]]
+Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
+
+_SENT_AT_ONCE_MAX = 64  # messages; then all else on the node has its turn
+
+
+class LeaderLink:
+    """A LinkStream (node_link.py): what the serving node is to be told is asked for by iterating.
+    `find(group id, subscription id)` raises NotLeader, RequestRefused."""
+
+    def __init__(self, find: FindQueue, repair: Repair) -> None:
+        self._consumer: pb.OpenConsumer | None = None
+        self._find = find
+        self._repair = repair
+        self._attached: dict[int, AttachedPartition] = {}  # by partition
+        self._changed: dict[AttachedConsumer, None] = {}  # have something to send
+        self._answers: deque[pb.ConsumeLinkResponse] = deque()
+        self._woken: asyncio.Future[None] | None = None
+        self._sent_at_once = 0
+
+    async def write(self, request: pb.ConsumeLinkRequest) -> None:
+        """What the serving node says. Raises RequestRefused unless it begins with `open`."""
+        kind = request.WhichOneof("request")
+        if self._consumer is None:
+            if kind != "open":
+                raise RequestRefused("BAD_REQUEST", "a consumer's link begins with `open`")
+            self._consumer = request.open
+            return
+        match kind:
+            case "attach":
+                self._attach(self._consumer, request.attach)
+            case "allow":
+                # One that was detached was told so, or will be.
+                if attached := self._attached.get(request.allow.partition):
+                    attached.consumer.allow(request.allow)
+            case "detach":
+                self._detach(request.detach.partition)
+            case "alive":
+                for attached in self._attached.values():
+                    attached.leader.heard(self._consumer.session_id)
+
+    def cancel(self) -> None:
+        """The session stays, until it is silent for too long or opened again."""
+        for partition in list(self._attached):
+            self._detach(partition)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> pb.ConsumeLinkResponse:
+        """There is no end. Partitions take turns, a message each."""
+        self._sent_at_once += 1
+        if self._sent_at_once > _SENT_AT_ONCE_MAX:
+            self._sent_at_once = 1
+            await asyncio.sleep(0)
+        while True:
+            if self._answers:
+                return self._answers.popleft()
+            if self._changed:
+                consumer = next(iter(self._changed))
+                del self._changed[consumer]
+                response = await self._next_of(consumer)
+                if response is not None:
+                    self._changed[consumer] = None  # there may be more
+                    return response
+            else:
+                self._sent_at_once = 1
+                self._woken = asyncio.get_running_loop().create_future()
+                await self._woken
+
+    # --- what the serving node says --------------------------------------------------------------
+
+    def _attach(self, opened: pb.OpenConsumer, request: pb.AttachPartition) -> None:
+        self._detach(request.partition)
+        try:
+            local, leader = self._find(request.group_id, opened.subscription_id)
+        except (NotLeader, RequestRefused) as error:
+            why = (
+                error
+                if isinstance(error, RequestRefused)
+                else RequestRefused("NOT_LEADER", str(error))
+            )
+            self._answer(detached=pb.Detached(partition=request.partition, error=why.error))
+            return
+        consumer = AttachedConsumer(
+            opened,
+            partition=request.partition,
+            last_lease_id=request.last_lease_id,
+            comes_back=request.comes_back,
+            changed=self._has_changed,
+            wake=leader.wake,
+        )
+        self._attached[request.partition] = AttachedPartition(local, leader, consumer)
+        leader.attach(consumer)
+
+    def _detach(self, partition: int) -> None:
+        attached = self._attached.pop(partition, None)
+        if attached is not None:
+            self._changed.pop(attached.consumer, None)
+            attached.leader.detach(attached.consumer)
+
+    # --- what it is sent -------------------------------------------------------------------------
+
+    def _answer(self, **response: Any) -> None:
+        self._answers.append(pb.ConsumeLinkResponse(**response))
+        self._wake()
+
+    def _has_changed(self, consumer: AttachedConsumer) -> None:
+        self._changed[consumer] = None
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+
+    async def _next_of(self, consumer: AttachedConsumer) -> pb.ConsumeLinkResponse | None:
+        partition = consumer.partition
+        attached = self._attached.get(partition)
+        if attached is None or attached.consumer is not consumer:
+            return None
+        if consumer.detached is not None:
+            del self._attached[partition]
+            detached = pb.Detached(partition=partition, error=consumer.detached.error)
+            return pb.ConsumeLinkResponse(detached=detached)
+        if consumer.skipped:
+            skipped = record_skipped(consumer.taken, partition, consumer.skipped.popleft())
+            return pb.ConsumeLinkResponse(record_skipped=skipped)
+        while consumer.unsent:
+            delivery = await attached.next_delivery(self._repair)
+            if delivery is not None:
+                return pb.ConsumeLinkResponse(delivery=delivery)
+        # After the records that it counts.
+        state = consumer.next_state()
+        return None if state is None else pb.ConsumeLinkResponse(state=state)
+
+
+class AttachedPartition:
+    """A partition on the link."""
+
+    def __init__(
+        self, local: LocalReplica, leader: QueueLeader, consumer: AttachedConsumer
+    ) -> None:
+        self.local = local
+        self.leader = leader
+        self.consumer = consumer
+
+    async def next_delivery(self, repair: Repair) -> wire.Delivery | None:
+        """None: it was settled or lost meanwhile."""
+        consumer = self.consumer
+        lease_id = consumer.next_lease()
+        while (lease := self.leader.queue.leases.get(lease_id)) is not None:
+            replica = self.local.store
+            try:
+                stored = replica.read(lease.base_offset, bytes_max=0)
+            except (CorruptEntry, CorruptRow) as error:
+                if await repair(self.local, error):
+                    continue
+                consumer.detach(refused_of(error))
+                return None
+            if not stored:
+                return None  # trimmed
+            if lease.history.delivery_count == 1:
+                replica.count_delivery(stored[0].row)
+            expires_at_ms = None
+            if lease.expires_at_ms and replica.leader_term:
+                now = replica.stamp()
+                expires_at_ms = now.wall_time_ms + lease.expires_at_ms - now.log_time_ms
+            return delivery_of(
+                lease_id,
+                lease,
+                stored[0],
+                consumer.taken,
+                partition=consumer.partition,
+                topic_id=self.leader.topic_id,
+                leader_term=self.local.group.term,
+                expires_at_ms=expires_at_ms,
+            )
+        return None

@@ -1,0 +1,478 @@
+"""One queue subscription of a partition that is led here: its consumers, and what they say.
+
+All of it is policy: what is decided becomes part of the next Deliver command, and the partition's
+machine records what holds of it. What holds is read from the machine again, by the ids of its rows;
+so a leader that has just begun goes on like the one before it, and a grant that came to nothing is
+simply not there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from cluster.api import RandomSource
+from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.consume.queue.leader.retry_times import with_due_times
+from node.consume.queue.leader.settle_calls import SettleCall, SettleCalls
+from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.consume.queue.scheduling.deadlines import Deadlines
+from node.consume.queue.scheduling.granting import Granting
+from node.consume.queue.scheduling.key_order import KeyOrderedGranting
+from node.metadata.subscription_settings import EXPIRY_VERSION, QueueSettings
+from node.partition.commands import SESSIONS_MAX, Append, Stamp
+from node.partition.queue import Queue
+from node.partition.queue_rows import Lease, Waiting
+from node.partition.queue_turn import QueueTurn, SessionOpening
+from node.replica.store import PartitionStore
+from node.rpc.errors import RequestRefused, refused_of
+from node.v1 import consume_pb2 as pb
+
+_EMPTY_SESSION_MS = 10_000
+EXPIRED = "expired"  # the reason that such a dead letter tells
+_ATTEMPTS_VERSION = 3  # the machine version from which failed attempts are kept
+_RETRY_ROWS_MAX = 10_000  # see QueueTurn
+_LEASES_MEASURED = 100  # of a consumer that comes back
+
+
+class QueueLeader:
+    """As long as this node leads the partition in one term. `wake` asks for the next turn,
+    `wake_later` for one that can wait a little; `gave_up` is told when there are new dead letters,
+    `damaged` what has to be repaired before records can be given."""
+
+    def __init__(
+        self,
+        queue: Queue,
+        store: PartitionStore,
+        *,
+        topic_id: str,
+        settings: Callable[[], QueueSettings],
+        random: RandomSource,
+        wake: Callable[[], None],
+        wake_later: Callable[[], None],
+        gave_up: Callable[[], None],
+        damaged: Callable[[StorageError], None],
+    ) -> None:
+        self.queue = queue
+        self.settings = settings
+        self.topic_id = topic_id
+        self._store = store
+        self._random = random
+        self.wake = wake
+        self._wake_later = wake_later
+        self._gave_up = gave_up
+        self._damaged = damaged
+        self._damage: StorageError | None = None  # what the last turn came upon
+        by_key = settings().ordered_by_key  # fixed at creation
+        self._granting = KeyOrderedGranting(queue, store) if by_key else Granting(queue, store)
+        self._consumers: dict[str, AttachedConsumer] = {}  # by session id
+        self._calls = SettleCalls()
+        self._closing: dict[int, bool] = {}  # session numbers; whether the consumer was lost
+        self._closed_calls: list[tuple[int, asyncio.Future[bool]]] = []
+        self._dead_lettered_below = 0
+        self._recorded: list[asyncio.Future[None]] = []  # who waits for that
+        self._silent_ms: dict[int, int] = {}  # by session number
+        self.pull_count = 0  # those included that found nothing, which leave no session
+        self._lease_ends = Deadlines(queue.leases, lambda lease: lease.expires_at_ms)  # log time
+        self._record_ends = Deadlines(queue.waiting, _end_of)  # wall time
+        self._ended: Exception | None = None
+        self._looked_below = queue.next_id  # ids of rows
+        for row_id in sorted((*queue.leases, *queue.waiting, *queue.dead_letters)):
+            self._look_at(row_id)
+
+    @property
+    def has_ended(self) -> bool:
+        """Another node leads, or the subscription was deleted."""
+        return self._ended is not None
+
+    @property
+    def is_idle(self) -> bool:
+        """Nobody consumes or waits for an answer: nothing is urgent."""
+        return not (
+            self._consumers
+            or self.queue.sessions
+            or self._calls.waiting
+            or self._calls.under_way
+            or self._closed_calls
+            or self._recorded
+        )
+
+    # --- consumers -------------------------------------------------------------------------------
+
+    def attach(self, consumer: AttachedConsumer) -> None:
+        """It takes the place of whoever held the session here. But a node that was cut off may not
+        know yet that its consumer went on through another one."""
+        self.look()
+        former = self._consumers.get(consumer.session.session_id)
+        if former is not None:
+            opened_at_ms = consumer.session.opened_at_ms
+            is_older = consumer.comes_back and opened_at_ms < former.session.opened_at_ms
+            replaced = consumer if is_older else former
+            replaced.detach(
+                RequestRefused("SESSION_REPLACED", "the session was opened again elsewhere")
+            )
+            if is_older:
+                return
+        self._consumers[consumer.session.session_id] = consumer
+        self._find_session(consumer)
+        self.wake()
+
+    def detach(self, consumer: AttachedConsumer) -> None:
+        """Its session goes on, and keeps what it holds."""
+        if self._consumers.get(consumer.session.session_id) is consumer:
+            del self._consumers[consumer.session.session_id]
+
+    def heard(self, session_id: str) -> None:
+        """The consumer gave a sign of life."""
+        number = self.queue.session_numbers.get(session_id)
+        if number is not None:
+            self._silent_ms[number] = 0
+
+    def pass_time(self, elapsed_ms: int) -> None:
+        """So long the loop ran: only then is a consumer's silence its own. A new leader gives every
+        session its full timeout."""
+        queue, before = self.queue, self._silent_ms
+        self._silent_ms = {n: before.get(n, 0) + elapsed_ms for n in queue.sessions}
+        for number, session in queue.sessions.items():
+            timeout_ms = session.timeout_ms
+            if not timeout_ms and not queue.leases_of[number]:
+                timeout_ms = _EMPTY_SESSION_MS  # whoever pulled went away before it got anything
+            if 0 < timeout_ms < self._silent_ms[number] and number not in self._closing:
+                self._closing[number] = session.timeout_ms > 0
+                self.wake()
+
+    def close_session(self, session_id: str) -> asyncio.Future[bool]:
+        """Give back what it holds, which is no failed attempt. Whether there was such a session,
+        when that is durable."""
+        answer: asyncio.Future[bool] = self._new_answer()
+        if self.has_ended:
+            return answer
+        number = self.queue.session_numbers.get(session_id)
+        if number is None:
+            answer.set_result(False)
+        else:
+            self._closing[number] = False
+            self._closed_calls.append((number, answer))
+            self.wake()
+        return answer
+
+    def serves(self, session_id: str) -> bool:
+        """It has a stream here, perhaps before it has a session."""
+        return session_id in self._consumers
+
+    def kick(self, session_id: str, message: str) -> asyncio.Future[bool]:
+        """The same by an operator, which its consumer is told."""
+        if (consumer := self._consumers.pop(session_id, None)) is not None:
+            consumer.detach(RequestRefused("SESSION_EXPIRED", message))
+        return self.close_session(session_id)
+
+    def changed(self) -> None:
+        """The queue was changed by a command of its own: sessions may have ended, and consumers
+        hold less."""
+        self._granting.look_again()
+        sessions = self.queue.sessions
+        self._silent_ms = {n: ms for n, ms in self._silent_ms.items() if n in sessions}
+        for consumer in list(self._consumers.values()):
+            if consumer.number:
+                self._check_session(consumer)
+        self.wake()
+
+    def served(self, session: int) -> tuple[int, int]:
+        """The node that its stream goes through, 0 = none just now, and for how many ms it has been
+        silent."""
+        consumer = self._consumers.get(self.queue.sessions[session].session_id)
+        node_id = consumer.session.node_id if consumer is not None else 0
+        return node_id, self._silent_ms.get(session, 0)
+
+    def _find_session(self, consumer: AttachedConsumer) -> None:
+        number = self.queue.session_numbers.get(consumer.session.session_id)
+        if number is None:
+            if consumer.last_lease_id:
+                self._session_ended(consumer)
+            return
+        self._silent_ms[number] = 0
+        for lease_id in self.queue.leases_of[number]:
+            if lease_id > consumer.last_lease_id:
+                self._give(consumer, lease_id, self.queue.leases[lease_id])
+        consumer.attached(number, self.queue.held_by[number], self._held_bytes(consumer, number))
+        self._granting.look_again()
+
+    def _held_bytes(self, consumer: AttachedConsumer, number: int) -> int:
+        """What its session holds, more or less: by the first leases."""
+        leases = islice(self.queue.leases_of[number], _LEASES_MEASURED)
+        records = size = 0
+        for lease in (self.queue.leases[lease_id] for lease_id in leases):
+            records += lease.bits.bit_count()
+            size += self._size(consumer, lease)
+        return self.queue.held_by[number] * size // max(1, records)
+
+    # --- settling --------------------------------------------------------------------------------
+
+    def settle(self, request: pb.SettleRequest) -> asyncio.Future[bytes]:
+        """The outcomes, when they are durable."""
+        answer: asyncio.Future[bytes] = self._new_answer()
+        self._calls.waiting.append(SettleCall(request, answer))
+        if self.is_caught_up:
+            self._wake_later()
+        else:
+            self.wake()
+        return answer
+
+    def _new_answer(self) -> asyncio.Future[Any]:
+        answer = asyncio.get_running_loop().create_future()
+        if self._ended is not None:
+            answer.set_exception(self._ended)  # nobody else would answer any more
+        return answer
+
+    def dead_lettered(self, below: int) -> asyncio.Future[None]:
+        """Those with lower numbers are stored in their topic, or nobody wants them. Returns when
+        that is recorded, or this node leads no more."""
+        recorded: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._dead_lettered_below = below
+        self._recorded.append(recorded)
+        self.wake()
+        return recorded
+
+    # --- turns -----------------------------------------------------------------------------------
+
+    def look(self) -> None:
+        """Take note of what is new in the machine."""
+        applied_index = self._store.machine.applied_index
+        for consumer in self._consumers.values():
+            consumer.applied(applied_index)
+        for row_id in range(self._looked_below, self.queue.next_id):
+            self._look_at(row_id)
+        self._looked_below = self.queue.next_id
+
+    def _look_at(self, row_id: int) -> None:
+        queue = self.queue
+        self._granting.add(row_id)
+        if (lease := queue.leases.get(row_id)) is not None:
+            self._lease_ends.watch(row_id)
+            consumer = self._consumers.get(queue.sessions[lease.session].session_id)
+            if consumer is not None and consumer.number:
+                self._give(consumer, row_id, lease)
+        elif row_id in queue.waiting:
+            self._record_ends.watch(row_id)
+        elif row_id in queue.dead_letters:
+            self._gave_up()
+
+    def _give(self, consumer: AttachedConsumer, lease_id: int, lease: Lease) -> None:
+        consumer.give(lease_id, lease.bits.bit_count(), self._size(consumer, lease))
+
+    def _size(self, consumer: AttachedConsumer, lease: Lease) -> int:
+        with contextlib.suppress(CorruptRow, CorruptEntry):  # repaired when the records are read
+            stored = self._store.find(lease.base_offset)
+            if stored is not None:
+                batch_bytes = self._granting.sizes.about(stored, consumer.taken)
+                return lease.bits.bit_count() * batch_bytes // stored.record_count
+        return 0
+
+    @property
+    def is_caught_up(self) -> bool:
+        """No record waits to be leased, unless for its time."""
+        return self._granting.is_caught_up
+
+    @property
+    def has_records(self) -> bool:
+        """Some that may be leased now; others may be waiting for them."""
+        return self._granting.has_records
+
+    def grant_appended(self, append: Append, *, index: int) -> list[int]:
+        """Leases that are to ride on an Append of this queue's partition, see its `grants`."""
+        if not self._consumers:
+            return []
+        # Who pulls has its answer by then.
+        settings = self.settings()
+        consumers = [c for c in self._active(settings) if c.session.session_timeout_ms]
+        return self._granting.grant_appended(consumers, append, settings, index=index)
+
+    def next_turn(self, now: Stamp, *, index: int) -> QueueTurn | None:
+        """What is to be recorded now, by the entry at `index`; None if nothing is. There is no
+        other until `turn_ended` or `turn_failed`."""
+        settings = self.settings()
+        self._calls.begin_turn()
+        if self._calls.waiting:
+            self.wake()
+        due = partial(
+            with_due_times, queue=self.queue, now=now, settings=settings, random=self._random
+        )
+        said = self._calls.said(due)
+        granted = self._grants(now, settings, index)
+        if self._granting.has_looked_enough:
+            self.wake()
+        dropped = self._granting.expiring = self._expired_records(now, settings)
+        expired = self._lease_ends.over(now.log_time_ms)
+        keeps_attempts = self._store.machine.machine_version >= _ATTEMPTS_VERSION and bool(
+            said.returned or said.given_up or expired or self._closing
+        )
+        turn = QueueTurn(
+            self.queue.number,
+            failed_attempts_max=settings.failed_attempts_max,
+            opened=self._openings(),
+            settled=tuple(said.settled),
+            returned=tuple(said.returned),
+            given_up=tuple(said.given_up),
+            extended=tuple(said.extended),
+            closed=tuple(n for number, lost in self._closing.items() for n in (number, int(lost))),
+            expired=expired,
+            dropped=dropped,
+            dropped_reason=EXPIRED if dropped and settings.dead_letter_expired else "",
+            sorted=tuple(self._granting.sorted),
+            dead_lettered_below=self._dead_lettered_below,
+            granted=granted,
+            selected=tuple(self._granting.selected),
+            ahead=self._granting.ahead,
+            keeps_attempts=keeps_attempts,
+            reasons=tuple(said.reasons) if keeps_attempts else (),
+            # Of records with keys the leader has to know the row of each.
+            retry_rows_max=_RETRY_ROWS_MAX if keeps_attempts and not settings.ordered_by_key else 0,
+        )
+        if turn != QueueTurn(self.queue.number, settings.failed_attempts_max):
+            return turn
+        self._calls.turn_ended(b"")
+        return None
+
+    def turn_ended(self, outcomes: bytes) -> None:
+        """It is applied here."""
+        for call in self._calls.turn_ended(outcomes):
+            for lease_id in call.request.extended[::2]:
+                if lease_id in self.queue.leases:
+                    self._lease_ends.watch(lease_id)
+        queue = self.queue
+        dead = next(iter(queue.dead_letters.values()), None)
+        if dead is None or dead.first_number >= self._dead_lettered_below:
+            self._dead_lettered_below = 0
+            self._tell_recorded()
+        for number in [number for number in self._closing if number not in queue.sessions]:
+            del self._closing[number]
+            self._silent_ms.pop(number, None)
+            self.wake()  # another consumer may be the active one now
+        for number, answer in self._closed_calls:
+            if number not in queue.sessions and not answer.done():
+                answer.set_result(True)
+        self._closed_calls = [call for call in self._closed_calls if not call[1].done()]
+        self._granting.turn_ended()
+        self.look()
+        for consumer in list(self._consumers.values()):
+            self._check_session(consumer)
+
+    def turn_failed(self, index: int) -> None:
+        """Nothing was proposed as that entry: the same is due again."""
+        for consumer in self._consumers.values():
+            consumer.not_proposed(index)
+        self._calls.turn_failed()
+        self._granting.turn_ended()
+
+    def end(self, error: Exception, why: RequestRefused) -> None:
+        """This node leads no more, or the subscription was deleted. `error`: what becomes of calls
+        that were not answered."""
+        self._ended = error
+        self._calls.end(error)
+        for _, answer in self._closed_calls:
+            if not answer.done():
+                answer.set_exception(error)
+        self._closed_calls = []
+        self._tell_recorded()
+        while self._consumers:
+            _, consumer = self._consumers.popitem()
+            consumer.detach(why)
+
+    def next_due_ms(self, now: Stamp) -> int | None:
+        """How long until something is due without anybody doing anything."""
+        times = []
+        if (due_at_ms := self._granting.next_due_at_ms) is not None:
+            times.append(due_at_ms - now.wall_time_ms)
+        if (end_ms := self._lease_ends.next_ms) is not None:
+            times.append(end_ms - now.log_time_ms)
+        if (end_ms := self._record_ends.next_ms) is not None:
+            times.append(end_ms - now.wall_time_ms)
+        return min(times, default=None)
+
+    def _tell_recorded(self) -> None:
+        for recorded in self._recorded:
+            if not recorded.done():
+                recorded.set_result(None)
+        self._recorded = []
+
+    def _active(self, settings: QueueSettings) -> list[AttachedConsumer]:
+        """Those that may be given records now."""
+        consumers = [consumer for consumer in self._consumers.values() if consumer.number]
+        if not settings.single_active_consumer:
+            return consumers
+        oldest = min(self.queue.sessions, default=0)
+        for consumer in consumers:
+            if consumer.number != oldest:
+                consumer.tell_backlog(False)
+        return [consumer for consumer in consumers if consumer.number == oldest]
+
+    def _grants(self, now: Stamp, settings: QueueSettings, index: int) -> tuple[int, ...]:
+        consumers, self._damage = self._active(settings), None
+        try:
+            return self._granting.decide(consumers, now.wall_time_ms, settings, index=index)
+        except (CorruptRow, CorruptEntry) as error:
+            self._damage = error
+            self._damaged(error)
+            return ()
+
+    def tell_damage(self) -> None:
+        """No replica has it intact: consumers learn why nothing comes, and attach again."""
+        if self._damage is not None:
+            for consumer in self._consumers.values():
+                consumer.detach(refused_of(self._damage))
+
+    def _expired_records(self, now: Stamp, settings: QueueSettings) -> tuple[int, ...]:
+        """Waiting rows of records that nobody wants any more. They stay while they are to become
+        dead letters and the partition does not know how."""
+        rows = dict.fromkeys((*self._granting.dropped, *self._record_ends.over(now.wall_time_ms)))
+        machine_version = self._store.machine.machine_version
+        if settings.dead_letter_expired and machine_version < EXPIRY_VERSION:
+            return ()
+        return tuple(rows)
+
+    def _openings(self) -> tuple[SessionOpening, ...]:
+        openings = []
+        for consumer in self._consumers.values():
+            if not consumer.number:
+                consumer.is_opening = True
+                session = consumer.session
+                openings.append(
+                    SessionOpening(
+                        session.session_id, session.session_timeout_ms, session.consumer_name
+                    )
+                )
+        return tuple(openings)
+
+    def _check_session(self, consumer: AttachedConsumer) -> None:
+        if consumer.number:
+            if consumer.number not in self.queue.sessions:
+                self._session_ended(consumer)
+            else:
+                consumer.holds(self.queue.held_by[consumer.number])
+        elif consumer.session.session_id in self.queue.session_numbers:
+            self._find_session(consumer)
+            self.wake()
+        elif consumer.is_opening and len(self.queue.sessions) >= SESSIONS_MAX:
+            self.detach(consumer)
+            consumer.detach(
+                RequestRefused("QUOTA", "the partition has no room for another session")
+            )
+
+    def _session_ended(self, consumer: AttachedConsumer) -> None:
+        """While it thought that it held records."""
+        text = (
+            "the session has ended: the consumer was silent for longer than its timeout, the"
+            " subscription was moved or purged, or a partition lost its majority. Open a new one"
+        )
+        self.detach(consumer)
+        consumer.detach(RequestRefused("SESSION_EXPIRED", text))
+
+
+def _end_of(row: Waiting) -> int:
+    """When its records are gone unless somebody takes them: not before they are due."""
+    expires_at_ms = row.history.expires_at_ms
+    return max(expires_at_ms, row.due_at_ms) if expires_at_ms else 0

@@ -1,0 +1,151 @@
+"""What a node does for the queue subscriptions of the partitions it leads: streams of leases to the
+nodes that serve the consumers, and answers to settlements.
+
+    LeaderLink ──attach──► Dispatcher (of a partition) ──► QueueLeader ──► Deliver command
+         ▲                                                      │
+         └──────────────── AttachedConsumer: leases that hold ◄─┘
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Protocol
+
+from cluster.api import NotLeader, RandomSource
+from cluster.interfaces import CorruptEntry, StorageError
+from cluster.tasks import TaskGroup
+from node.consume.passing_time import passing_ms
+from node.consume.queue.leader.dispatcher import Dispatcher, SettingsOf
+from node.consume.queue.leader.leader_link import LeaderLink
+from node.consume.queue.leader.queue_leader import QueueLeader
+from node.metadata.partition_router import PartitionRouter
+from node.replica.local import LocalReplica
+from node.rpc.errors import RequestRefused
+from node.v1 import consume_pb2 as pb
+
+logger = logging.getLogger(__name__)
+
+_TICK_S = 0.25
+_REPAIR_RETRY_S = 1.0  # while no replica that answers has it intact
+
+
+class LinkCall(Protocol):
+    """The way back on a stream."""
+
+    async def write(self, response: Any) -> None: ...
+
+
+class DispatcherRegistry:
+    """One per node. `gave_up`: there are dead letters to be moved."""
+
+    def __init__(
+        self,
+        *,
+        router: PartitionRouter,
+        settings_of: SettingsOf,
+        random: RandomSource,
+        tasks: TaskGroup,
+        gave_up: Callable[[Dispatcher, QueueLeader], None],
+    ) -> None:
+        self._router = router
+        self._settings_of = settings_of
+        self._random = random
+        self._tasks = tasks
+        self._gave_up = gave_up
+        self._dispatchers: dict[int, Dispatcher] = {}  # by group
+        self._repairing: dict[tuple[int, int], None] = {}  # group and entry, 0 = derived rows
+        tasks.start(self._watch(), name="dispatchers")
+
+    def dispatcher(self, group_id: int) -> Dispatcher:
+        """Of a partition that this node leads. Raises NotLeader."""
+        local = self._router.led_here(group_id)
+        if local is None:
+            raise NotLeader(f"node {self._router.node_id} does not lead group {group_id}")
+        return self._dispatcher(local)
+
+    def queue_leader(self, group_id: int, subscription_id: str) -> tuple[LocalReplica, QueueLeader]:
+        """Raises NotLeader, RequestRefused SUBSCRIPTION_NOT_FOUND; NO_LEADER where it was created
+        through another node a moment ago: that is tried again."""
+        dispatcher = self.dispatcher(group_id)
+        is_known = self._settings_of(subscription_id) is not None
+        if not is_known and not self._router.catalog.is_deleted(subscription_id):
+            text = f"node {self._router.node_id} has not heard of the subscription yet"
+            raise RequestRefused("NO_LEADER", text)
+        return dispatcher.local, dispatcher.queue(subscription_id)
+
+    def _dispatcher(self, local: LocalReplica) -> Dispatcher:
+        known = self._dispatchers.get(local.group_id)
+        if known is None or known.has_ended or known.term != local.store.leader_term:
+            if known is not None:
+                known.end()
+            known = self._dispatchers[local.group_id] = Dispatcher(
+                local,
+                topic_id=self._topic_id(local),
+                settings_of=self._settings_of,
+                random=self._random,
+                gave_up=self._gave_up,
+                damaged=self._damaged,
+            )
+        return known
+
+    def _topic_id(self, local: LocalReplica) -> str:
+        topic = self._router.catalog.topic(local.topic)
+        return "" if topic is None else topic.topic_id  # deleted: its replicas go next
+
+    def close(self) -> None:
+        while self._dispatchers:
+            self._dispatchers.popitem()[1].end()
+
+    def link(self) -> LeaderLink:
+        """For a node that serves a consumer and wants its records."""
+        return LeaderLink(self.queue_leader, self._router.repair)
+
+    async def serve(self, requests: AsyncIterator[pb.ConsumeLinkRequest], call: LinkCall) -> None:
+        """A link of another node, whose consumers get what is led here."""
+        link = self.link()
+
+        async def write_all() -> None:
+            async for response in link:
+                await call.write(response)
+
+        async with TaskGroup("consumer-link") as tasks:
+            writer = tasks.start(write_all(), name="writer")
+            try:
+                async for request in requests:
+                    await link.write(request)
+            finally:
+                link.cancel()
+                writer.cancel()
+
+    async def _watch(self) -> None:
+        """Count silence, and find the partitions led here whose queues have no consumer: sessions
+        end and dead letters move there too."""
+        async for elapsed_ms in passing_ms(_TICK_S):
+            for local in self._router.consumed():
+                if len(local.store.machine.queues):
+                    self._dispatcher(local).pass_time(elapsed_ms)
+            for group_id in [g for g, known in self._dispatchers.items() if known.has_ended]:
+                del self._dispatchers[group_id]
+
+    def _damaged(self, local: LocalReplica, error: StorageError) -> None:
+        """Each turn comes upon it again, so there is one attempt at a time."""
+        damage = local.group_id, error.index if isinstance(error, CorruptEntry) else 0
+        if damage in self._repairing:
+            return
+
+        async def repair() -> None:
+            try:
+                if not await self._router.repair(local, error):
+                    if (known := self._dispatchers.get(local.group_id)) is not None:
+                        known.tell_damage()
+                    await asyncio.sleep(_REPAIR_RETRY_S)
+            finally:
+                del self._repairing[damage]
+            if (known := self._dispatchers.get(local.group_id)) is not None:
+                known.wake()
+
+        logger.warning("group %d: %s", local.group_id, error)
+        self._repairing[damage] = None
+        self._tasks.start(repair(), name=f"repair-{local.group_id}")

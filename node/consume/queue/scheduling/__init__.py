@@ -1,0 +1,1 @@
+"""Chooses which records of a queue to lease to which consumers."""

@@ -1,0 +1,83 @@
+"""A lease as the message that brings its records to the consumer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from node.metadata.topic_settings import BYTES_LIMIT
+from node.partition.offset_bits import runs
+from node.partition.queue_rows import Lease
+from node.read.request import Taken
+from node.records.batches import RECORD_OVERHEAD_BYTES, records_of, select
+from node.records.compression import COMPRESSED, decompressed
+from node.replica.store import StoredBatch, row_features
+from node.v1 import wire_pb2 as wire
+
+# A message around the batch: numbers, the topic's identity, ranges, tags and lengths.
+ENVELOPE_BYTES = 4_096
+
+
+def fits_whole(size: int, record_count: int, taken: Taken) -> bool:
+    """Whether a batch of `size` bytes, as the consumer takes it, fits into one message."""
+    size += record_count * taken.receipt_bytes
+    return size + ENVELOPE_BYTES <= taken.message_bytes_max
+
+
+def record_sizes(batch: bytes) -> list[int]:
+    """What each record of a stored batch takes in a message of its own kind."""
+    records = records_of(batch, uncompressed_bytes_max=BYTES_LIMIT)
+    return [len(record) + RECORD_OVERHEAD_BYTES for record in records]
+
+
+def fitting_records(sizes: Sequence[int], place: int, count: int, taken: Taken) -> int:
+    """How many records from `place` on, at most `count`, fit into one message together."""
+    left = taken.message_bytes_max - ENVELOPE_BYTES
+    for number in range(count):
+        left -= sizes[place + number] + taken.receipt_bytes
+        if left < 0:
+            return number
+    return count
+
+
+def delivery_of(
+    lease_id: int,
+    lease: Lease,
+    stored: StoredBatch,
+    taken: Taken,
+    *,
+    partition: int,
+    topic_id: str,
+    leader_term: int,
+    expires_at_ms: int | None,
+) -> wire.Delivery:
+    """The whole batch as it was stored if at least half of its records are leased, else those
+    alone. `expires_at_ms`: by this node's wall clock."""
+    row, batch = stored.row, stored.batch
+    if row_features(row) & COMPRESSED and not taken.accepts_zstd:
+        batch = decompressed(batch)
+    leased = list(runs(lease.base_offset, lease.bits))
+    base_offset, is_whole = row.base_offset, 2 * lease.bits.bit_count() >= row.record_count
+    if not (is_whole and fits_whole(len(batch), row.record_count, taken)):
+        places = [n - base_offset for first, last in leased for n in range(first, last + 1)]
+        batch = select(batch, places, uncompressed_bytes_max=BYTES_LIMIT)
+        base_offset = leased[0][0]
+    return wire.Delivery(
+        partition=partition,
+        base_offset=base_offset,
+        next_offset=leased[-1][1] + 1,
+        append_time_ms=row.append_time_ms,
+        batch=batch,
+        ranges=[
+            wire.DeliveryRange(
+                first=first,
+                last=last,
+                delivery_count=lease.history.delivery_count,
+                failed_attempts=lease.history.failed_attempts,
+            )
+            for first, last in leased
+        ],
+        lease_id=lease_id,
+        lease_expires_at_ms=expires_at_ms,
+        leader_epoch=leader_term,
+        topic_id=topic_id,
+    )

@@ -1,0 +1,382 @@
+"""A consumer's stream, on the node that serves it: to whoever leads its partitions, and back.
+
+    consumer ◄──► ConsumeSession ──attach, allow──► LeaderLink of each node that leads partitions
+                       │     ▲
+                       │     └── deliveries, states
+                       └── settlements: asked from the leader, apart from all streams
+
+A partition without a link waits until somebody leads it, and is attached there with the last lease
+that arrived: so a change of leader is not seen here, and nothing is delivered twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from cluster.api import Leadership
+from cluster.tasks import TaskGroup
+from node.consume.consumer_stream import WINDOW_BYTES, ConsumerStream, checked_window, unexpected
+from node.consume.queue.session.node_link import LinkStream, NodeLink
+from node.consume.queue.session.settlements import SettlementForwarder
+from node.consume.queue.session.window import Window
+from node.metadata.model import Topic
+from node.metadata.partition_router import PartitionRouter
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused, bad_request
+from node.rpc.fan_out import ask_all
+from node.v1 import consume_pb2 as own
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import messaging_pb2 as pb
+
+SETTLES_MAX = 1_000  # unanswered Settle messages of a consumer: it is read no further
+_RETRY_S, _TROUBLE_RETRY_S = 0.02, 0.25  # the latter where more than the leader is missing
+_LOST_S_MAX = 5.0  # then the room of a partition without a leader goes to the others
+_SETTLE_S_MAX = 5.0  # others wait for the answer: who has no leader by then is told again
+_CLOSE_S_MAX = 2.0
+_ALIVE_S = 1.0
+_ROOM_HELD_BACK_S = 0.01  # until there is more of it
+
+
+@dataclass(slots=True, eq=False)
+class ServedPartition:
+    """`lease_id`: the highest that arrived. `leadership`: where it is attached, or was.
+    `is_answered`: since then its leader has said something."""
+
+    partition: int
+    group_id: int
+    lease_id: int = 0
+    leadership: Leadership | None = None
+    was_attached: bool = False
+    is_answered: bool = False
+    is_trouble_told: bool = False
+
+
+class ConsumeSession:
+    """`consumer`: as its leaders are told. `open_link` to a node. Raises RequestRefused from
+    `run`."""
+
+    def __init__(
+        self,
+        *,
+        router: PartitionRouter,
+        settling: SettlementForwarder,
+        open_link: Callable[[int], LinkStream],
+        topic: Topic,
+        consumer: own.OpenConsumer,
+        opened: pb.OpenSession,
+        partitions: Sequence[int],
+        stream: ConsumerStream,
+    ) -> None:
+        self._router = router
+        self._settling = settling
+        self._open_link = open_link
+        self._topic = topic
+        self._consumer = consumer
+        self._stream = stream
+        self._is_new = not opened.HasField("session_id")
+        self._window = Window(
+            opened.window_records,
+            opened.window_bytes or WINDOW_BYTES,
+            partitions=len(partitions),
+            may_hold=() if self._is_new else partitions,
+        )
+        arrived = () if self._is_new else opened.last_lease_ids
+        last_lease_ids = {last.partition: last.lease_id for last in arrived}
+        self._partitions = {
+            partition: ServedPartition(
+                partition, topic.group_ids[partition], last_lease_ids.get(partition, 0)
+            )
+            for partition in partitions
+        }
+        self._links: dict[int, NodeLink] = {}  # by node id
+        self._settles: dict[int, pb.Settle] = {}  # without an answer, numbered
+        self._last_settle = 0
+        self._answered = asyncio.Event()  # some settlements, or a partition for the first time
+        self._was_heard = False
+        self._is_closing = False
+        self._is_over = False
+        self._room_timer: asyncio.TimerHandle | None = None
+        self._tasks = TaskGroup("consume")
+
+    async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
+        """Until the consumer ends its side, or the session is lost."""
+        async with self._tasks as tasks:
+            self._stream.say_opened(
+                self._consumer, topic_id=self._topic.topic_id, node_id=self._router.node_id
+            )
+            tasks.start(self._read(requests), name="read")
+            tasks.start(self._keep_alive(), name="alive")
+            tasks.start(self._stream.follow_draining(), name="draining")
+            tasks.start(self._stream.break_silence(), name="heartbeat")
+            for served in self._partitions.values():
+                self._place(served)
+            try:
+                await self._stream.write_all()
+            finally:
+                self._is_over = True
+                if self._room_timer is not None:
+                    self._room_timer.cancel()
+                tasks.cancel()
+
+    # --- the consumer ----------------------------------------------------------------------------
+
+    async def _read(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
+        try:
+            async for request in requests:
+                self._was_heard = True
+                if await self._take(request):
+                    break
+        except RequestRefused as refused:
+            self._stream.refuse(refused)
+        while self._settles:
+            await self._answer()
+        self._stream.end()
+
+    async def _take(self, request: pb.ConsumeRequest) -> bool:
+        """Whether it was the last one."""
+        match request.WhichOneof("command"):
+            case "settle":
+                settle = request.settle
+                while len(self._settles) >= SETTLES_MAX or self._must_wait(settle):
+                    await self._answer()
+                self._last_settle += 1
+                self._settles[self._last_settle] = settle
+                self._tasks.start(self._settle(self._last_settle, settle), name="settle")
+            case "set_window":
+                self._window.records = checked_window(request.set_window.window_records)
+                if request.set_window.window_bytes:
+                    self._window.size = request.set_window.window_bytes
+                self._share()
+            case "pause" | "resume" as command:
+                for partition in getattr(request, command).partitions or self._partitions:
+                    if partition in self._partitions:
+                        self._window.pause(partition, command == "pause")
+                self._share()
+            case "commit":
+                text = "a subscription of kind QUEUE has no positions: settle its records"
+                result = pb.CommitResult(
+                    partition=request.commit.partition, error=bad_request("commit", text).error
+                )
+                self._stream.say(committed=pb.Committed(result=result))
+                await self._stream.room_for_answers()
+            case "close":
+                await self._close()
+                return True
+            case "heartbeat":
+                pass
+            case command:
+                raise unexpected(command)
+        return False
+
+    def _must_wait(self, settle: pb.Settle) -> bool:
+        """Until others are answered: a settlement without ranges is about what those before it left
+        of the lease, and on the way to another node one request may overtake the other."""
+        whole = {_lease(one) for one in settle.settlements if _is_of_the_rest(one)}
+        return bool(whole) and any(
+            _lease(one) in whole for before in self._settles.values() for one in before.settlements
+        )
+
+    async def _settle(self, number: int, settle: pb.Settle) -> None:
+        try:
+            results = await self._settling.settle(
+                self._topic,
+                self._consumer.subscription_id,
+                settle.settlements,
+                Deadline(_SETTLE_S_MAX),
+            )
+            self._stream.say(settled=pb.Settled(settle_id=settle.settle_id, results=results))
+            await self._stream.room_for_answers()
+        except RequestRefused as refused:
+            # Malformed: the consumer can not know which records it is about.
+            self._stream.refuse(refused)
+        finally:
+            del self._settles[number]
+            self._answered.set()
+
+    async def _close(self) -> None:
+        """What the consumer holds goes to others at once. A partition without a leader gives it
+        back when the session has been silent for its timeout."""
+        self._stream.close()
+        self._is_closing = True
+        # What it settled before counts. And a session that is just being opened somewhere would
+        # stay there, and keep records from others.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CLOSE_S_MAX):
+                while self._settles or any(map(_is_attaching, self._partitions.values())):
+                    await self._answer()
+
+        async def close(partition: int) -> bool:
+            return await self._settling.close_session(
+                self._topic,
+                partition,
+                self._consumer.subscription_id,
+                self._consumer.session_id,
+                Deadline(_CLOSE_S_MAX),
+            )
+
+        await ask_all(list(self._partitions), close)
+
+    async def _answer(self) -> None:
+        self._answered.clear()
+        await self._answered.wait()
+
+    async def _keep_alive(self) -> None:
+        """Signs of life are the consumer's own: none is made here."""
+        while True:
+            await asyncio.sleep(_ALIVE_S)
+            if self._was_heard:
+                self._was_heard = False
+                for link in self._links.values():
+                    link.send(alive=own.ConsumerAlive())
+
+    # --- the leaders -----------------------------------------------------------------------------
+
+    def _place(self, served: ServedPartition) -> None:
+        self._tasks.start(self._attach(served), name=f"attach {served.partition}")
+
+    async def _attach(self, served: ServedPartition) -> None:
+        """Where the partition is led, as soon as it is."""
+        loop = asyncio.get_running_loop()
+        lost_at = loop.time()
+        while True:
+            try:
+                leadership = await self._router.hold(served.group_id, Deadline(_LOST_S_MAX))
+                break
+            except RequestRefused as refused:
+                if refused.reason == "TOPIC_NOT_FOUND":
+                    self._stream.refuse(refused)
+                    return
+                self._tell_trouble(served, refused)
+            if loop.time() - lost_at >= _LOST_S_MAX:
+                self._window.forget(served.partition)
+                self._share()
+        if self._is_closing:
+            return  # it would open the session again
+        served.leadership, served.is_answered = leadership, False
+        comes_back, served.was_attached = served.was_attached, True
+        self._window.attached(served.partition, holds_none=self._is_new and not comes_back)
+        self._link(leadership[0]).send(
+            attach=own.AttachPartition(
+                partition=served.partition,
+                group_id=served.group_id,
+                last_lease_id=served.lease_id,
+                comes_back=comes_back,
+            )
+        )
+        self._share()
+
+    def _link(self, node_id: int) -> NodeLink:
+        link = self._links.get(node_id)
+        if link is None:
+            stream = self._open_link(node_id)
+            link = NodeLink(node_id, stream, received=self._received, ended=self._link_ended)
+            self._links[node_id] = link
+            link.send(open=self._consumer)
+            self._tasks.start(link.run(), name=f"link to node {node_id}")
+        return link
+
+    def _link_ended(self, link: NodeLink) -> None:
+        if self._is_over:
+            return
+        if self._links.get(link.node_id) is link:
+            del self._links[link.node_id]
+        for served in self._partitions.values():
+            if served.leadership is not None and served.leadership[0] == link.node_id:
+                self._lost(served)
+
+    def _lost(self, served: ServedPartition) -> None:
+        """Its leader is gone, or leads no more."""
+        served.leadership = None
+        self._answered.set()
+        self._window.lost(served.partition)
+        self._tasks.start(self._attach_again(served), name=f"pause {served.partition}")
+
+    async def _attach_again(self, served: ServedPartition) -> None:
+        await asyncio.sleep(_TROUBLE_RETRY_S if served.is_trouble_told else _RETRY_S)
+        await self._attach(served)
+
+    async def _received(self, link: NodeLink, response: own.ConsumeLinkResponse) -> None:
+        kind = response.WhichOneof("response")
+        if kind is None:
+            return
+        event = getattr(response, kind)
+        served = self._partitions[event.partition]
+        if served.leadership is None or served.leadership[0] != link.node_id:
+            return  # from a leader that was left
+        if not served.is_answered:
+            served.is_answered = True
+            self._answered.set()
+        match kind:
+            case "delivery":
+                served.lease_id = event.lease_id
+                self._stream.say(delivery=event)
+                await self._stream.room()
+            case "state":
+                self._tell_well(served)
+                self._window.told(event)
+                self._share()
+            case "record_skipped":
+                self._stream.say(record_skipped=event)
+            case "detached":
+                self._detached(served, RequestRefused.from_error(event.error))
+
+    def _detached(self, served: ServedPartition, why: RequestRefused) -> None:
+        if why.reason in ("SESSION_REPLACED", "SESSION_EXPIRED", "SUBSCRIPTION_NOT_FOUND", "QUOTA"):
+            self._stream.refuse(why)
+            return
+        if why.reason == "NOT_LEADER" and served.leadership is not None:
+            self._router.lost(served.group_id, served.leadership)
+        else:
+            self._tell_trouble(served, why)
+        self._lost(served)
+
+    def _share(self, *, of_all: bool = False) -> None:
+        """Tell the leaders what they may give now."""
+        for allowance in self._window.allowances(of_all=of_all):
+            served = self._partitions[allowance.partition]
+            assert served.leadership is not None, f"an allowance for {served}"
+            self._links[served.leadership[0]].send(
+                allow=own.Allow(
+                    partition=allowance.partition,
+                    records=allowance.records,
+                    bytes=allowance.size,
+                    number=allowance.number,
+                )
+            )
+        if self._window.is_held_back and not self._is_over:
+            if self._room_timer is None:
+                loop = asyncio.get_running_loop()
+                self._room_timer = loop.call_later(_ROOM_HELD_BACK_S, self._share_all)
+        elif self._room_timer is not None:
+            self._room_timer.cancel()
+            self._room_timer = None
+
+    def _share_all(self) -> None:
+        """Else who works on as many records as its window has would wait for the next one until a
+        good part of them is done."""
+        self._room_timer = None
+        self._share(of_all=True)
+
+    def _tell_trouble(self, served: ServedPartition, why: RequestRefused) -> None:
+        served.is_trouble_told = True
+        self._stream.say(status=wire.PartitionStatus(partition=served.partition, error=why.error))
+
+    def _tell_well(self, served: ServedPartition) -> None:
+        if served.is_trouble_told:
+            served.is_trouble_told = False
+            self._stream.say(status=wire.PartitionStatus(partition=served.partition))
+
+
+def _is_attaching(served: ServedPartition) -> bool:
+    return served.leadership is not None and not served.is_answered
+
+
+def _is_of_the_rest(settlement: pb.Settlement) -> bool:
+    return not (settlement.ranges or settlement.receipts or settlement.HasField("extend"))
+
+
+def _lease(settlement: pb.Settlement) -> tuple[int, int]:
+    return settlement.partition, settlement.lease_id

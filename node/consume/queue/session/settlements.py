@@ -1,0 +1,258 @@
+"""Settlements, from any node to the leaders of their partitions.
+
+A settlement names its lease, so it may be repeated: it is asked until there is an answer, whoever
+leads by then. Results keep the order of the request, one for each range.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from node.consume.queue.leader.registry import DispatcherRegistry
+from node.consume.queue.receipts import without_receipts
+from node.metadata.model import Topic
+from node.metadata.partition_router import PartitionRouter
+from node.metadata.subscription_settings import check_lease
+from node.partition.commands import DEAD_LETTER_REASON_BYTES_MAX
+from node.partition.queue_turn import SettlementOutcome
+from node.records.ingest import NUMBER_MAX, RECORDS_MAX, BatchLimits, BatchRefused, ingest
+from node.replica.local import LocalReplica
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused, bad_request, check_within
+from node.rpc.fan_out import ask_all
+from node.v1 import consume_pb2 as own
+from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1 import records_pb2
+
+SETTLEMENTS_MAX = 10_000
+RANGES_MAX = 20_000  # a replica applies those of a request in one go, which takes it 40 ms
+RETRY_DELAY_MS_MAX = 31_536_000_000
+DEAD_LETTER_HEADERS_MAX = 100
+_DEAD_LETTER_LIMITS = BatchLimits(record_bytes_max=32 << 10, batch_bytes_max=32 << 10)
+
+_KINDS = ("settled", "returned", "given_up", "extended")
+
+
+@dataclass(slots=True)
+class _Asked:
+    """Of one partition. `places`: where the results belong, for each kind in order."""
+
+    partition: int
+    request: own.SettleRequest
+    places: dict[str, list[int]] = field(default_factory=lambda: {kind: [] for kind in _KINDS})
+    named: set[int] = field(default_factory=set)  # leases
+    whole: set[int] = field(default_factory=set)  # those of which all was settled
+
+    def in_order(self) -> list[int]:
+        """The places, as the leader answers."""
+        return [place for kind in _KINDS for place in self.places[kind]]
+
+    def must_end_before(self, settlement: pb.Settlement) -> bool:
+        """One without ranges is about what those before it left of the lease, while the leader
+        carries out each kind together. If not, it counts as a part of this."""
+        if settlement.HasField("extend"):
+            return False
+        lease_id, is_whole = settlement.lease_id, not settlement.ranges
+        if lease_id in (self.named if is_whole else self.whole):
+            return True
+        self.named.add(lease_id)
+        if is_whole:
+            self.whole.add(lease_id)
+        return False
+
+
+class SettlementForwarder:
+    """One per node."""
+
+    def __init__(self, router: PartitionRouter, leading: DispatcherRegistry) -> None:
+        self._router = router
+        self._leading = leading
+        self._settle = router.offer(
+            "queue.settle", own.SettleRequest, own.SettleResponse, self._settle_here, changes=True
+        )
+        self._close = router.offer(
+            "queue.close_session",
+            own.CloseSessionRequest,
+            own.CloseSessionResponse,
+            self._close_here,
+            changes=True,
+        )
+
+    async def settle(
+        self,
+        topic: Topic,
+        subscription_id: str,
+        settlements: Sequence[pb.Settlement],
+        deadline: Deadline,
+    ) -> list[pb.SettlementResult]:
+        """One result for each range or receipt, in order; a settlement without any has one. Raises
+        RequestRefused for what is malformed: then nothing was done."""
+        if not 1 <= len(settlements) <= SETTLEMENTS_MAX:
+            raise bad_request(
+                "settlements", f"{len(settlements)} given, 1 to {SETTLEMENTS_MAX} are allowed"
+            )
+        ranges = sum(len(one.ranges) + len(one.receipts) for one in settlements)
+        if ranges > RANGES_MAX:
+            raise bad_request("settlements", f"have {ranges} ranges, {RANGES_MAX} are allowed")
+        results: list[pb.SettlementResult] = []
+        by_partition: dict[int, list[_Asked]] = {}  # one after the other
+        for number, settlement in enumerate(settlements):
+            name = f"settlements[{number}]"
+            parts: tuple[pb.Settlement, ...] = (settlement,)
+            if settlement.receipts:
+                parts = without_receipts(settlement, subscription_id, name)
+            for part in parts:
+                partition = part.partition
+                rounds = by_partition.get(partition)
+                if rounds is None:
+                    self._router.group_id(topic, partition)  # raises RequestRefused
+                    rounds = by_partition[partition] = []
+                if not rounds or rounds[-1].must_end_before(part):
+                    request = own.SettleRequest(subscription_id=subscription_id)
+                    rounds.append(_Asked(partition, request))
+                    rounds[-1].must_end_before(part)
+                _add(rounds[-1], part, name, results)
+
+        async def ask(rounds: list[_Asked]) -> None:
+            group_id = topic.group_ids[rounds[0].partition]
+            for number, asked in enumerate(rounds):
+                try:
+                    answer = await self._router.ask(group_id, self._settle, asked.request, deadline)
+                except RequestRefused as refused:
+                    for place in (place for left in rounds[number:] for place in left.in_order()):
+                        results[place].error.CopyFrom(refused.error)
+                    return
+                for place, outcome in zip(asked.in_order(), answer.outcomes, strict=True):
+                    results[place].outcome = outcome  # type: ignore[assignment]
+
+        await ask_all(
+            list(by_partition.values()),
+            ask,
+            comes_last=lambda rounds: self._router.lacks_leader(topic, rounds[0].partition),
+        )
+        return results
+
+    async def close_session(
+        self,
+        topic: Topic,
+        partition: int,
+        subscription_id: str,
+        session_id: str,
+        deadline: Deadline,
+    ) -> bool:
+        """Whether the partition knew it. Raises RequestRefused."""
+        request = own.CloseSessionRequest(subscription_id=subscription_id, session_id=session_id)
+        group_id = self._router.group_id(topic, partition)
+        return (await self._router.ask(group_id, self._close, request, deadline)).was_open
+
+    async def _settle_here(
+        self, local: LocalReplica, request: own.SettleRequest
+    ) -> own.SettleResponse:
+        _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
+        return own.SettleResponse(outcomes=await leader.settle(request))
+
+    async def _close_here(
+        self, local: LocalReplica, request: own.CloseSessionRequest
+    ) -> own.CloseSessionResponse:
+        _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
+        return own.CloseSessionResponse(was_open=await leader.close_session(request.session_id))
+
+
+def _add(
+    asked: _Asked, settlement: pb.Settlement, name: str, results: list[pb.SettlementResult]
+) -> None:
+    """Into the columns of its partition. Raises RequestRefused."""
+    request, lease_id = asked.request, settlement.lease_id
+    if lease_id > NUMBER_MAX:
+        raise bad_request(f"{name}.lease_id", f"{lease_id} is above 2^53-1")
+    action = settlement.WhichOneof("action")
+    kind, more = _checked_action(settlement, action, name)
+    headers = _headers(settlement.dead_letter, name)
+    for first, count in _ranges(settlement, name):
+        result = pb.SettlementResult(partition=asked.partition, lease_id=lease_id)
+        if count:
+            result.range.first, result.range.last = first, first + count - 1
+        results.append(result)
+        if count > RECORDS_MAX:  # no lease has so many
+            result.outcome = int(SettlementOutcome.NOT_FOUND)  # type: ignore[assignment]
+            continue
+        asked.places[kind].append(len(results) - 1)
+        match action:
+            case "ack":
+                request.settled.extend((lease_id, first, count))
+            case "dead_letter":
+                reason = settlement.dead_letter.reason
+                request.given_up.add(
+                    lease_id=lease_id, first=first, count=count, reason=reason, headers=headers
+                )
+            case "extend":
+                request.extended.extend((lease_id, *more))
+            case _:
+                if reason := settlement.retry.reason:
+                    request.reasons.add(entry=len(request.returned) // 5, reason=reason)
+                request.returned.extend((lease_id, first, count, *more))
+
+
+def _ranges(settlement: pb.Settlement, name: str) -> Iterator[tuple[int, int]]:
+    """First and count; (0, 0) = the whole delivery."""
+    if not settlement.ranges or settlement.WhichOneof("action") == "extend":
+        yield 0, 0
+        return
+    for number, wanted in enumerate(settlement.ranges):
+        if not wanted.first <= wanted.last <= NUMBER_MAX:
+            raise bad_request(
+                f"{name}.ranges[{number}]", f"{wanted.first} to {wanted.last} is no range"
+            )
+        yield wanted.first, wanted.last - wanted.first + 1
+
+
+def _checked_action(
+    settlement: pb.Settlement, action: str | None, name: str
+) -> tuple[str, tuple[int, ...]]:
+    """Which column it belongs to, and what stands there behind the range. Raises RequestRefused."""
+    match action:
+        case "ack":
+            return "settled", ()
+        case "release":
+            return "returned", (0, 0)
+        case "retry":
+            retry = settlement.retry
+            _check_reason(f"{name}.retry.reason", retry.reason)
+            if not retry.HasField("delay_ms"):
+                return "returned", (1, 0)
+            check_within(f"{name}.retry.delay_ms", retry.delay_ms, 0, RETRY_DELAY_MS_MAX)
+            return "returned", (1, retry.delay_ms + 1)
+        case "dead_letter":
+            letter = settlement.dead_letter
+            _check_reason(f"{name}.dead_letter.reason", letter.reason)
+            check_within(
+                f"{name}.dead_letter.headers", len(letter.headers), 0, DEAD_LETTER_HEADERS_MAX
+            )
+            return "given_up", ()
+        case "extend":
+            lease_ms = settlement.extend.lease_ms
+            check_lease(f"{name}.extend.lease_ms", lease_ms)
+            return "extended", (lease_ms,)
+    raise bad_request(f"{name}.action", "is required, or of a newer version than this node's")
+
+
+def _headers(letter: pb.DeadLetter, name: str) -> bytes:
+    """Checked like a producer's: a dead letter that can not be stored would keep all behind it.
+    Raises RequestRefused."""
+    if not letter.headers:
+        return b""
+    record = records_pb2.Record(headers=letter.headers)
+    records = records_pb2.RecordList(records=[record])
+    batch = records_pb2.RecordBatch(record_count=1, records=records)
+    try:
+        ingest(batch.SerializeToString(), _DEAD_LETTER_LIMITS, has_producer=False)
+    except BatchRefused as refused:
+        raise bad_request(f"{name}.dead_letter.headers", refused.message) from refused
+    return record.SerializeToString()
+
+
+def _check_reason(name: str, reason: str) -> None:
+    size = len(reason.encode())
+    if size > DEAD_LETTER_REASON_BYTES_MAX:
+        raise bad_request(name, f"has {size} bytes, {DEAD_LETTER_REASON_BYTES_MAX} are allowed")

@@ -1,0 +1,1 @@
+"""Implements stream subscriptions: membership, partition assignment and commits."""

@@ -1,0 +1,171 @@
+"""What a node counts while it works: plain numbers, cheap enough for every request.
+
+Whoever does the work increments; node/observability/exposition.py reads when somebody asks. An increment is one
+attribute store, an observation one bisection over a dozen bounds, both far below a microsecond.
+Only the event loop writes, except a flush histogram, which the storage writer alone writes: readers
+may see a count without its sum, which is no matter for a graph.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+logger = logging.getLogger(__name__)
+
+# Seconds.
+PRODUCE_BOUNDS = (
+    *(0.0005, 0.001, 0.002, 0.003, 0.005, 0.008, 0.012, 0.02, 0.035, 0.06),
+    *(0.1, 0.2, 0.5, 1, 2.5, 10),
+)
+# A backlog may be days old.
+DELIVERY_BOUNDS = (
+    *(0.002, 0.004, 0.008, 0.015, 0.03, 0.06, 0.125, 0.25, 0.5, 1, 2.5, 10),
+    *(60, 600, 3_600, 86_400),
+)
+LOOP_GAP_BOUNDS = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2.5, 10)
+FLUSH_BOUNDS = (
+    *(0.0001, 0.0002, 0.0004, 0.0007, 0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06),
+    *(0.125, 0.25, 0.5, 1, 2.5),
+)
+_LOOP_LOOK_S = 0.01
+_TOLD_GAP_S = 1.0  # in less than that, others lead what was led here
+
+
+class Histogram:
+    """Counts by upper bound; `counts` has one more for what is above the last one."""
+
+    __slots__ = ("bounds", "counts", "max", "sum")
+
+    def __init__(self, bounds: Sequence[float]) -> None:
+        self.bounds = tuple(bounds)
+        self.counts = [0] * (len(self.bounds) + 1)
+        self.sum = 0.0
+        self.max = 0.0
+
+    def observe(self, value: float) -> None:
+        self.counts[bisect_left(self.bounds, value)] += 1
+        self.sum += value
+        if value > self.max:
+            self.max = value
+
+
+def _counter(meaning: str) -> Any:
+    return field(default=0, metadata={"meaning": meaning})
+
+
+@dataclass(slots=True)
+class NodeCounters:
+    """One for each node. A number with a meaning rises for ever and is the counter
+    `quorumq_<its name>_total`, explained by these words (node/observability/exposition.py)."""
+
+    produce_requests: int = _counter(
+        "Batches that partition leaders on this node acknowledged, repeated ones included."
+    )
+    produce_records: int = _counter("Records that partition leaders on this node stored.")
+    produce_bytes: int = _counter("Bytes of batches that partition leaders on this node stored.")
+    producer_duplicates: int = _counter(
+        "Batches that a producer repeated and that partition leaders on this node had stored."
+    )
+    dedup_id_hits: int = _counter(
+        "Records whose dedup_id partition leaders on this node had stored before."
+    )
+    producers_opened: int = _counter("Producers that were opened through this node.")
+    read_records: int = _counter("Records that this node sent to readers.")
+    read_bytes: int = _counter("Bytes that this node sent to readers.")
+    # See node.partition.queue_rows.QueueCounts.
+    delivered_records: int = _counter(
+        "Records that partition leaders on this node leased to consumers, repeated ones included."
+    )
+    redelivered_records: int = _counter(
+        "Records that partition leaders on this node leased again after an earlier lease."
+    )
+    acknowledged_records: int = _counter("Records that consumers acknowledged to leaders here.")
+    released_records: int = _counter(
+        "Records that consumers gave back to leaders on this node without an attempt."
+    )
+    failed_records: int = _counter(
+        "Records that were to be tried again, whose lease expired or whose consumer was lost."
+    )
+    dead_letters: int = _counter("Records that subscriptions gave up, where their leader is here.")
+    redriven_records: int = _counter(
+        "Dead letters that left their topic for the subscription that had given them up, where the"
+        " topic's leader is here."
+    )
+    expired_leases: int = _counter("Leases that ended because their time was over.")
+    lost_sessions: int = _counter(
+        "Sessions that partition leaders on this node ended because their consumer was silent."
+    )
+    forwarded_requests: int = _counter(
+        "Requests that this node sent on to the node that leads the partition."
+    )
+    held_requests: int = _counter("Requests that had to wait on this node for a leader.")
+    throttled_requests: int = _counter(
+        "Requests that this node refused because one of its limits was reached."
+    )
+    damaged_frames: int = _counter(
+        "Messages from other nodes that arrived damaged. Each of them ended its connection."
+    )
+    elections_won: int = _counter("Leaderships that began on this node.")
+    elections_lost: int = _counter("Leaderships that ended on this node.")
+    leaders_handed_over: int = _counter("Leaderships that this node handed over on purpose.")
+    trimmed_records: int = _counter("Records that retention removed from partitions led here.")
+    skewed_stamps: int = _counter(
+        "Timestamps taken from the median of the nodes' clocks, because this node's clock was off."
+    )
+    calls_now: int = 0
+    read_streams_now: int = 0
+    consume_streams_now: int = 0
+    # By reason of errors.proto (without REASON_): bounded by that list.
+    errors: dict[str, int] = field(default_factory=dict)
+    # From a request's arrival to its answer, counted where the leader is.
+    produce_seconds: Histogram = field(default_factory=lambda: Histogram(PRODUCE_BOUNDS))
+    # From the append of records to their first delivery, a message at a time; where the leader is.
+    delivery_seconds: Histogram = field(default_factory=lambda: Histogram(DELIVERY_BOUNDS))
+    # See watch_loop.
+    loop_gap_seconds: Histogram = field(default_factory=lambda: Histogram(LOOP_GAP_BOUNDS))
+    loop_busy_max_seconds: float = 0.0
+
+    def count_error(self, reason: str) -> None:
+        self.errors[reason] = self.errors.get(reason, 0) + 1
+
+
+async def watch_loop(counters: NodeCounters) -> None:
+    """For ever: how much later than it should this task gets its turn. Everything on the node waits
+    so long meanwhile. A gap shows up to 10 ms shorter than it was. The loop was busy in it as far
+    as its thread did not wait for a core, which other processes had."""
+    loop = asyncio.get_running_loop()
+    with _core_waits() as waited_s:
+        before_s = waited_s()
+        while True:
+            due = loop.time() + _LOOP_LOOK_S
+            await asyncio.sleep(_LOOP_LOOK_S)
+            gap_s, now_s = max(0.0, loop.time() - due), waited_s()
+            counters.loop_gap_seconds.observe(gap_s)
+            if gap_s > _TOLD_GAP_S:
+                text = "this node stood still for %.1f s: it lacked a processor, memory or its disk"
+                logger.warning(text, gap_s)
+            busy_s = gap_s - (now_s - before_s)
+            counters.loop_busy_max_seconds = max(counters.loop_busy_max_seconds, busy_s)
+            before_s = now_s
+
+
+@contextmanager
+def _core_waits() -> Iterator[Callable[[], float]]:
+    """How many seconds this thread was ready to run and had no core, so far; always 0 where the
+    kernel does not tell."""
+    try:
+        descriptor = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
+    except OSError:
+        yield lambda: 0.0
+        return
+    try:
+        yield lambda: int(os.pread(descriptor, 64, 0).split()[1]) / 1e9
+    finally:
+        os.close(descriptor)

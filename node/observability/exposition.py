@@ -1,0 +1,305 @@
+"""Prometheus metrics of a node, and the small HTTP server that shows them.
+
+    GET /metrics   all of them, read from the parts of the node at this moment
+    GET /healthz   200 while the process answers
+    GET /readyz    200 while it follows a controller's leader and holds no drain, else 503
+
+The number of time series is bounded, see replica_metrics.py and subscription_metrics.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, fields
+from importlib.metadata import version
+
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
+from prometheus_client.registry import Collector
+
+from cluster.api import Cluster
+from node.metadata.catalog import TopicCatalog
+from node.observability.counters import Histogram, NodeCounters
+from node.observability.replica_metrics import gauge, replica_metrics
+from node.replica.local import LocalReplica
+from node.storage.engine import RocksEngine
+from quorumq.v1 import errors_pb2
+
+_REQUEST_BYTES_MAX = 8 << 10
+_REQUEST_TIMEOUT_S = 5.0
+_CONNECTIONS_MAX = 64
+_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    """The parts that are read; `is_ready` is what /readyz says."""
+
+    cluster: Cluster
+    catalog: TopicCatalog
+    counters: NodeCounters
+    engine: RocksEngine
+    replicas: Callable[[], Iterable[LocalReplica]]
+    is_ready: Callable[[], bool]
+    disk_full: Callable[[], bool]
+    inflight_bytes: Callable[[], int]
+    held_requests: Callable[[], int]
+
+
+class NodeCollector(Collector):
+    """`of_replicas`: what `replica_metrics` gave just now."""
+
+    def __init__(self, sources: Sources, of_replicas: Iterable[Metric]) -> None:
+        self._sources = sources
+        self._of_replicas = of_replicas
+
+    def describe(self) -> Iterable[Metric]:
+        return ()  # nothing is read before somebody asks
+
+    def collect(self) -> Iterator[Metric]:
+        yield from self._node()
+        yield from _requests(self._sources.counters)
+        yield gauge(
+            "inflight_bytes",
+            "Bytes that this node took from producers and has not answered yet.",
+            self._sources.inflight_bytes(),
+        )
+        yield gauge(
+            "waiting_requests",
+            "Requests that wait on this node for a leader or for room.",
+            self._sources.held_requests(),
+        )
+        yield from self._of_replicas
+        yield from self._disk()
+
+    def _node(self) -> Iterator[Metric]:
+        sources, cluster = self._sources, self._sources.cluster
+        info = GaugeMetricFamily(
+            "quorumq_node_info",
+            "This node's id and version. The value is always 1.",
+            labels=["node_id", "version"],
+        )
+        info.add_metric([str(cluster.node_id), version("quorumq-server")], 1)
+        yield info
+        yield gauge(
+            "ready",
+            "1 while this node follows the controller's leader and is not stopping, else 0.",
+            sources.is_ready(),
+        )
+        gaps = sources.counters.loop_gap_seconds
+        yield _histogram(
+            "loop_gap_seconds", "Time that everything on this node waited for its event loop.", gaps
+        )
+        yield gauge(
+            "loop_gap_max_seconds",
+            "Longest time that this node waited for its event loop since it started.",
+            gaps.max,
+        )
+        yield gauge(
+            "loop_busy_max_seconds",
+            "The same, less what the event loop waited for a processor that others used.",
+            sources.counters.loop_busy_max_seconds,
+        )
+        alive = GaugeMetricFamily(
+            "quorumq_peer_alive",
+            "1 while this node hears from the other node, else 0.",
+            labels=["peer_id"],
+        )
+        for node_id in cluster.peers:
+            alive.add_metric([str(node_id)], cluster.is_alive(node_id))
+        yield alive
+        yield gauge(
+            "clock_skew_seconds",
+            "This node's wall clock minus the median of all nodes' clocks.",
+            cluster.clock_ahead_ms() / 1000,
+        )
+
+    def _disk(self) -> Iterator[Metric]:
+        engine = self._sources.engine
+        for name, meaning, value in (
+            (
+                "disk_free_bytes",
+                "Free room on the disk that holds the data folder.",
+                engine.disk_free_bytes(),
+            ),
+            (
+                "disk_full",
+                "1 while this node refuses records because its disk has too little room, else 0.",
+                self._sources.disk_full(),
+            ),
+            (
+                "storage_pressure_ratio",
+                "How near RocksDB is to stalling writes. From 1 on this node takes no records.",
+                engine.pressure,
+            ),
+            (
+                "flush_running_seconds",
+                "Age of the flush that is under way, 0 while there is none.",
+                engine.flush_running_s(),
+            ),
+            (
+                "flush_max_seconds",
+                "Longest flush to the disk since this node started.",
+                engine.flushes.seconds.max,
+            ),
+        ):
+            yield gauge(name, meaning, value)
+        yield _histogram(
+            "flush_seconds",
+            "Time that flushes of the write-ahead log to the disk took.",
+            engine.flushes.seconds,
+        )
+        for name, meaning, figure in _ROCKSDB:
+            yield gauge(f"rocksdb_{name}", meaning, engine.figure(figure))
+
+
+# Name, meaning, and RocksDB's own name.
+_ROCKSDB = (
+    ("memtable_bytes", "Memory that RocksDB's memtables take.", "cur-size-all-mem-tables"),
+    (
+        "immutable_memtables",
+        "Full memtables of RocksDB that wait to be written to a file.",
+        "num-immutable-mem-table",
+    ),
+    ("level0_files", "Table files of RocksDB that wait to be merged.", "num-files-at-level0"),
+    (
+        "pending_compaction_bytes",
+        "Bytes that RocksDB still has to rewrite, as it estimates.",
+        "estimate-pending-compaction-bytes",
+    ),
+    ("table_file_bytes", "Size of RocksDB's table files.", "total-sst-files-size"),
+    ("blob_file_bytes", "Size of RocksDB's blob files.", "total-blob-file-size"),
+    (
+        "blob_garbage_bytes",
+        "Bytes in RocksDB's blob files that belong to deleted entries.",
+        "live-blob-file-garbage-size",
+    ),
+    ("block_cache_bytes", "Memory that RocksDB's block cache takes.", "block-cache-usage"),
+)
+
+
+def _requests(counters: NodeCounters) -> Iterator[Metric]:
+    for counter in fields(counters):
+        if meaning := counter.metadata.get("meaning"):
+            value = getattr(counters, counter.name)
+            yield CounterMetricFamily(f"quorumq_{counter.name}", meaning, value=value)
+    yield gauge("calls", "Calls and streams that are open on this node.", counters.calls_now)
+    yield gauge(
+        "read_streams", "Read streams that are open on this node.", counters.read_streams_now
+    )
+    yield gauge(
+        "consumers", "Consumers that have a stream to this node.", counters.consume_streams_now
+    )
+    errors = CounterMetricFamily(
+        "quorumq_errors", "Errors that this node answered, by their reason.", labels=["reason"]
+    )
+    for name in errors_pb2.Reason.DESCRIPTOR.values_by_name:
+        # Also those that there were none of: `increase` misses the first one of a new series.
+        reason = name.removeprefix("REASON_")
+        errors.add_metric([reason], counters.errors.get(reason, 0))
+    yield errors
+    yield _histogram(
+        "produce_seconds",
+        "Time from the arrival of a batch at its leader to the answer.",
+        counters.produce_seconds,
+    )
+    yield _histogram(
+        "delivery_seconds",
+        "Time from the append of records to their first delivery by a leader on this node.",
+        counters.delivery_seconds,
+    )
+
+
+def _histogram(name: str, meaning: str, histogram: Histogram) -> Metric:
+    cumulative, buckets = 0, list[tuple[str, float]]()
+    for bound, count in zip((*histogram.bounds, "+Inf"), histogram.counts, strict=True):
+        cumulative += count
+        buckets.append((str(bound), cumulative))
+    return HistogramMetricFamily(
+        f"quorumq_{name}", meaning, buckets=buckets, sum_value=histogram.sum
+    )
+
+
+class MetricsServer:
+    """HTTP/1.1, GET and HEAD, one request per connection."""
+
+    def __init__(self, sources: Sources) -> None:
+        self._sources = sources
+        self._server: asyncio.Server | None = None
+        self._connections: dict[asyncio.StreamWriter, None] = {}  # oldest first
+
+    async def start(self, endpoint: str) -> None:
+        """`host:port`. Raises OSError when it cannot listen there."""
+        host, _, port = endpoint.rpartition(":")
+        everywhere = host in ("", "[::]")  # for asyncio, `::` would leave IPv4 out
+        self._server = await asyncio.start_server(
+            self._serve,
+            None if everywhere else host.strip("[]"),
+            int(port),
+            limit=_REQUEST_BYTES_MAX,
+        )
+
+    async def close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+            await self._server.wait_closed()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._connections) >= _CONNECTIONS_MAX:
+            # Dropping the oldest keeps idle sockets from locking out a health check.
+            oldest = next(iter(self._connections))
+            del self._connections[oldest]
+            oldest.transport.abort()
+        self._connections[writer] = None
+        try:
+            async with asyncio.timeout(_REQUEST_TIMEOUT_S):
+                request = await reader.readuntil(b"\r\n\r\n")
+                answer = await self._answer(request)
+                if not writer.is_closing():
+                    writer.transport.set_write_buffer_limits(0)  # drain() waits for every byte
+                    writer.write(answer)
+                    await writer.drain()
+        except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+            return  # not worth a line: scanners and half-open connections do this all day
+        finally:
+            self._connections.pop(writer, None)
+            writer.transport.abort()  # close() would wait forever for a peer that does not read
+
+    async def _answer(self, request: bytes) -> bytes:
+        method, _, rest = request.split(b"\r\n", 1)[0].decode("latin-1").partition(" ")
+        path = rest.split(" ", 1)[0].split("?", 1)[0]
+        status, body = (
+            await self._page(path)
+            if method in ("GET", "HEAD")
+            else ("405 Method Not Allowed", b"only GET and HEAD\n")
+        )
+        head = (
+            f"HTTP/1.1 {status}\r\nContent-Type: {_CONTENT_TYPE}\r\n"
+            f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+        )
+        return head.encode() + (b"" if method == "HEAD" else body)
+
+    async def _page(self, path: str) -> tuple[str, bytes]:
+        if path == "/metrics":
+            return "200 OK", await self._metrics()
+        if path == "/healthz":
+            return "200 OK", b"ok\n"
+        if path == "/readyz":
+            if self._sources.is_ready():
+                return "200 OK", b"ready\n"
+            return "503 Service Unavailable", b"sees no controller's leader, or is being drained\n"
+        return "404 Not Found", b"there is /metrics, /healthz and /readyz\n"
+
+    async def _metrics(self) -> bytes:
+        sources = self._sources
+        of_replicas = await replica_metrics(sources.cluster, sources.catalog, sources.replicas())
+        registry = CollectorRegistry(auto_describe=False)
+        registry.register(NodeCollector(sources, of_replicas))
+        ProcessCollector(registry=registry)  # process_cpu_seconds_total and the like
+        return generate_latest(registry)

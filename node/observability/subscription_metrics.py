@@ -1,0 +1,118 @@
+"""What subscriptions have not settled, as metrics.
+
+Figures are of the partitions led here, so that summing over nodes counts each once. At most
+SUBSCRIPTIONS_SHOWN_MAX subscriptions have series of their own, the rest are summed as "(others)". A
+node that leads very many partitions with very many subscriptions shows none: to look at all of them
+would take the processor from everything else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+
+from cluster.interfaces import CorruptRow
+from node.metadata.catalog import TopicCatalog
+from node.partition.machine import PartitionMachine
+from node.replica.local import LocalReplica
+from node.replica.progress import progress_of
+
+SUBSCRIPTIONS_SHOWN_MAX = 200
+PLACES_MAX = 10_000  # of a subscription in a partition
+OTHERS = "(others)"
+
+# Named as in SubscriptionPartition of admin.proto.
+_SUMS = (
+    (
+        "backlog_records",
+        "Records that nobody holds or has settled, in partitions led by this node.",
+    ),
+    (
+        "leased_records",
+        "Records that consumers hold, in partitions led by this node.",
+    ),
+    (
+        "delayed_records",
+        "Records of the backlog that failed or were set aside until a given time.",
+    ),
+    (
+        "dead_lettering_records",
+        "Records that were given up and are not in the dead-letter topic yet.",
+    ),
+)
+_CONSUMERS = (
+    "Consumers of the subscription, in the partition led by this node that has most of them; those"
+    " of a stream have a partition each."
+)
+
+_OLDEST = "Age of the oldest record that is not settled, in partitions led by this node."
+
+Names = tuple[str, str]  # of the topic and the subscription
+
+
+class SubscriptionSums:
+    """Add all replicas, then ask for the `families`."""
+
+    def __init__(self, catalog: TopicCatalog) -> None:
+        self._catalog = catalog
+        self._sums: dict[Names, list[int]] = {}
+        self._consumers: dict[Names, int] = {}
+        self._oldest_ms: dict[Names, int] = {}
+        self._places = 0
+
+    def add(self, local: LocalReplica) -> int:
+        """How many subscriptions it has looked at."""
+        topic = self._catalog.topic(local.topic) if local.store.leader_term else None
+        rows = self._catalog.subscriptions_of(topic.number) if topic else ()
+        self._places += len(rows)
+        if topic is None or self._places > PLACES_MAX:
+            return 0
+        machine = local.store.machine
+        for row in rows:
+            try:
+                told = progress_of(local, row.subscription_id)
+            except CorruptRow:
+                continue  # until it is repaired
+            names = (topic.name, row.name)
+            if names not in self._sums and len(self._sums) >= SUBSCRIPTIONS_SHOWN_MAX:
+                names = (OTHERS, OTHERS)
+            known = self._sums.setdefault(names, [0] * len(_SUMS))
+            for i, (name, _) in enumerate(_SUMS):
+                known[i] += getattr(told, name)
+            self._oldest_ms[names] = max(self._oldest_ms.get(names, 0), told.oldest_unsettled_ms)
+            if (count := _consumers(machine, row.subscription_id)) is not None:
+                self._consumers[names] = max(self._consumers.get(names, 0), count)
+        return len(rows)
+
+    def families(self) -> Iterator[Metric]:
+        if self._places > PLACES_MAX:
+            # Rather nothing than half of it.
+            self._sums.clear()
+            self._consumers.clear()
+            self._oldest_ms.clear()
+        labels = ["topic", "subscription"]
+        for i, (name, meaning) in enumerate(_SUMS):
+            family = GaugeMetricFamily(f"quorumq_subscription_{name}", meaning, labels=labels)
+            for names, known in self._sums.items():
+                family.add_metric(names, known[i])
+            yield family
+        name = "quorumq_subscription_oldest_unsettled_seconds"
+        family = GaugeMetricFamily(name, _OLDEST, labels=labels)
+        for names, oldest_ms in self._oldest_ms.items():
+            family.add_metric(names, oldest_ms / 1000)
+        yield family
+        family = GaugeMetricFamily("quorumq_subscription_consumers", _CONSUMERS, labels=labels)
+        for names, count in self._consumers.items():
+            family.add_metric(names, count)
+        yield family
+
+
+def _consumers(machine: PartitionMachine, subscription_id: str) -> int | None:
+    """None of a stream that never had any: its readers keep their positions themselves."""
+    if (queue := machine.queues.get(subscription_id)) is not None:
+        return len(queue.sessions)
+    position = machine.positions.get(subscription_id)
+    if position is None or not position.generation:
+        return None
+    return int(subscription_id in machine.positions.owners)

@@ -1,0 +1,207 @@
+"""Handlers of services as handlers of a grpc.aio server: codecs, statuses, and how many calls there
+may be at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Mapping, Sized
+from contextlib import aclosing
+from typing import Any
+
+import grpc
+import grpc.aio
+from google.protobuf.message import DecodeError, Message
+
+from node.observability.counters import NodeCounters
+from node.rpc.call import Handler
+from node.rpc.errors import RequestRefused, bad_request, reason_of, refused_of, status_of
+from node.rpc.methods import PRODUCE, PRODUCE_STREAM
+from quorumq.channel import CLUSTER_ID_HEADER, CallFailed, Kind, Method
+
+# Of all that brings no records. gRPC knows one limit for all methods, so these are measured here.
+# It takes 50 ms to decode that many bytes of the smallest fields there are.
+SMALL_REQUEST_BYTES_MAX = 2 << 20
+# In each of its lists. Methods allow that many or fewer, and some look at all before they count.
+LIST_ITEMS_MAX = 20_000
+_BRING_RECORDS = (PRODUCE.path, PRODUCE_STREAM.path)
+
+_QUIET_S = 0.05
+
+_Context = grpc.aio.ServicerContext[Any, Any]
+
+
+class GrpcAdapter:
+    """Wraps handlers, each call counted; above `calls_max` calls are refused with THROTTLED."""
+
+    def __init__(self, counters: NodeCounters, *, calls_max: int) -> None:
+        self._counters = counters
+        self._calls_max = calls_max
+        self._begun = 0
+        self.cluster_id = ""  # as GetMetadata reports it; set before the server starts
+
+    def generic_handlers(self, handlers: Mapping[str, Handler]) -> list[grpc.GenericRpcHandler]:
+        """One of each service in `handlers`, which are by path."""
+        services: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
+        for path, handler in handlers.items():
+            _, service, name = path.split("/")
+            services.setdefault(service, {})[name] = self._method_handler(handler)
+        return [
+            grpc.method_handlers_generic_handler(service, methods)
+            for service, methods in services.items()
+        ]
+
+    def _method_handler(self, handler: Handler) -> grpc.RpcMethodHandler[Any, Any]:
+        # Requests come as bytes and are decoded here. So what cannot be decoded gets a reason, and
+        # gRPC does not keep the decoded request until its call ends.
+        encode = handler.method.encode_response
+        match handler.method.kind:
+            case Kind.UNARY:
+                return grpc.unary_unary_rpc_method_handler(self._unary(handler), None, encode)
+            case Kind.SERVER_STREAM:
+                return grpc.unary_stream_rpc_method_handler(
+                    self._server_stream(handler), None, encode
+                )
+            case Kind.BIDI_STREAM:
+                return grpc.stream_stream_rpc_method_handler(self._bidi(handler), None, encode)
+
+    # A call is aborted when its handler's exception is forgotten, and so is the request. gRPC keeps
+    # what `abort` raises in a cycle, with all that can be reached from there: refused requests of
+    # many megabytes waited for the garbage collector like that.
+
+    def _unary(self, handler: Handler) -> Callable[..., Any]:
+        method, function = handler.method, handler.function
+
+        async def behaviour(request: bytes, context: _Context) -> Any:
+            self._enter()
+            try:
+                self._check_cluster(context)
+                self._check_room()
+                return await function(_decoded(method, request), context)
+            except Exception as failure:  # becomes the call's status; bugs are logged there
+                status = self._status_of(failure)
+            finally:
+                self._counters.calls_now -= 1
+            del request
+            await context.abort(status.code, status.details, status.trailers)
+
+        return behaviour
+
+    def _server_stream(self, handler: Handler) -> Callable[..., Any]:
+        method, function = handler.method, handler.function
+
+        async def behaviour(request: bytes, context: _Context) -> None:
+            self._enter()
+            try:
+                self._check_cluster(context)
+                self._check_room()
+                async with aclosing(function(_decoded(method, request), context)) as responses:
+                    async for response in responses:
+                        await context.write(response)
+                        del response  # a stream that is idle would keep it
+                return
+            except Exception as failure:
+                status = self._status_of(failure)
+            finally:
+                self._counters.calls_now -= 1
+            del request
+            await context.abort(status.code, status.details, status.trailers)
+
+        return behaviour
+
+    def _bidi(self, handler: Handler) -> Callable[..., Any]:
+        method, function = handler.method, handler.function
+
+        async def behaviour(requests: AsyncIterator[bytes], context: _Context) -> None:
+            self._enter()
+            try:
+                self._check_cluster(context)
+                self._check_room()
+                await function(_all_decoded(method, requests), context)
+                return
+            except Exception as failure:
+                status = self._status_of(failure)
+            finally:
+                self._counters.calls_now -= 1
+            await context.abort(status.code, status.details, status.trailers)
+
+        return behaviour
+
+    async def fall_quiet(self, *, within_s: float) -> None:
+        """Returns when no call has begun for a moment, or the time is up. A gRPC server that is
+        stopped cancels the calls that it has not looked at yet: their callers would not know that
+        nothing was done."""
+        loop = asyncio.get_running_loop()
+        until, seen = loop.time() + within_s, -1
+        while seen != self._begun and loop.time() < until:
+            seen = self._begun
+            await asyncio.sleep(_QUIET_S)
+
+    def _enter(self) -> None:
+        self._begun += 1
+        self._counters.calls_now += 1
+
+    def _check_cluster(self, context: _Context) -> None:
+        """Rejects a call that is addressed to another cluster. The header is optional."""
+        for name, expected in context.invocation_metadata() or ():
+            if name == CLUSTER_ID_HEADER and expected and expected != self.cluster_id:
+                raise RequestRefused(
+                    "WRONG_CLUSTER",
+                    f"this node belongs to cluster {self.cluster_id}, not to {expected!s}",
+                )
+
+    def _check_room(self) -> None:
+        if self._counters.calls_now > self._calls_max:
+            self._counters.throttled_requests += 1
+            raise RequestRefused(
+                "THROTTLED",
+                f"the limit of {self._calls_max} concurrent calls is reached",
+                retry_after_ms=1_000,
+            )
+
+    def _status_of(self, failure: Exception) -> CallFailed:
+        """A new one, which leads to nothing that the handler had."""
+        if not isinstance(failure, CallFailed):
+            refused = refused_of(failure)
+            self._counters.count_error(reason_of(refused.error))
+            failure = status_of(refused)
+        return CallFailed(failure.code, failure.details, failure.trailers)
+
+
+def _decoded(method: Method[Any, Any], request: bytes) -> Any:
+    """Raises RequestRefused."""
+    brings_records = method.path in _BRING_RECORDS
+    if len(request) > SMALL_REQUEST_BYTES_MAX and not brings_records:
+        raise RequestRefused(
+            "BAD_REQUEST",
+            f"the request has {len(request)} bytes, {SMALL_REQUEST_BYTES_MAX} are allowed:"
+            " ask for less at a time",
+        )
+    try:
+        decoded = method.decode_request(request)
+    except DecodeError as error:
+        text = f"the request cannot be decoded; text must be UTF-8: {error}"
+        raise RequestRefused("BAD_REQUEST", text) from error
+    if len(request) > LIST_ITEMS_MAX and not brings_records:
+        count, name = _longest_list(decoded)
+        if count > LIST_ITEMS_MAX:
+            del decoded  # else it lives as long as the exception, which knows this frame
+            raise bad_request(name, f"{count} given, {LIST_ITEMS_MAX} are allowed at a time")
+    return decoded
+
+
+def _longest_list(message: Message) -> tuple[int, str]:
+    """How many items it has, and its field's name. Lists within lists are not looked at."""
+    longest = 0, ""
+    for field, value in message.ListFields():
+        if isinstance(value, Message):
+            longest = max(longest, _longest_list(value))
+        elif isinstance(value, Sized) and not isinstance(value, str | bytes):
+            longest = max(longest, (len(value), field.name))
+    return longest
+
+
+async def _all_decoded(
+    method: Method[Any, Any], requests: AsyncIterator[bytes]
+) -> AsyncIterator[Any]:
+    async for request in requests:
+        yield _decoded(method, request)

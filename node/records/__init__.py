@@ -1,0 +1,1 @@
+"""Validates, splits and decompresses record batches without rebuilding their records."""

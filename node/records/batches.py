@@ -1,0 +1,234 @@
+"""Taking a batch apart: by partition, by dedup id, or to what a reader takes (contract "Records").
+
+The records stay opaque bytes. A batch that needs no cut is never rebuilt.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from google.protobuf.message import DecodeError
+
+from node.partition.commands import Append, Reason
+from node.records.ingest import (
+    FEATURES,
+    BatchLimits,
+    BatchRefused,
+    check_dedup_records,
+    decompress,
+    ingest,
+    parse,
+)
+from node.v1 import wire_pb2 as wire
+
+# Tag and length around a record, and its key hash and offset delta: at most so many bytes.
+RECORD_OVERHEAD_BYTES = 16
+# Of a request without partition. Each is looked at, and has a result of its own: 2 µs for either.
+SPLIT_RECORDS_MAX = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionShare:
+    """What of a request goes to one partition. `places`: where its records stood in the request."""
+
+    partition: int
+    batch: bytes | memoryview
+    places: Sequence[int]
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """Records `first` to `last` of a batch, counted from 0. `batch` None: this one record is larger
+    than the reader takes."""
+
+    first: int
+    last: int
+    batch: bytes | None
+
+
+def split_by_partition(
+    batch: bytes | memoryview,
+    *,
+    hash_slots: int,
+    partition_of_slot: Callable[[int], int],
+    keyless_partition: int,
+    uncompressed_bytes_max: int,
+) -> list[PartitionShare]:
+    """Where the records of a request without partition belong: by key, else by dedup_id, else
+    `keyless_partition`, which the caller draws once per request. Shares come in order of partition,
+    each keeps the request's order. Raises BatchRefused when the batch cannot be parsed, or has more
+    records than one request may have to be split."""
+    opened = _open(batch, uncompressed_bytes_max)
+    if not opened.records.records:
+        raise BatchRefused(Reason.EMPTY_BATCH, "the batch holds no record")
+    if opened.record_count > SPLIT_RECORDS_MAX:
+        raise BatchRefused(
+            Reason.BATCH_TOO_LARGE,
+            f"{opened.record_count} records in a request without partition, {SPLIT_RECORDS_MAX}"
+            " are allowed, because a partition is sought for each: send smaller batches, or choose"
+            " the partition",
+        )
+    places: dict[int, list[int]] = {}
+    has_ids = False
+    for place, record in enumerate(opened.records.records):
+        try:
+            fields = wire.MergedRecords.FromString(record)
+        except DecodeError as error:
+            raise BatchRefused(Reason.MALFORMED_BATCH, f"record {place}: {error}") from error
+        dedup_ids = fields.dedup_id
+        has_ids = has_ids or any(dedup_ids)
+        if fields.HasField("key"):
+            partition = partition_of_slot(zlib.crc32(fields.key) % hash_slots)
+        elif dedup_ids:
+            partition = partition_of_slot(zlib.crc32(dedup_ids[-1].encode()) % hash_slots)
+        else:
+            partition = keyless_partition
+        places.setdefault(partition, []).append(place)
+    if has_ids:
+        check_dedup_records(opened.record_count)
+    if len(places) <= 1:
+        whole = next(iter(places), keyless_partition)
+        return [PartitionShare(whole, batch, range(opened.record_count))]
+    return [PartitionShare(p, _select(opened, places[p]), places[p]) for p in sorted(places)]
+
+
+def split_by_dedup_id(
+    append: Append, dedup_ids: Sequence[bytes], limits: BatchLimits, *, has_producer: bool
+) -> list[Append]:
+    """What `ingest` returned, as the commands that store it: each record with a dedup id becomes a
+    command by itself, runs of others stay together. The commands are in order. Their batches are
+    ingested anew: 10 µs each, and what is known of them is exact."""
+    if append.record_count == 1 or not any(dedup_ids):
+        append.dedup_id = dedup_ids[0] if dedup_ids else b""
+        return [append]
+    opened = _open(bytes(append.batch), limits.batch_bytes_max)
+    parts: list[Append] = []
+    # It speaks of the whole batch, so only the last command brings it: the others may be lost.
+    first, opened.producer_state = 0, b""
+    for place in range(append.record_count):
+        is_last = place + 1 == append.record_count
+        if not is_last and not dedup_ids[place] and not dedup_ids[place + 1]:
+            continue
+        if is_last:
+            opened.producer_state = append.producer_state
+        batch = _select(opened, range(first, place + 1))
+        part, _ = ingest(batch, limits, has_producer=has_producer)
+        part.dedup_id = dedup_ids[first]
+        parts.append(part)
+        first = place + 1
+    return parts
+
+
+def cut(batch: bytes, *, first: int, last: int, uncompressed_bytes_max: int) -> bytes:
+    """The batch of records `first` to `last`, counted from 0, both included; its base offset is
+    that of the first one. Not compressed."""
+    return _select(_open(batch, uncompressed_bytes_max), range(first, last + 1))
+
+
+def select(batch: bytes, places: Sequence[int], *, uncompressed_bytes_max: int) -> bytes:
+    """The batch of the records at these places, which rise; its base offset is that of the first
+    one. Not compressed."""
+    opened = _open(batch, uncompressed_bytes_max)
+    if not opened.offset_deltas and places[-1] - places[0] >= len(places):
+        opened.offset_deltas.extend(range(opened.record_count))
+    return _select(opened, places)
+
+
+def records_of(batch: bytes, *, uncompressed_bytes_max: int) -> Sequence[bytes]:
+    """Each record by itself, as it was produced."""
+    return _open(batch, uncompressed_bytes_max).records.records
+
+
+def subjects_of(batch: bytes, *, uncompressed_bytes_max: int) -> list[str]:
+    """Of each record; "" = none."""
+    found = []
+    for record in records_of(batch, uncompressed_bytes_max=uncompressed_bytes_max):
+        subjects = wire.MergedRecords.FromString(record).subject
+        found.append(subjects[-1] if subjects else "")
+    return found
+
+
+def key_hashes_of(batch: bytes, *, uncompressed_bytes_max: int) -> Sequence[int | None]:
+    """crc32 of each record's key; None = no key."""
+    opened = _open(batch, uncompressed_bytes_max)
+    if opened.key_hashes and all(opened.key_hashes):
+        return opened.key_hashes
+    records = map(wire.MergedRecords.FromString, opened.records.records)
+    return [zlib.crc32(record.key) if record.HasField("key") else None for record in records]
+
+
+def pieces(
+    batch: bytes, *, first: int, last: int, bytes_max: int, uncompressed_bytes_max: int
+) -> list[Piece]:
+    """Records `first` to `last` in batches of at most `bytes_max`, as few as possible."""
+    opened = _open(batch, uncompressed_bytes_max)
+    records = opened.records.records
+    overhead = len(opened.producer_state) + 64
+    found: list[Piece] = []
+    start, size = first, overhead
+    for place in range(first, last + 1):
+        record_bytes = len(records[place]) + RECORD_OVERHEAD_BYTES
+        if overhead + record_bytes > bytes_max:
+            if start < place:
+                found.append(Piece(start, place - 1, _select(opened, range(start, place))))
+            found.append(Piece(place, place, None))
+            start, size = place + 1, overhead
+        elif size + record_bytes > bytes_max:
+            found.append(Piece(start, place - 1, _select(opened, range(start, place))))
+            start, size = place, overhead + record_bytes
+        else:
+            size += record_bytes
+    if start <= last:
+        found.append(Piece(start, last, _select(opened, range(start, last + 1))))
+    return found
+
+
+def first_created(
+    batch: bytes, time_ms: int, *, append_time_ms: int, uncompressed_bytes_max: int
+) -> int | None:
+    """Place of the first record created at `time_ms` or later, None if there is none. A record
+    without timestamp was created when it was appended."""
+    for place, record in enumerate(_open(batch, uncompressed_bytes_max).records.records):
+        timestamps = wire.MergedRecords.FromString(record).timestamp_ms
+        if (timestamps[-1] if timestamps else append_time_ms) >= time_ms:
+            return place
+    return None
+
+
+def _open(batch: bytes | memoryview, uncompressed_bytes_max: int) -> wire.OpaqueRecordBatch:
+    """The batch with its records apart; a compressed body becomes a plain one."""
+    opened = parse(wire.OpaqueRecordBatch, batch)
+    if opened.HasField("compressed"):
+        body = decompress(opened.compressed, opened.uncompressed_bytes, uncompressed_bytes_max)
+        try:
+            opened.records.MergeFromString(body)
+        except DecodeError as error:
+            raise BatchRefused(Reason.MALFORMED_BATCH, f"cannot be parsed: {error}") from error
+        opened.codec = opened.uncompressed_bytes = 0
+        opened.features &= ~FEATURES["compression"]
+    if opened.records.records and len(opened.records.records) != opened.record_count:
+        raise BatchRefused(
+            Reason.MALFORMED_BATCH,
+            f"record_count is {opened.record_count}, there are {len(opened.records.records)}",
+        )
+    return opened
+
+
+def _select(opened: wire.OpaqueRecordBatch, places: Sequence[int]) -> bytes:
+    """A batch of these records. Columns that there are are kept, offset deltas start at 0."""
+    records = opened.records.records
+    selected = wire.OpaqueRecordBatch(
+        format=opened.format,
+        record_count=len(places),
+        features=opened.features,
+        records=wire.OpaqueRecordList(records=[records[place] for place in places]),
+        producer_state=opened.producer_state,
+    )
+    if opened.key_hashes:
+        selected.key_hashes.extend(opened.key_hashes[place] for place in places)
+    if opened.offset_deltas:
+        base = opened.offset_deltas[places[0]]
+        selected.offset_deltas.extend(opened.offset_deltas[place] - base for place in places)
+    return selected.SerializeToString()

@@ -1,0 +1,128 @@
+"""What the leaders of partitions do besides answering: look what is due, propose it as a command.
+
+Apply only checks and executes (house §4.4); the looking is here, on the leader, at intervals. All
+of it is level-triggered: what a lost leader did not get to, the next one finds still due.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from itertools import filterfalse
+from typing import Protocol
+
+from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
+from cluster.interfaces import CorruptRow
+from node.partition.commands import Command, Settings
+from node.replica import codec
+from node.replica.local import LocalReplica, LocalReplicas
+
+logger = logging.getLogger(__name__)
+
+_SLICE = 32  # partitions looked at before the loop gets its turn
+
+
+class MaintenanceSettings(Protocol):
+    """0 = no limit. `machine` is what the partition's machine is to know, with its version."""
+
+    @property
+    def retention_ms(self) -> int: ...
+    @property
+    def retention_bytes(self) -> int: ...
+    @property
+    def retention_consumed(self) -> bool: ...
+    @property
+    def machine(self) -> Settings: ...
+
+
+class LeaderMaintenance:
+    """`settings_of(topic number)`: None for a topic that was deleted meanwhile. `subscriptions_of`
+    it, and `is_deleted`: by their identities. `is_nameless(producer id)`: one with a name is never
+    forgotten, for its next process goes on after what is stored. `machine_version()`: the newest
+    that every member can apply. `damaged`: what is stored here of the partition has to be repaired
+    before it can be known what is due."""
+
+    def __init__(
+        self,
+        replicas: LocalReplicas,
+        *,
+        settings_of: Callable[[int], MaintenanceSettings | None],
+        subscriptions_of: Callable[[int], Sequence[str]],
+        is_deleted: Callable[[str], bool],
+        is_nameless: Callable[[int], bool],
+        machine_version: Callable[[], int],
+        damaged: Callable[[LocalReplica, CorruptRow], None],
+        interval_ms: int,
+    ) -> None:
+        self._replicas = replicas
+        self._settings_of = settings_of
+        self._subscriptions_of = subscriptions_of
+        self._is_deleted = is_deleted
+        self._is_nameless = is_nameless
+        self._machine_version = machine_version
+        self._damaged = damaged
+        self._interval_s = interval_ms / 1000
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(self._interval_s)
+            for number, local in enumerate(self._replicas.led()):
+                if local.group.is_leader:
+                    self.look_at(local)
+                if number % _SLICE == _SLICE - 1:
+                    await asyncio.sleep(0)
+
+    def look_at(self, local: LocalReplica) -> None:
+        """Propose what is due of one partition led here."""
+        settings = self._settings_of(local.topic)
+        if settings is None:
+            return
+        store = local.store
+        self._propose(local, store.due_machine_version(self._machine_version()))
+        self._propose(local, store.due_configure(settings.machine))
+        has_retention = (
+            settings.retention_ms or settings.retention_bytes or settings.retention_consumed
+        )
+        if has_retention or store.machine.redrives.is_used:
+            self._trim(local, settings)
+        self._propose(local, store.due_expiry(self._is_nameless))
+        self._propose(local, store.due_drop(self._is_deleted))
+
+    def _trim(self, local: LocalReplica, settings: MaintenanceSettings) -> None:
+        is_consumed_known = settings.retention_consumed and not local.is_moving_back
+        try:
+            trim = local.store.due_trim(
+                retention_ms=settings.retention_ms,
+                retention_bytes=settings.retention_bytes,
+                consumed_by=self._consumed_by(local) if is_consumed_known else (),
+            )
+        except CorruptRow as error:
+            self._damaged(local, error)
+            return
+        self._propose(local, trim)
+
+    def _consumed_by(self, local: LocalReplica) -> Sequence[str]:
+        """Also those that have begun here before this node heard of them."""
+        machine = local.store.machine
+        begun = [*machine.positions.ids(), *(queue.subscription_id for queue in machine.queues)]
+        known = (*self._subscriptions_of(local.topic), *filterfalse(self._is_deleted, begun))
+        return tuple(dict.fromkeys(known))
+
+    def _propose(self, local: LocalReplica, command: Command | None) -> None:
+        """Nobody waits for it: what came to nothing is due again at the next look."""
+        if command is None:
+            return
+        try:
+            future = local.group.propose(codec.encode(command), expected_term=local.group.term)
+        except RaftRefused as error:
+            logger.debug("group %d: %s not proposed: %s", local.group_id, command, error)
+            return
+        future.add_done_callback(_read_outcome)
+
+
+def _read_outcome(future: asyncio.Future[object]) -> None:
+    if not future.cancelled():
+        error = future.exception()
+        if error is not None and not isinstance(error, ProposalLost | ProposalOutcomeUnknown):
+            logger.error("maintenance of a partition failed: %r", error)

@@ -1,0 +1,491 @@
+"""What a replica of a partition has applied: its machine, its record index and its clocks.
+
+Fulfils cluster.interfaces.Machine. The machine itself is pure (node/partition); here its commands
+are decoded, its effects become rows of the record index, and what only a leader knows (time, what
+is due) becomes commands for it to propose. Rows are seen by readers once the turn's batch is
+written; everybody who is told something here runs later than that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from cluster.api import NotLeader
+from cluster.interfaces import (
+    CheckpointMeta,
+    Clock,
+    CorruptEntry,
+    CorruptRow,
+    EngineReader,
+    Entry,
+    EntryKind,
+    FrozenState,
+    LogStore,
+    WriteBatch,
+)
+from node.observability.counters import NodeCounters
+from node.partition.buckets import SUBSCRIPTION_BUCKETS
+from node.partition.commands import (
+    EXPIRE_PRODUCERS_MAX,
+    PRODUCERS_MAX,
+    Append,
+    Configure,
+    DropPositions,
+    ExpireProducers,
+    RecordsAppended,
+    SetMachineVersion,
+    Settings,
+    Stamp,
+    Trim,
+    Trimmed,
+)
+from node.partition.due_trims import DueTrims
+from node.partition.holes import Hole
+from node.partition.machine import PartitionMachine
+from node.partition.retention import BatchPlace
+from node.replica import codec
+from node.storage import keys
+from node.storage.finished_entries import FinishedEntries
+from node.storage.record_index import OFFSET_MAX, RecordIndex, RecordRow, decode_row
+
+_COMMAND, _CONFIGURATION = EntryKind.COMMAND, EntryKind.CONFIGURATION
+
+# What a row's opaque columns begin with: bytes stored before the batch, its bytes, its features.
+_ROW_HEAD = struct.Struct("<QIQ")
+
+# With nearly as many producers as there may be, those idle for this long have to go.
+_PRESSED_EXPIRY_MS = 3_600_000
+_PRESSED_COUNT = PRODUCERS_MAX * 9 // 10
+_BUCKETS_AT_ONCE = 16
+
+
+@dataclass(frozen=True, slots=True)
+class StoredBatch:
+    """Records as they lie in the log. The offset of record i is row.base_offset + i."""
+
+    row: RecordRow
+    batch: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class CreatedSearch:
+    """`row` may hold the record, or is None: then the search goes on at `resume_offset`, None when
+    there is nothing to search any more."""
+
+    row: RecordRow | None
+    resume_offset: int | None
+
+
+class PartitionStore:
+    """Used from the event loop only. `machine` is for reading; it changes through `apply` alone.
+
+    `clock_offset_ms()`: this node's wall clock minus the median of the voters', 0 when not known.
+    `machine_version`: by which the log's first entry is applied.
+    `listeners` are called after offsets moved or leadership changed; they may only wake tasks.
+    `granters` give leases to ride on an Append that is proposed next, see Append.grants.
+    `consumed`: the groups whose machine `is_consumed`, kept by the stores of all of them."""
+
+    def __init__(
+        self,
+        *,
+        group_id: int,
+        reader: EngineReader,
+        log: LogStore,
+        clock: Clock,
+        clock_offset_ms: Callable[[], int],
+        clock_skew_ms_max: int,
+        counters: NodeCounters,
+        machine_version: int,
+        consumed: dict[int, None],
+    ) -> None:
+        self.group_id = group_id
+        self.machine = PartitionMachine(machine_version)
+        self._first_machine_version = machine_version
+        self.index = RecordIndex(reader, group_id)
+        self.listeners: list[Callable[[], None]] = []
+        self.granters: list[Callable[[Append], Iterable[int]]] = []
+        self.leader_term = 0
+        self._consumed = consumed
+        self._counters = counters
+        self._log = log
+        self._reader = reader
+        self._clock = clock
+        self._clock_offset_ms = clock_offset_ms
+        self._clock_skew_ms_max = clock_skew_ms_max
+        self._live_index = 1
+        self._finished = FinishedEntries()
+        self._restored_holes: tuple[Hole, ...] = ()
+        self._log_time_base_ms = 0
+        self._monotonic_base_ms = 0
+        self._stamped_wall_ms = 0
+        self._expiry_round = _Round()
+        self._drop_round = _Round()
+        self._due_trims = DueTrims()
+
+    # --- cluster.interfaces.Machine --------------------------------------------------------------
+
+    def apply(self, entries: Sequence[Entry], batch: WriteBatch) -> list[object]:
+        """Raises codec.UnknownCommand: the replica must stop. NewerMachineVersion: the node."""
+        machine, replies, moved = self.machine, list[object](), False
+        for entry in entries:
+            if entry.kind != _COMMAND:
+                machine.skip(entry.index)
+                if entry.kind == _CONFIGURATION and entry.term > self._log.term(entry.index - 1):
+                    machine.lost_majority()
+                replies.append(None)
+                self._finished.add(entry.index, entry.size)
+                continue
+            # It has the batch once more, and the log keeps entries longer.
+            command, entry.command = entry.command or codec.decode(entry.data), None
+            reply, effects = machine.apply(entry.index, entry.term, command)
+            replies.append(reply)
+            if not effects or type(command) is not Append:
+                self._finished.add(entry.index, entry.size)
+            moved |= type(command) is DropPositions  # consumers of a queue that is gone are told
+            for effect in effects:
+                moved = True
+                if type(effect) is RecordsAppended:
+                    self.index.put(batch, _row(effect))
+                elif type(effect) is Trimmed:
+                    self._trimmed(effect, batch)
+        self._note_consumed()
+        if moved:
+            self._tell()
+        return replies
+
+    def freeze(self) -> FrozenState:
+        frozen = self.machine.freeze()
+        frozen.live_index = self.live_index()
+        return frozen
+
+    def mark_all_changed(self) -> None:
+        self.machine.mark_all_changed()
+
+    def live_index(self) -> int:
+        machine = self.machine
+        if machine.first_offset == machine.next_offset:
+            self._live_index = machine.applied_index + 1
+            return self._live_index
+        # Where a row is not written yet, or can not be read, the former bound still holds.
+        with contextlib.suppress(CorruptRow):
+            row = self.index.find(machine.first_offset)
+            if row is not None and row.base_offset <= machine.first_offset:
+                self._live_index = row.entry_index
+        return self._live_index
+
+    def history(self, reader: EngineReader, above: int) -> Iterator[tuple[int, bytes, bytes]]:
+        """Rows of untrimmed records whose entry is above `above`, as the reader sees them."""
+        if (first := self._first_row_above(reader, above)) is None:
+            return
+        prefix, end = self.row_range()
+        for key, value in reader.scan(prefix + first.base_offset.to_bytes(8, "big"), end):
+            yield decode_row(key, value).entry_index, key, value
+
+    def finished_bytes(self, below: int) -> int:
+        self._look_at_restored()
+        return self._finished.bytes_below(below)
+
+    def take_finished(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
+        self._look_at_restored()
+        if unknown := self._finished.unknown:
+            with contextlib.suppress(CorruptRow):  # then some stay until their records go
+                rows = self.history(self._reader, unknown.start - 1)
+                self._finished.find(entry_index for entry_index, _, _ in rows)
+        return self._finished.take(below, count_max)
+
+    def _look_at_restored(self) -> None:
+        """The log may have what the checkpoint calls gone: the process died before it deleted that,
+        or the replica was behind."""
+        holes, self._restored_holes = self._restored_holes, ()
+        self._finished.restored([hole[3:] for hole in holes], self._log.bytes_between)
+
+    def row_range(self) -> tuple[bytes, bytes]:
+        prefix = keys.group_key(self.group_id, keys.RECORD)
+        return prefix, keys.prefix_end(prefix)
+
+    def restore(self, meta: CheckpointMeta | None, segments: Iterable[tuple[bytes, bytes]]) -> None:
+        """Rows of later entries may be there already: those were committed, and are written again
+        as they are when their entries are applied."""
+        if meta is None:
+            self.machine = PartitionMachine(self._first_machine_version)
+            self._finished = FinishedEntries()
+        else:
+            self.machine = PartitionMachine.restored(meta.index, segments)
+            self._live_index = meta.live_index
+            last = min(meta.index, self._log.last_index)  # a catch-up brings none without records
+            self._finished = FinishedEntries(range(self._log.first_index, last + 1))
+        self._restored_holes = tuple(self.machine.holes)
+        self._note_consumed()
+        self._tell()
+
+    def _note_consumed(self) -> None:
+        if self.machine.is_consumed:
+            self._consumed[self.group_id] = None
+        else:
+            self._consumed.pop(self.group_id, None)
+
+    def count_deliveries(self) -> None:
+        """Add what queues counted while this replica led to the node's counters."""
+        for name, count in self.machine.queues.take_counts().items():
+            if self.leader_term:
+                setattr(self._counters, name, getattr(self._counters, name) + count)
+
+    def count_delivery(self, row: RecordRow) -> None:
+        """Records of this row are on their way to a consumer for the first time."""
+        age_ms = self._clock.wall_ms() - row.append_time_ms
+        self._counters.delivery_seconds.observe(max(0, age_ms) / 1000)
+
+    def leadership_changed(self, *, term: int, is_leader: bool) -> None:
+        self.count_deliveries()
+        if is_leader:
+            self._log_time_base_ms = self.machine.log_time_ms
+            self._monotonic_base_ms = self._clock.monotonic_ms()
+            self._stamped_wall_ms = self.machine.wall_time_ms
+            self._counters.elections_won += 1
+        else:
+            self._counters.elections_lost += 1
+        self.leader_term = term if is_leader else 0
+        self._tell()
+
+    # --- what the leader adds --------------------------------------------------------------------
+
+    def stamp(self) -> Stamp:
+        """The times for a command proposed now (house rule "Time"). Neither ever falls, nor lies
+        before what is applied. Raises NotLeader."""
+        if not self.leader_term:
+            raise NotLeader("leadership was lost meanwhile")
+        elapsed_ms = self._clock.monotonic_ms() - self._monotonic_base_ms
+        wall_ms = self._clock.wall_ms()
+        offset_ms = self._clock_offset_ms()
+        if abs(offset_ms) > self._clock_skew_ms_max:
+            wall_ms -= offset_ms
+            self._counters.skewed_stamps += 1
+        if wall_ms > self._stamped_wall_ms:
+            self._stamped_wall_ms = wall_ms
+        return Stamp(self._log_time_base_ms + elapsed_ms, self._stamped_wall_ms)
+
+    def due_trim(
+        self, *, retention_ms: int, retention_bytes: int, consumed_by: Sequence[str] = ()
+    ) -> Trim | None:
+        """What retention wants gone now; 0 = no limit. `consumed_by`: what all these subscriptions
+        are done with goes too, as dead letters do that were redriven. Some dozen reads of the index
+        mostly. Raises CorruptRow."""
+        return self._due_trims.next(
+            self.machine,
+            self.stamp(),
+            self._place,
+            retention_ms=retention_ms,
+            retention_bytes=retention_bytes,
+            consumed_by=consumed_by,
+        )
+
+    def due_expiry(self, is_nameless: Callable[[int], bool]) -> ExpireProducers | None:
+        """Nameless producers to forget. Looks at a sixteenth each time: call it again and again."""
+        producers = self.machine.producers
+        if producers.is_empty:
+            return None
+        stamp = self.stamp()
+        expiry_ms = self.machine.settings.producer_expiry_ms
+        if producers.count > _PRESSED_COUNT:
+            expiry_ms = min(expiry_ms, _PRESSED_EXPIRY_MS)
+        due: list[int] = []
+        for bucket in self._expiry_round.next(producers.bucket_count):
+            due += filter(is_nameless, producers.idle_in(bucket, stamp.log_time_ms - expiry_ms))
+        due = due[:EXPIRE_PRODUCERS_MAX]
+        return ExpireProducers(stamp, tuple(due), expiry_ms) if due else None
+
+    def due_drop(self, is_deleted: Callable[[str], bool]) -> DropPositions | None:
+        """What is kept of deleted subscriptions: their partition had no leader when they were
+        deleted, or a node that had not heard of it asked for it later. Looks at a quarter of the
+        positions each time."""
+        machine = self.machine
+        known = [queue.subscription_id for queue in machine.queues]
+        tables = [table for table in (machine.positions, machine.origins) if not table.is_empty]
+        for bucket in self._drop_round.next(SUBSCRIPTION_BUCKETS) if tables else ():
+            for table in tables:
+                known += table.ids_in(bucket)
+        due = tuple(dict.fromkeys(filter(is_deleted, known)))
+        return DropPositions(self.stamp(), due) if due else None
+
+    def due_machine_version(self, version: int) -> SetMachineVersion | None:
+        """The command that raises the machine to `version`, if it is below."""
+        is_due = version > self.machine.machine_version
+        return SetMachineVersion(self.stamp(), version) if is_due else None
+
+    def due_configure(self, settings: Settings) -> Configure | None:
+        """The command that brings the topic's settings here, if there is anything new in them."""
+        known, version = self.machine.settings, settings.version
+        is_due = version > known.version and settings != replace(known, version=version)
+        return Configure(self.stamp(), settings) if is_due else None
+
+    def grants(self, append: Append) -> tuple[int, ...]:
+        """Leases for the records of a command that is proposed next, if somebody waits for them."""
+        return tuple(n for granter in self.granters for n in granter(append))
+
+    # --- reading ---------------------------------------------------------------------------------
+
+    def read(
+        self, offset: int, *, bytes_max: int, end_offset: int | None = None
+    ) -> list[StoredBatch]:
+        """Applied batches from the one that holds `offset` (else the next one) on, as long as they
+        have at most `bytes_max` together, the first in any case. None begins at or beyond
+        `end_offset` or the next offset. The first may begin below `offset`: the caller cuts it.
+        Raises CorruptEntry, CorruptRow."""
+        next_offset = self.machine.next_offset
+        end = next_offset if end_offset is None else min(next_offset, end_offset)
+        offset = max(offset, self.machine.first_offset)
+        found: list[StoredBatch] = []
+        size, rows = 0, self.index.rows(offset)
+        while offset < end and (row := next(rows, None)) is not None:
+            size, offset = size + row_bytes(row), row.next_offset
+            if row.base_offset >= end or (found and size > bytes_max):
+                break
+            found.append(StoredBatch(row, self.batch(row)))
+        return found
+
+    def find(self, offset: int) -> RecordRow | None:
+        """The row that holds the offset, None if the record is trimmed or not there yet."""
+        if not self.machine.first_offset <= offset < self.machine.next_offset:
+            return None
+        row = self.index.find(offset)
+        return row if row is not None and row.base_offset <= offset else None
+
+    def offset_appended_at(self, time_ms: int) -> int:
+        """The first offset appended at that time or later, the next offset if there is none."""
+        row = self.index.find_by_time(time_ms)
+        found = self.machine.next_offset if row is None else row.base_offset
+        return min(max(found, self.machine.first_offset), self.machine.next_offset)
+
+    def search_created(
+        self, time_ms: int, *, from_offset: int, rows_max: int = 1_000
+    ) -> CreatedSearch:
+        """The first batch at or after from_offset that has a record created at that time or later.
+        Looks at `rows_max` rows and tells where to go on, so that the loop can breathe."""
+        offset = max(from_offset, self.machine.first_offset)
+        for seen, row in enumerate(self.index.rows(offset), 1):
+            if row.base_offset >= self.machine.next_offset:
+                break
+            if row.created_max_ms >= time_ms:
+                return CreatedSearch(row, row.next_offset)
+            if seen == rows_max:
+                return CreatedSearch(None, row.next_offset)
+        return CreatedSearch(None, None)
+
+    def stored_bytes(self) -> int:
+        """Of the batches that hold untrimmed records. Raises CorruptRow."""
+        if self.machine.first_offset == self.machine.next_offset:
+            return 0
+        place = self._place(self.machine.first_offset)
+        return self.machine.stored_bytes_ever - place.start_bytes if place is not None else 0
+
+    def batch(self, row: RecordRow) -> bytes:
+        """As it was produced. Raises CorruptEntry."""
+        index, why = row.entry_index, "it is not stored"
+        try:
+            if (entry := self._log.entry(index)) is not None:
+                return codec.batch_of(entry.data)
+        except CorruptEntry as error:
+            why = str(error)
+        what = f"what is stored of offsets {row.base_offset} to {row.next_offset - 1} is damaged"
+        raise CorruptEntry(f"{what}: {why}", index=index)
+
+    def _place(self, offset: int) -> BatchPlace | None:
+        row = self.index.find(offset)
+        if row is None or row.base_offset >= self.machine.next_offset:
+            return None
+        start_bytes, stored_bytes, _ = _ROW_HEAD.unpack_from(row.columns)
+        _, gone_bytes = self.machine.holes.above(row.base_offset)
+        return BatchPlace(
+            row.base_offset,
+            row.next_offset,
+            start_bytes + gone_bytes,
+            row.append_time_ms,
+            stored_bytes,
+            row.entry_index,
+        )
+
+    # --- trimming --------------------------------------------------------------------------------
+
+    def _trimmed(self, trimmed: Trimmed, batch: WriteBatch) -> None:
+        """Rows go at once; entries go once a durable checkpoint calls them trimmed (house §4.3).
+        Rows that stay because one can not be read go with a later trim: what a replica applies must
+        not depend on its disk."""
+        self.index.delete_below(batch, self._first_row_offset(trimmed.first_offset))
+        for hole in trimmed.holes:
+            self.index.delete(batch, hole.first_offset, hole.next_offset)
+            self._finished.trimmed(hole.first_index, hole.last_index, hole.stored_bytes)
+        if self.leader_term:
+            self._counters.trimmed_records += trimmed.records
+
+    def delete_stale_rows(self, batch: WriteBatch) -> None:
+        for first, end, *_ in (*self.machine.holes, (self.machine.next_offset, OFFSET_MAX)):
+            self.index.delete(batch, first, end)
+
+    def _first_row_offset(self, first_offset: int) -> int:
+        """Base offset of the row that holds first_offset, or a lower bound of it while the row is
+        in a batch that is not written yet, or damaged."""
+        try:
+            row = self.index.find(first_offset)
+        except CorruptRow:
+            return 0
+        if row is not None and row.base_offset <= first_offset:
+            return row.base_offset
+        return first_offset if first_offset == self.machine.next_offset else 0
+
+    def _first_row_above(self, reader: EngineReader, above: int) -> RecordRow | None:
+        """The first row with an untrimmed record whose entry is above `above`: a binary search."""
+        low, high = self.machine.first_offset, self.machine.next_offset
+        while low < high:
+            middle = (low + high) // 2
+            row = self.index.find(middle, reader)
+            if row is None or row.entry_index > above:
+                high = middle
+            else:
+                low = row.next_offset
+        return self.index.find(low, reader)
+
+    def _tell(self) -> None:
+        for listener in self.listeners:
+            listener()
+
+
+def row_bytes(row: RecordRow) -> int:
+    """Bytes of the row's batch."""
+    return int(_ROW_HEAD.unpack_from(row.columns)[1])
+
+
+def row_features(row: RecordRow) -> int:
+    """Feature bits of the row's batch, completed by the leader that ingested it."""
+    return int(_ROW_HEAD.unpack_from(row.columns)[2])
+
+
+def row_columns(row: RecordRow) -> bytes:
+    """The Columns message of the row's batch, empty if no feature needed one."""
+    return row.columns[_ROW_HEAD.size :]
+
+
+def _row(appended: RecordsAppended) -> RecordRow:
+    return RecordRow(
+        appended.base_offset,
+        appended.index,
+        appended.record_count,
+        appended.append_time_ms,
+        appended.created_min_ms,
+        appended.created_max_ms,
+        _ROW_HEAD.pack(appended.start_bytes, appended.batch_bytes, appended.features)
+        + appended.columns,
+    )
+
+
+class _Round:
+    """The buckets of a table, some at each look, again and again."""
+
+    def __init__(self) -> None:
+        self._at = 0
+
+    def next(self, bucket_count: int) -> list[int]:
+        begin, self._at = self._at, (self._at + _BUCKETS_AT_ONCE) % bucket_count
+        return [(begin + number) % bucket_count for number in range(_BUCKETS_AT_ONCE)]

@@ -1,0 +1,154 @@
+"""All services of a node, put together: what clients and other nodes may call, by path.
+
+They stand on the cluster, the partitions and a way to other nodes. The gRPC server (grpc_adapter)
+and the simulator's network (quorumq/testing/in_process.py) serve the same handlers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from cluster.api import Cluster
+from cluster.tasks import TaskGroup
+from node.admin.limits import LIMITS
+from node.admin.service import AdminService
+from node.config import default_of
+from node.consume.service import ConsumeService
+from node.metadata.catalog_access import CatalogAccess
+from node.metadata.partition_router import PartitionRouter
+from node.observability.counters import NodeCounters
+from node.produce.links import Links
+from node.produce.producers import ProducerService
+from node.produce.service import ProduceLimits, ProduceService
+from node.read.offsets import Offsets
+from node.read.service import ReadService
+from node.rpc import methods as own
+from node.rpc.call import Handler
+from node.rpc.peer_channel import NodeChannels, SharedChannels
+from node.storage.disk_watch import DiskRoom
+from quorumq import methods
+from quorumq.channel import Method
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceOptions:
+    produce: ProduceLimits = field(default_factory=ProduceLimits)
+    queue_bytes_max: int = default_of("uncommitted_bytes_max")  # of each partition
+    read_streams_max: int = default_of("read_streams_max")
+    read_inflight_bytes_max: int = default_of("read_inflight_bytes_max")
+    limits: Mapping[str, int] = field(default_factory=dict)  # this node's own, by name
+
+
+class Services:
+    """`channels` lead to other nodes' services. `disk.full`: this node takes no appends now."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        *,
+        channels: NodeChannels,
+        disk: DiskRoom,
+        counters: NodeCounters,
+        options: ServiceOptions,
+    ) -> None:
+        self.draining = asyncio.Event()
+        self._tasks = TaskGroup("services", on_failure=cluster.task_failed)
+        self._links = Links(channels=channels, tasks=self._tasks)
+        self._channels = SharedChannels(channels)  # of readers and consumers
+        self._producing = ProduceService(
+            router=router,
+            links=self._links,
+            engine=cluster.platform.engine,
+            disk=disk,
+            counters=counters,
+            random=cluster.platform.random,
+            limits=options.produce,
+            queue_bytes_max=options.queue_bytes_max,
+        )
+        self._opening = ProducerService(cluster, router, counters)
+        self._offsets = Offsets(router)
+        self._reading = ReadService(
+            router=router,
+            offsets=self._offsets,
+            channels=self._channels,
+            draining=self.draining,
+            counters=counters,
+            wall_ms=cluster.platform.clock.wall_ms,
+            streams_max=options.read_streams_max,
+            bytes_max=options.read_inflight_bytes_max,
+        )
+        access = CatalogAccess(cluster.controller, router.catalog)
+        self._consuming = ConsumeService(
+            router=router,
+            access=access,
+            channels=self._channels,
+            draining=self.draining,
+            platform=cluster.platform,
+            counters=counters,
+            tasks=self._tasks,
+            reading=self._reading,
+            disk=disk,
+        )
+        self._admin = AdminService(
+            cluster,
+            router,
+            access,
+            offsets=self._offsets,
+            find_queue=self._consuming.leading.queue_leader,
+            owners=self._consuming.owners,
+            disk=disk,
+            limits={**LIMITS, **options.limits},
+        )
+
+    def handlers(self) -> dict[str, Handler]:
+        producing, positions = self._producing, self._consuming.positions
+        table: list[tuple[Method[Any, Any], Callable[..., Any]]] = [
+            (own.PRODUCE, producing.produce),
+            (own.PRODUCE_STREAM, producing.produce_stream),
+            (methods.OPEN_PRODUCER, self._opening.open_producer),
+            (own.READ, self._reading.read),
+            (methods.COMMIT, positions.commit),
+            (methods.GET_POSITIONS, positions.get_positions),
+            (own.CONSUME, self._consuming.consume),
+            (own.PULL, self._consuming.pull),
+            (methods.ACK, self._consuming.ack),
+            *self._admin.functions(),
+        ]
+        return {method.path: Handler(method, function) for method, function in table}
+
+    def peer_handlers(self) -> dict[str, Handler]:
+        """What other nodes send on to here, by path."""
+        table: list[tuple[Method[Any, Any], Callable[..., Any]]] = [
+            (own.FORWARDED_PRODUCE, partial(self._producing.produce_stream, is_forwarded=True)),
+            (own.FORWARDED_READ, self._reading.read_forwarded),
+            (own.FORWARDED_CONSUME, self._consuming.leading.serve),
+        ]
+        return {method.path: Handler(method, function) for method, function in table}
+
+    @property
+    def inflight_bytes(self) -> int:
+        """Produced and not answered."""
+        return self._producing.inflight_bytes
+
+    @property
+    def held_requests(self) -> int:
+        """Batches that wait for a leader, or for room."""
+        return self._producing.waiting
+
+    def start_draining(self) -> None:
+        """Readers are told to go elsewhere; everything is still served."""
+        self.draining.set()
+
+    async def stop(self, *, grace_s: float) -> None:
+        """Take nothing in any more, answer what was, for at most `grace_s`, and end."""
+        self.draining.set()
+        await self._producing.stop(within_s=grace_s)
+        await self._links.close()
+        self._consuming.leading.close()
+        await self._channels.close()
+        await self._tasks.cancel_and_wait()

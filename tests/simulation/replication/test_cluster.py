@@ -1,0 +1,311 @@
+"""Whole clusters on virtual time: founding, producing through faults, replicas that agree."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+from cluster.group import ProposalLost, ProposalOutcomeUnknown
+from cluster.raft.errors import RaftRefused
+from node.partition.commands import (
+    Append,
+    Appended,
+    Command,
+    CommandRefused,
+    CommitPositions,
+    Configure,
+    DropPositions,
+    ExpireProducers,
+    OpenProducer,
+    PositionCommit,
+    ProducerSequence,
+    SetMachineVersion,
+    Settings,
+    Trim,
+)
+from node.replica import codec
+from node.replica.local import LocalReplica
+from tests.simulation.cluster import SimCluster
+from tests.simulation.loop import run_simulation
+from tests.simulation.network import NetworkFaults
+
+
+class Writer:
+    """One idempotent producer of one partition at the level of commands: it repeats a batch, with
+    its sequence, until the partition says where it is."""
+
+    def __init__(self, cluster: SimCluster, group_id: int, producer_id: int) -> None:
+        self.cluster = cluster
+        self.group_id = group_id
+        self.producer_id = producer_id
+        self.acked: list[tuple[int, bytes]] = []  # (offset, body)
+
+    async def write(self, count: int) -> None:
+        for sequence in range(count):
+            body = b"%d:%d" % (self.producer_id, sequence)
+            reply = await self._until_known(body, sequence)
+            self.acked.append((reply.base_offset, body))
+
+    async def _until_known(self, body: bytes, sequence: int) -> Appended:
+        while True:
+            local = self.cluster.leader(self.group_id)
+            if local is not None:
+                producer = ProducerSequence(self.producer_id, 1, sequence)
+                command = Append(local.store.stamp(), body, 1, producer)
+                try:
+                    future = local.group.propose(codec.encode_append(command), command)
+                    reply = await asyncio.wait_for(future, 2.0)
+                    assert isinstance(reply, Appended), f"{reply}"
+                    return reply
+                except (RaftRefused, ProposalLost, ProposalOutcomeUnknown, TimeoutError):
+                    pass
+            await asyncio.sleep(0.02)
+
+
+def first_group(cluster: SimCluster, topic: str) -> int:
+    row = cluster.brokers()[0].controller.catalog.topic_by_name(topic)
+    assert row is not None
+    return row.group_ids[0]
+
+
+async def with_topic(random: Random) -> tuple[SimCluster, int]:
+    """Three nodes and the only group of a topic."""
+    cluster = SimCluster(random)
+    await cluster.start()
+    await cluster.create_topic("default/t", partitions=1)
+    return cluster, first_group(cluster, "default/t")
+
+
+def state_of(local: LocalReplica) -> dict[bytes, object]:
+    """What the next checkpoint would hold, and the record index. Ends the scenario: the machine
+    counts as saved after it."""
+    state: dict[bytes, object] = dict(local.group.snapshots.segments())
+    state[b"index"] = list(local.store.index.rows(local.store.machine.first_offset))
+    for name, data in local.store.freeze().changed_segments():
+        if data is None:
+            state.pop(name, None)
+        else:
+            state[name] = data
+    return state
+
+
+async def agreed(cluster: SimCluster, group_id: int, copies: int = 3) -> None:
+    """The group is led, all replicas have applied the same, and hold equal state to the byte (rule
+    R15). Equal logs alone are not enough: between two leaders they may be equal as well."""
+
+    def together() -> bool:
+        replicas = cluster.replicas(group_id)
+        last = {local.group.last_index for local in replicas}
+        applied = {local.group.applied_index for local in replicas}
+        equal = len(replicas) == copies and len(last) == 1 and applied == last
+        return equal and cluster.leader(group_id) is not None
+
+    await cluster.until(together, "replicas that agree")
+    states = [state_of(local) for local in cluster.replicas(group_id)]
+    assert all(state == states[0] for state in states)
+
+
+def stored(cluster: SimCluster, group_id: int) -> list[tuple[int, bytes]]:
+    local = cluster.leader(group_id)
+    assert local is not None
+    found, offset = [], 0
+    while batches := local.store.read(offset, bytes_max=1 << 20):
+        found += [(batch.row.base_offset, bytes(batch.batch)) for batch in batches]
+        offset = batches[-1].row.next_offset
+    return found
+
+
+def check_exactly_once(cluster: SimCluster, group_id: int, writers: list[Writer]) -> None:
+    """Every acknowledged record is there, once, where its answer said, and nothing else is."""
+    records = stored(cluster, group_id)
+    assert [offset for offset, _ in records] == list(range(len(records)))
+    assert sorted(records) == sorted(pair for writer in writers for pair in writer.acked)
+
+
+def test_three_empty_nodes_found_one_cluster_and_replicate() -> None:
+    async def scenario(random: Random) -> None:
+        cluster = SimCluster(random)
+        await cluster.start()
+        await cluster.create_topic("default/orders", partitions=3)
+        group_id = first_group(cluster, "default/orders")
+        writer = Writer(cluster, group_id, 1)
+        await writer.write(120)
+        await agreed(cluster, group_id)
+        check_exactly_once(cluster, group_id, [writer])
+        assert len({node.cluster_id for node in cluster.nodes.values()}) == 1
+        await cluster.close()
+
+    run_simulation(scenario, seed=1)
+
+
+def test_r15_a_leader_that_applies_what_it_proposed_agrees_with_those_that_read_it() -> None:
+    """A leader's machine is given the command itself, a follower's and a restarted one what its
+    bytes say. Every kind of command, with every field."""
+
+    async def scenario(random: Random) -> None:
+        cluster, group_id = await with_topic(random)
+        await cluster.until(lambda: cluster.leader(group_id), "a leader")
+        local = cluster.leader(group_id)
+        assert local is not None
+        now = local.store.stamp()
+        in_order = ProducerSequence(7, 1, 0)
+        commands: list[Command] = [
+            Configure(now, Settings(9, 1_000, dedup_window_ms=60_000, producer_expiry_ms=60_000)),
+            OpenProducer(now, 7, 1),
+            Append(now, b"a" * 10_000, 3, in_order, b"state", b"", 0, 3, 5, 6, 1 << 8, b"columns"),
+            Append(now, b"b", 1, dedup_id=b"id", created_min_ms=8, created_max_ms=9),
+            CommitPositions(now, (PositionCommit("s", 1, 2, "m"), PositionCommit("gone", 2))),
+            DropPositions(now, ("gone",)),
+            ExpireProducers(now, (7,), 1),
+            Trim(now, 1),
+            SetMachineVersion(now, 1),
+        ]
+        for command in commands:
+            reply = await local.group.propose(codec.encode(command), command)
+            assert not isinstance(reply, CommandRefused), f"{command}: {reply}"
+        entries = local.group.log.entries(2, local.group.last_index, 1 << 20)
+        assert all(entry.command is None for entry in entries), "commands are kept"
+        await agreed(cluster, group_id)
+        for node in cluster.nodes.values():
+            await node.crash()
+            node.start()
+        await agreed(cluster, group_id)
+        await cluster.close()
+
+    run_simulation(scenario, seed=1)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_crashes_of_any_node_lose_and_repeat_nothing(seed: int) -> None:
+    async def scenario(random: Random) -> None:
+        cluster = SimCluster(random)
+        await cluster.start()
+        await cluster.create_topic("default/orders", partitions=1)
+        group_id = first_group(cluster, "default/orders")
+        writers = [Writer(cluster, group_id, number) for number in (1, 2, 3)]
+        writing = [asyncio.ensure_future(writer.write(80)) for writer in writers]
+        for _ in range(5):
+            await asyncio.sleep(random.uniform(0.1, 1.5))
+            node = random.choice(list(cluster.nodes.values()))
+            await node.crash()
+            await asyncio.sleep(random.uniform(0.0, 2.0))
+            node.start()
+        await asyncio.gather(*writing)
+        await agreed(cluster, group_id)
+        check_exactly_once(cluster, group_id, writers)
+        await cluster.close()
+
+    run_simulation(scenario, seed=seed)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_bad_network_loses_and_repeats_nothing(seed: int) -> None:
+    async def scenario(random: Random) -> None:
+        cluster = SimCluster(random)
+        await cluster.start()
+        await cluster.create_topic("default/orders", partitions=1)
+        group_id = first_group(cluster, "default/orders")
+        cluster.network.faults = NetworkFaults(
+            delay_ms_max=30, loss=0.05, duplicate=0.05, reorder=0.1, stream_break=0.01
+        )
+        writers = [Writer(cluster, group_id, number) for number in (1, 2)]
+        writing = [asyncio.ensure_future(writer.write(60)) for writer in writers]
+        for _ in range(4):
+            await asyncio.sleep(random.uniform(0.5, 2.0))
+            cluster.network.isolate(random.choice(list(cluster.nodes)), list(cluster.nodes))
+            await asyncio.sleep(random.uniform(0.5, 3.0))
+            cluster.network.heal()
+        await asyncio.gather(*writing)
+        cluster.network.faults = NetworkFaults()
+        await agreed(cluster, group_id)
+        check_exactly_once(cluster, group_id, writers)
+        await cluster.close()
+
+    run_simulation(scenario, seed=seed)
+
+
+def test_a_group_between_two_leaders_gets_one_again() -> None:
+    """All replicas hold the same, nobody writes, and the leader has just stepped down: the next one
+    comes without being needed. (Found at the end of a scenario of a bad network, seed 217.)"""
+
+    async def scenario(random: Random) -> None:
+        cluster = SimCluster(random)
+        await cluster.start()
+        await cluster.create_topic("default/orders", partitions=1)
+        group_id = first_group(cluster, "default/orders")
+        writer = Writer(cluster, group_id, 1)
+        await writer.write(10)
+        await agreed(cluster, group_id)
+        for node_id in cluster.nodes:
+            cluster.network.isolate(node_id, cluster.nodes)
+        await cluster.until(lambda: cluster.leader(group_id) is None, "a leader that steps down")
+        cluster.network.heal()
+        await agreed(cluster, group_id)
+        check_exactly_once(cluster, group_id, [writer])
+        await cluster.close()
+
+    run_simulation(scenario, seed=217)
+
+
+def test_a_wiped_node_comes_back_as_new_and_is_given_all_again() -> None:
+    """Rules R9, R10, R12 and bug class 16."""
+
+    async def scenario(random: Random) -> None:
+        cluster = SimCluster(random)
+        await cluster.start()
+        await cluster.create_topic("default/orders", partitions=2)
+        group_id = first_group(cluster, "default/orders")
+        writer = Writer(cluster, group_id, 1)
+        await writer.write(200)
+        before = {local.group.replica_id for local in cluster.replicas(group_id)}
+        node = cluster.nodes[2]
+        await node.crash(wipe=True)
+        node.start()
+        await writer.write(0)
+        await cluster.until(lambda: len(cluster.replicas(group_id)) == 3, "a third replica")
+        await cluster.until(
+            lambda: all(
+                len(local.group.configuration.voters) == 3
+                and not local.group.configuration.learners
+                and {local.group.replica_id for local in cluster.replicas(group_id)}
+                == set(local.group.configuration.voters)
+                for local in cluster.replicas(group_id)
+            ),
+            "three voters again",
+        )
+        await agreed(cluster, group_id)
+        after = {local.group.replica_id for local in cluster.replicas(group_id)}
+        assert len(before & after) == 2
+        check_exactly_once(cluster, group_id, [writer])
+        await cluster.close()
+
+    run_simulation(scenario, seed=3)
+
+
+@pytest.mark.parametrize("nodes", [3, 2])
+@pytest.mark.parametrize("hours", [1, -1])
+def test_a_clock_that_is_moved_does_not_set_the_time_of_a_partition(nodes: int, hours: int) -> None:
+    """That never falls. Records would expire, and be trimmed, an hour too early; or for an hour no
+    delay would end."""
+
+    async def scenario(random: Random) -> None:
+        cluster = SimCluster(random)
+        await cluster.start()
+        await cluster.create_topic("default/t", partitions=1)
+        group_id = first_group(cluster, "default/t")
+        if nodes == 2:
+            await cluster.nodes[3].crash()
+        await asyncio.sleep(2.0)
+        await Writer(cluster, group_id, 1).write(1)
+        leader = cluster.leader(group_id)
+        assert leader is not None
+        for node in cluster.nodes.values():
+            if node.broker is not None and node.broker.replicas.get(group_id) is leader:
+                node.clock.wall_offset_ms += hours * 3_600_000
+        await Writer(cluster, group_id, 2).write(200)
+        assert -100 < leader.store.machine.wall_time_ms - cluster.clock.wall_ms() <= 0
+        await cluster.close()
+
+    run_simulation(scenario, seed=1)
