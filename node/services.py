@@ -1,21 +1,19 @@
-"""All services of a node, put together: what clients and other nodes may call, by path.
-
-They stand on the cluster, the partitions and a way to other nodes. The gRPC server (grpc_adapter)
-and the simulator's network (quorumq/testing/in_process.py) serve the same handlers.
-"""
+"""Wires the services of a node together behind the broker API. Both the server and the simulator
+use this part of the composition root."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 
 from cluster.api import Cluster
 from cluster.tasks import TaskGroup
 from node.admin.limits import LIMITS
 from node.admin.service import AdminService
+from node.api.broker import BrokerApi
+from node.auth.permissions import Authorizer
 from node.config import default_of
 from node.consume.service import ConsumeService
 from node.metadata.catalog_access import CatalogAccess
@@ -24,13 +22,13 @@ from node.observability.counters import NodeCounters
 from node.produce.links import Links
 from node.produce.producers import ProducerService
 from node.produce.service import ProduceLimits, ProduceService
+from node.protocols.grpc.handlers import grpc_handlers
 from node.read.offsets import Offsets
 from node.read.service import ReadService
 from node.rpc import methods as own
 from node.rpc.call import Handler
 from node.rpc.peer_channel import NodeChannels, SharedChannels
 from node.storage.disk_watch import DiskRoom
-from quorumq import methods
 from quorumq.channel import Method
 
 
@@ -41,10 +39,11 @@ class ServiceOptions:
     read_streams_max: int = default_of("read_streams_max")
     read_inflight_bytes_max: int = default_of("read_inflight_bytes_max")
     limits: Mapping[str, int] = field(default_factory=dict)  # this node's own, by name
+    authorizer: Authorizer | None = None
 
 
 class Services:
-    """`channels` lead to other nodes' services. `disk.full`: this node takes no appends now."""
+    """Owns the services of one node. `api` serves clients, and `channels` lead to other nodes."""
 
     def __init__(
         self,
@@ -70,7 +69,6 @@ class Services:
             limits=options.produce,
             queue_bytes_max=options.queue_bytes_max,
         )
-        self._opening = ProducerService(cluster, router, counters)
         self._offsets = Offsets(router)
         self._reading = ReadService(
             router=router,
@@ -94,7 +92,24 @@ class Services:
             reading=self._reading,
             disk=disk,
         )
-        self._admin = AdminService(
+        self.api = BrokerApi(
+            produce=self._producing,
+            producers=ProducerService(cluster, router, counters),
+            read=self._reading,
+            consume=self._consuming,
+            admin=self._admin(cluster, router, access, disk, options),
+            authorizer=options.authorizer,
+        )
+
+    def _admin(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        disk: DiskRoom,
+        options: ServiceOptions,
+    ) -> AdminService:
+        return AdminService(
             cluster,
             router,
             access,
@@ -106,25 +121,18 @@ class Services:
         )
 
     def handlers(self) -> dict[str, Handler]:
-        producing, positions = self._producing, self._consuming.positions
-        table: list[tuple[Method[Any, Any], Callable[..., Any]]] = [
-            (own.PRODUCE, producing.produce),
-            (own.PRODUCE_STREAM, producing.produce_stream),
-            (methods.OPEN_PRODUCER, self._opening.open_producer),
-            (own.READ, self._reading.read),
-            (methods.COMMIT, positions.commit),
-            (methods.GET_POSITIONS, positions.get_positions),
-            (own.CONSUME, self._consuming.consume),
-            (own.PULL, self._consuming.pull),
-            (methods.ACK, self._consuming.ack),
-            *self._admin.functions(),
-        ]
-        return {method.path: Handler(method, function) for method, function in table}
+        """Returns the handlers of the public gRPC methods, by path."""
+        return grpc_handlers(self.api)
 
     def peer_handlers(self) -> dict[str, Handler]:
         """What other nodes send on to here, by path."""
         table: list[tuple[Method[Any, Any], Callable[..., Any]]] = [
-            (own.FORWARDED_PRODUCE, partial(self._producing.produce_stream, is_forwarded=True)),
+            (
+                own.FORWARDED_PRODUCE,
+                lambda requests, call: self._producing.produce_stream(
+                    requests, call.write, admit=None
+                ),
+            ),
             (own.FORWARDED_READ, self._reading.read_forwarded),
             (own.FORWARDED_CONSUME, self._consuming.leading.serve),
         ]

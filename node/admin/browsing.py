@@ -12,11 +12,11 @@ from heapq import nsmallest
 from itertools import islice
 from typing import NamedTuple
 
-from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, History, Lease, Row, Waiting, within
 from node.records.batches import records_of
+from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
 from node.replica.store import row_columns
 from node.rpc.call import Deadline

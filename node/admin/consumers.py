@@ -132,7 +132,7 @@ class AdminConsumers:
         and not in others."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
-        by = call.peer().partition(":")[2].rpartition(":")[0] or "an unknown address"
+        by = call.client_host() or "an unknown address"
         look = own.KickRequest(
             subscription_id=row.subscription_id, session_id=request.session_id, message=""
         )

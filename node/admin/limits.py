@@ -13,11 +13,11 @@ from node.consume.queue.session.session import SETTLES_MAX
 from node.consume.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
 from node.metadata import model as topic_model
 from node.metadata.subscription_settings import LEASED_RECORDS_MAX
-from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition import commands
 from node.partition.dedup import RECORDS_MAX as DEDUP_RECORDS_MAX
 from node.records import ingest
 from node.records.batches import SPLIT_RECORDS_MAX
+from node.records.ingest import BYTES_LIMIT
 
 # A "queue" is a queue subscription in one partition.
 QUEUE_LIMITS = {

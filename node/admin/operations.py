@@ -192,7 +192,7 @@ class AdminOperations:
         return pb.MoveReplicaResponse(operation=await self._start(lambda: start, deadline))
 
     async def redrive(self, request: pb.RedriveRequest, call: Call) -> pb.RedriveResponse:
-        """Carried out by node/consume/dead_letters/redrive_coordinator.py. Raises RequestRefused: also when the source
+        """Carried out by RedriveCoordinator. Raises RequestRefused: also when the source
         that is named is no more, unless its dead letters are to be deleted."""
         deadline = Deadline.of(call)
         topic = await self._access.topic(request.dead_letter_topic, None, deadline)

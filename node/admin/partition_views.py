@@ -9,10 +9,10 @@ import heapq
 
 from cluster.api import Cluster, Group
 from node.metadata.partition_router import PartitionRouter, propose
-from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition.commands import Trim, Trimmed
 from node.read.offsets import out_of_range
 from node.records.batches import cut
+from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
 from node.replica.store import PartitionStore
 from node.rpc.errors import RequestRefused

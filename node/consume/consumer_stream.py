@@ -6,9 +6,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any
 
-from node.rpc.call import Call
+from node.rpc.call import Call, Send
 from node.rpc.errors import RequestRefused, bad_request, check_within, reason_of
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
@@ -21,10 +21,6 @@ _OUT_BYTES_MAX = 1 << 20  # of deliveries that wait for the connection
 _OUT_ANSWERS_MAX = 1_000  # and other messages
 
 
-class ConsumeStreamCall(Call, Protocol):
-    async def write(self, response: wire.ConsumeResponse) -> None: ...
-
-
 class ConsumerStream:
     """`draining`: the node goes away, and the consumer has to go elsewhere. `count_error` is given
     the reason of each trouble that the consumer is told of. `hold_ms`: how long the consumer keeps
@@ -32,7 +28,8 @@ class ConsumerStream:
 
     def __init__(
         self,
-        call: ConsumeStreamCall,
+        call: Call,
+        send: Send[wire.ConsumeResponse],
         *,
         draining: asyncio.Event,
         wall_ms: Callable[[], int],
@@ -42,6 +39,7 @@ class ConsumerStream:
         lacks_leader: Callable[[int], bool],
     ) -> None:
         self.call = call
+        self._send = send
         self._draining = draining
         self._wall_ms = wall_ms
         self._count_error = count_error
@@ -167,7 +165,7 @@ class ConsumerStream:
                 self._count(response, -1)
                 self._written.set()
                 self._is_silent = False
-                await self.call.write(response)
+                await self._send(response)
             if self._refused is not None:
                 raise self._refused
             if self._has_ended:

@@ -10,7 +10,6 @@ from cluster.api import Platform
 from cluster.tasks import TaskGroup
 from node.consume.consumer_stream import (
     ConsumerStream,
-    ConsumeStreamCall,
     check_session_timeout,
     checked_window,
 )
@@ -35,7 +34,7 @@ from node.read.positions import PositionService
 from node.read.request import accepts_zstd, check_message_bytes
 from node.read.service import ReadService
 from node.records.ingest import PRIORITY_MAX
-from node.rpc.call import HOLD_S, Call, Deadline
+from node.rpc.call import HOLD_S, Call, Deadline, Send
 from node.rpc.errors import RequestRefused, bad_request
 from node.rpc.methods import FORWARDED_CONSUME
 from node.rpc.peer_channel import NodeChannels
@@ -49,7 +48,7 @@ NAME_BYTES_MAX = 200
 
 
 class ConsumeService:
-    """One per node."""
+    """Serves Consume, Pull and Ack, and owns the background work of subscriptions on this node."""
 
     def __init__(
         self,
@@ -91,18 +90,19 @@ class ConsumeService:
     # --- services --------------------------------------------------------------------------------
 
     async def consume(
-        self, requests: AsyncIterator[pb.ConsumeRequest], call: ConsumeStreamCall
+        self,
+        opened: pb.OpenSession,
+        requests: AsyncIterator[pb.ConsumeRequest],
+        send: Send[wire.ConsumeResponse],
+        call: Call,
     ) -> None:
         """Raises RequestRefused."""
-        request = await anext(aiter(requests), None)
-        if request is None or request.WhichOneof("command") != "open":
-            raise bad_request("open", "must come first")
-        opened = request.open
         topic, subscription = await self._subscription(opened, Deadline(HOLD_S))
         consumer = self._consumer(opened, subscription)
         partitions = _partitions(opened.partitions, topic)
         stream = ConsumerStream(
             call,
+            send,
             draining=self._draining,
             wall_ms=self._clock.wall_ms,
             count_error=self._counters.count_error,
@@ -140,14 +140,18 @@ class ConsumeService:
         finally:
             self._counters.consume_streams_now -= 1
 
+    async def resolve_receipts(self, request: pb.AckRequest, call: Call) -> None:
+        """Fills in the topic and subscription of a request that names them only by receipts."""
+        receipt = next((one.receipts[0] for one in request.settlements if one.receipts), "")
+        if receipt and not any(field.number <= 4 for field, _ in request.ListFields()):
+            topic, subscription = await self._subscription_of(receipt, Deadline.of(call))
+            request.topic, request.subscription = topic.name, subscription.name
+            request.subscription_id = subscription.subscription_id
+
     async def ack(self, request: pb.AckRequest, call: Call) -> pb.AckResponse:
         """Raises RequestRefused for what is malformed."""
         deadline = Deadline.of(call)
-        receipt = next((one.receipts[0] for one in request.settlements if one.receipts), "")
-        if receipt and not any(field.number <= 4 for field, _ in request.ListFields()):
-            topic, subscription = await self._subscription_of(receipt, deadline)
-        else:
-            topic, subscription = await self._subscription(request, deadline)
+        topic, subscription = await self._subscription(request, deadline)
         if subscription.kind is not SubscriptionKind.QUEUE:
             text = f"{subscription.name} is of kind STREAM and has no leases: commit positions"
             raise bad_request("subscription", text)

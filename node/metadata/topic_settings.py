@@ -13,12 +13,11 @@ from cluster.controller.model import REPLICATION_FACTOR_MAX
 from node.metadata.catalog import TopicCatalog
 from node.metadata.model import PARTITIONS_PER_TOPIC_MAX, Topic
 from node.partition import commands
-from node.records.ingest import FEATURE_LEVELS, BatchLimits, features_at
+from node.records.ingest import BYTES_LIMIT, FEATURE_LEVELS, BatchLimits, features_at
 from quorumq.v1 import admin_pb2 as pb
 
 FEATURE_LEVEL = len(FEATURE_LEVELS)  # the highest that this node supports
 
-BYTES_LIMIT = 16_777_216
 _YEAR_MS = 31_536_000_000
 
 # Field: least and greatest value; 0 is allowed beside them where it means "no limit".

@@ -1,6 +1,7 @@
 """What a node counts while it works: plain numbers, cheap enough for every request.
 
-Whoever does the work increments; node/observability/exposition.py reads when somebody asks. An increment is one
+Whoever does the work increments; node/observability/exposition.py reads when somebody asks. An
+increment is one
 attribute store, an observation one bisection over a dozen bounds, both far below a microsecond.
 Only the event loop writes, except a flush histogram, which the storage writer alone writes: readers
 may see a count without its sum, which is no matter for a graph.

@@ -141,7 +141,8 @@ def below(row: Row, offset: int) -> int:
 @dataclass(slots=True)
 class QueueCounts:
     """What became of records, for metrics: added up since somebody took it. No part of the state,
-    and nothing may depend on it. What each number means is said in node/observability/counters.py."""
+    and nothing may depend on it. What each number means is said in
+    node/observability/counters.py."""
 
     delivered_records: int = 0
     redelivered_records: int = 0

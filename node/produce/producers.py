@@ -23,6 +23,8 @@ _AT_ONCE = 64  # partitions asked at a time
 
 
 class ProducerService:
+    """Issues producer identities and fences the earlier epochs of named producers."""
+
     def __init__(self, cluster: Cluster, router: PartitionRouter, counters: NodeCounters) -> None:
         self._controller = cluster.controller
         self._producer_ids = ProducerIds(cluster)

@@ -22,14 +22,16 @@ from node.produce.batch import Budget, ProducedBatch
 from node.produce.links import Links
 from node.produce.send_queue import SendQueue
 from node.produce.split_answer import Answer, SplitAnswer
-from node.produce.stream import ProduceSession, ProduceStreamCall, StreamRequest
+from node.produce.stream import ProduceSession, StreamRequest
 from node.records.batches import PartitionShare, split_by_partition
 from node.records.ingest import ENVELOPE_BYTES_MAX, NUMBER_MAX
-from node.rpc.call import HOLD_S, Call, Deadline
+from node.rpc.call import HOLD_S, Call, Deadline, Send
 from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request, refused_of
 from node.rpc.produce_request import ReceivedProduce
 from node.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
+
+Admit = Callable[[wire.ProduceRequest], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,12 +121,14 @@ class ProduceService:
     async def produce_stream(
         self,
         requests: AsyncIterator[ReceivedProduce],
-        call: ProduceStreamCall,
+        send: Send[wire.ProduceStreamResponse],
         *,
-        is_forwarded: bool = False,
+        admit: Admit | None,
     ) -> None:
-        """Pipelined; what goes wrong with one request is in its answer. `is_forwarded`: another
-        node sends, and what is not led here is refused with NOT_LEADER."""
+        """Serves pipelined requests and reports each failure in its response. `admit` may refuse a
+        request. It is None for requests that another node has admitted and forwarded; those fail
+        with NOT_LEADER unless this node leads the partition."""
+        is_forwarded = admit is None
         session = ProduceSession(
             bytes_max=self._limits.connection_bytes_max,
             requests_max=self._limits.connection_requests_max,
@@ -136,7 +140,7 @@ class ProduceService:
                 async for received in requests:
                     if not is_forwarded and received.leader_term:
                         received = received._replace(leader_term=0)  # that is for nodes to say
-                    await self._take(received, session)
+                    await self._take(received, session, admit)
                     await asyncio.sleep(0)  # it leaves before more is asked for
             except RequestRefused as refused:  # a request that cannot be decoded, so nor answered
                 session.refusal = refused
@@ -145,7 +149,7 @@ class ProduceService:
         try:
             async with TaskGroup("produce stream") as tasks:
                 session.start(tasks.start(read(), name="read"))
-                await session.write_answers(call)
+                await session.write_answers(send)
         finally:
             del self._sessions[session]
             for request in list(session.unfinished):
@@ -175,7 +179,9 @@ class ProduceService:
 
     # --- one request -----------------------------------------------------------------------------
 
-    async def _take(self, received: ReceivedProduce, session: ProduceSession) -> None:
+    async def _take(
+        self, received: ReceivedProduce, session: ProduceSession, admit: Admit | None
+    ) -> None:
         """One request of a stream. Returns when it is on its way; answers it if it is refused."""
         loop = asyncio.get_running_loop()
         begun_at = loop.time()
@@ -183,6 +189,8 @@ class ProduceService:
         pending = await session.take(size)
         answer = partial(session.answer, pending)
         try:
+            if admit is not None:
+                admit(request)
             topic = await self._topic(received, Deadline(HOLD_S))
             if request.HasField("partition"):
                 session.order(pending, self._router.group_id(topic, request.partition))

@@ -5,21 +5,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import Protocol
 
 from node.observability.counters import NodeCounters
 from node.produce.batch import Budget, ProducedBatch
-from node.rpc.call import Call
+from node.rpc.call import Send
 from node.rpc.errors import RequestRefused, reason_of
 from node.v1 import wire_pb2 as wire
 
 # What an answer takes in memory until it is written, and each result in it: a request of 70 bytes
 # may hold 100,000 records, and its answer takes 7 MB then.
 ANSWER_BYTES, RESULT_BYTES = 512, 80
-
-
-class ProduceStreamCall(Call, Protocol):
-    async def write(self, response: wire.ProduceStreamResponse) -> None: ...
 
 
 class StreamRequest:
@@ -111,7 +106,7 @@ class ProduceSession:
             )
             self.reader.cancel()
 
-    async def write_answers(self, call: ProduceStreamCall) -> None:
+    async def write_answers(self, send: Send[wire.ProduceStreamResponse]) -> None:
         """Returns when reading has ended and all that was read is answered. Raises RequestRefused
         when the caller had more to send: without an answer here it is certainly not stored."""
         assert self.reader is not None
@@ -119,7 +114,7 @@ class ProduceSession:
             while self._answers:
                 request = self._answers.popleft()
                 assert request.response is not None
-                await call.write(wire.ProduceStreamResponse(produced=request.response))
+                await send(wire.ProduceStreamResponse(produced=request.response))
                 self.budget.give(request.held_bytes)
             if not self.reader.done() or self.budget.requests:
                 self._wake.clear()

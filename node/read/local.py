@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from cluster.interfaces import CorruptEntry, CorruptRow
-from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import runs
 from node.read.request import Taken, record_skipped
 from node.records.batches import pieces
 from node.records.compression import COMPRESSED, decompressed
+from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
 from node.replica.store import row_bytes, row_features
 from node.storage.record_index import RecordRow

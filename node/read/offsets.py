@@ -12,9 +12,8 @@ from functools import partial
 
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.topic_settings import BYTES_LIMIT
 from node.records.batches import cut, first_created, records_of
-from node.records.ingest import NUMBER_MAX
+from node.records.ingest import BYTES_LIMIT, NUMBER_MAX
 from node.replica.local import LocalReplica
 from node.replica.store import PartitionStore, StoredBatch
 from node.rpc.call import Deadline

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
+from typing import Any
 
 from node.metadata.partition_router import PartitionRouter
 from node.observability.counters import NodeCounters
-from node.protocols.grpc.ending import end_call
 from node.read.budget import ReadBudget
 from node.read.offsets import Offsets
 from node.read.request import check_limits, check_partitions
@@ -19,6 +19,9 @@ from node.rpc.errors import RequestRefused, reason_of
 from node.rpc.peer_channel import NodeChannels
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
+
+# Ends the task of a reader that holds memory and has stopped reading.
+Evict = Callable[[asyncio.Task[Any]], object]
 
 _TELL_ERRORS = ("status", "end_of_partition", "record_skipped")
 
@@ -50,19 +53,24 @@ class ReadService:
         self.budget = ReadBudget(bytes_max)
 
     def read(
-        self, request: pb.ReadRequest, call: Call, *, drop: Callable[[], object] | None = None
+        self,
+        request: pb.ReadRequest,
+        call: Call,
+        *,
+        drop: Callable[[], object] | None = None,
+        evict: Evict = asyncio.Task.cancel,
     ) -> AsyncGenerator[wire.ReadResponse, None]:
         """Raises RequestRefused before anything is sent. Trouble of one partition ends, at most,
         that partition. `drop`: ends it when it has to make room for others, see BudgetShare, and
-        whoever asks counts what is sent; None = the call is ended, whose task iterates."""
-        return self._read(request, call, is_forwarded=False, drop=drop)
+        whoever asks counts what is sent; None = `evict` ends the task that iterates."""
+        return self._read(request, call, is_forwarded=False, drop=drop, evict=evict)
 
     def read_forwarded(
         self, request: pb.ReadRequest, call: Call
     ) -> AsyncGenerator[wire.ReadResponse, None]:
         """The same for another node: partitions that this node can not serve are refused one by one
         with NOT_LEADER."""
-        return self._read(request, call, is_forwarded=True, drop=None)
+        return self._read(request, call, is_forwarded=True, drop=None, evict=asyncio.Task.cancel)
 
     def count_sent(self, delivery: wire.Delivery) -> None:
         """To a reader, or to a consumer of a stream subscription."""
@@ -76,6 +84,7 @@ class ReadService:
         *,
         is_forwarded: bool,
         drop: Callable[[], object] | None,
+        evict: Evict,
     ) -> AsyncGenerator[wire.ReadResponse, None]:
         self._refuse_if_full()
         task = asyncio.current_task()
@@ -98,7 +107,7 @@ class ReadService:
                 taken=taken,
                 is_forwarded=is_forwarded,
                 budget=self.budget,
-                drop=drop or partial(end_call, task),
+                drop=drop or partial(evict, task),
             )
             async with aclosing(session.responses(wanted)) as responses:
                 async for response in responses:

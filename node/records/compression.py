@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from node.metadata.topic_settings import BYTES_LIMIT
-from node.records.ingest import FEATURES, decompress, parse
+from node.records.ingest import BYTES_LIMIT, FEATURES, decompress, parse
 from node.v1 import wire_pb2 as wire
 
 COMPRESSED = FEATURES["compression"]

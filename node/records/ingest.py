@@ -29,6 +29,7 @@ from node.partition.dedup import RECORDS_MAX as DEDUP_RECORDS_MAX
 from node.v1 import command_pb2 as command
 from node.v1 import wire_pb2 as wire
 
+BYTES_LIMIT = 16_777_216
 REQUEST_BYTES_MAX = 20 << 20  # the largest batch that a topic may allow, and what is around it
 RECORDS_MAX = 100_000
 HEADERS_MAX = 1_000

@@ -8,7 +8,8 @@ from quorumq.v1 import admin_pb2 as pb
 
 
 def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPartition:
-    """A partition without a position counts as read from its first record."""
+    """Returns the backlog and position. A subscription without a position starts at the first
+    record."""
     machine = local.store.machine
     queue = machine.queues.get(subscription_id)
     if queue is not None:

@@ -1,6 +1,6 @@
 """What answers a call, what it sees of the call, and how long it may take.
 
-A handler's function is the same behind gRPC (grpc_adapter.py), between nodes (peer_channel.py) and
+A handler's function is the same behind gRPC (protocols/grpc), between nodes (peer_channel.py) and
 in the simulator:
 
     unary           async def produce(request, call) -> response
@@ -11,9 +11,9 @@ in the simulator:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from quorumq.channel import CallFailed, Method
 
@@ -27,6 +27,9 @@ ROUNDED_S_MAX = 1.0
 HOLD_S = 10.0  # without a deadline
 
 
+R = TypeVar("R")
+# Sends one response of a stream, and blocks while the receiver is behind.
+Send = Callable[[R], Awaitable[None]]
 StatusOf = Callable[[Exception], CallFailed]
 
 
@@ -39,12 +42,13 @@ class Handler:
 
 
 class Call(Protocol):
-    """The part of grpc.aio.ServicerContext that services need."""
+    """Describes the part of a request's context that services need."""
 
     def time_remaining(self) -> float | None:
         """Seconds until the caller's deadline; None = it has none."""
 
-    def peer(self) -> str: ...
+    @property
+    def client_host(self) -> Callable[[], str]: ...
 
 
 class Deadline:

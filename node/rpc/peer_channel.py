@@ -233,7 +233,7 @@ class PeerServices:
 
 
 class PeerCall:
-    """node.produce.stream.ProduceStreamCall."""
+    """Represents a stream that another node has opened. It has no deadline."""
 
     def __init__(self, stream: SharedStream, method: Method[Any, Any]) -> None:
         self._stream = stream

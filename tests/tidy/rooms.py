@@ -50,14 +50,27 @@ TOPICS_PURE = tuple(
     f"node.metadata.{name}" for name in ("apply_topics", "catalog", "commands", "model", "tables")
 )
 
-# What clients and other nodes call, in folders by job.
-SERVICES = (
-    "node.rpc",
-    "node.produce",
-    "node.read",
-    "node.consume",
+# The layers of node/ above the replicas, from the top. Each imports only itself and later ones.
+LAYERS = (
+    "node.api",
+    "node.auth",
     "node.admin",
+    "node.consume",
+    "node.consume.dead_letters.mover",
+    "node.consume.stream",
+    "node.consume.queue.session",
+    "node.consume.queue.leader",
+    "node.consume.queue.scheduling",
+    "node.read",
+    "node.produce",
     "node.metadata",
+    "node.rpc",
+)
+# Modules that the subpackages of node/consume share.
+CONSUME_SHARED = (
+    "node.consume.consumer_stream",
+    "node.consume.passing_time",
+    "node.consume.queue.receipts",
 )
 
 # All that node/ may know of cluster/: the doorway, the seams, the catalog's rows and commands.
@@ -103,6 +116,23 @@ class Room:
     pure: bool = False
 
 
+def _layer(name: str) -> Room:
+    below = (
+        *LAYERS[LAYERS.index(name) :],
+        *(CONSUME_SHARED if within(name, ("node.consume",)) else ()),
+        "node.records",
+        "node.replica",
+        "node.partition",
+        "node.storage",
+        "node.v1",
+        "node.config",
+        "node.observability.counters",
+    )
+    # Only node/rpc knows gRPC, whose status codes also travel between nodes.
+    libraries = SERVING if name == "node.rpc" else PROTOBUF
+    return Room(name, (name,), (*below, *DOORWAY, *CONNECTIONS, "quorumq"), libraries)
+
+
 ROOMS = (
     # cluster/ agrees on bytes.
     Room("raft", ("cluster.raft",), ("cluster.raft",), pure=True),
@@ -126,28 +156,22 @@ ROOMS = (
         (*TOPICS_PURE, *CONTROLLER_PURE),
         pure=True,
     ),
+    Room("codec", ("node.replica.codec",), ("node.partition", "node.v1"), PROTOBUF),
     Room(
-        "codec",
-        ("node.replica.codec", "node.replica.codec"),
-        ("node.replica.codec", "node.replica.codec", "node.partition", "node.v1"),
-        PROTOBUF,
-    ),
-    Room(
-        "ingest",
-        ("node.records.ingest", "node.records.batches"),
-        ("node.records.ingest", "node.records.batches", "node.partition", "node.v1"),
+        "records",
+        ("node.records",),
+        ("node.records", "node.partition", "node.v1"),
         (*PROTOBUF, "zstandard"),
     ),
     Room(
         "replica",
-        ("node.replica.store", "node.replica.local"),
+        ("node.replica",),
         (
-            "node.replica.store",
-            "node.replica.local",
+            "node.replica",
             "node.partition",
             "node.storage",
-            "node.replica.codec",
             "node.observability.counters",
+            "quorumq.v1",
             *DOORWAY,
         ),
     ),
@@ -164,28 +188,28 @@ ROOMS = (
             "node.storage",
             "node.startup",
             "node.v1",
-            "node.replica.codec",
             "node.config",
             "node.observability.counters",
             "cluster.interfaces",
+            "cluster.tasks",
         ),
         (*PROTOBUF, "structlog"),
     ),
+    *map(_layer, LAYERS),
+    # Adapters reach the services through the API only.
     Room(
-        "services",
-        SERVICES,
+        "protocols",
+        ("node.protocols",),
         (
-            *SERVICES,
-            "node.partition",
-            "node.replica.store",
-            "node.replica.local",
-            "node.storage",
+            "node.protocols",
+            "node.api",
+            "node.auth",
+            "node.rpc",
+            "node.records",
+            "node.observability",
+            "node.startup",
             "node.v1",
-            "node.replica.codec",
-            "node.config",
-            "node.observability.counters",
-            *DOORWAY,
-            *CONNECTIONS,
+            "cluster.tasks",
             "quorumq",
         ),
         SERVING,

@@ -78,7 +78,7 @@ def test_every_room_is_in_the_table_once_and_exists() -> None:
     there = [source.module for source in product_sources()]
     named = [*modules, *(name for room in ROOMS for name in room.may_import)]
     missing = {name for name in named if not any(within(module, (name,)) for module in there)}
-    assert missing == {"node.v1"}, "which is generated"
+    assert missing == {"node.v1", "quorumq.v1"}, "which are generated"
 
 
 def test_the_arrow_rule_can_fail() -> None:
@@ -109,6 +109,9 @@ def test_the_arrow_rule_can_fail() -> None:
         "node.server": ["import rocksdict", "import bench.load"],
         "quorumq.producer": ["import node", "from cluster import tasks"],
         "bench.produce": ["from node import server", "import cluster.raft"],
+        "node.produce.service": ["import node.admin.cluster", "import node.api", "import grpc"],
+        "node.rpc.errors": ["import node.produce.service", "import node.services"],
+        "node.protocols.grpc.adapter": ["import node.consume.service"],
         "elsewhere": [""],
     }
     for module, texts in forbidden.items():
@@ -121,7 +124,7 @@ def test_the_arrow_rule_lets_good_imports_pass() -> None:
         "cluster.raft.core": "from dataclasses import dataclass\nfrom .log import RaftLog",
         "cluster.controller.reconciler": "import asyncio\nfrom cluster.controller import catalog",
         "node.storage.engine": "import rocksdict\nimport threading",
-        "node.read.local": "import grpc\nfrom quorumq import connect\nimport node.replica.store",
+        "node.read.local": "from quorumq import connect\nimport node.replica.store",
         "quorumq.producer": "import asyncio\nimport grpc.aio\nfrom quorumq.v1 import records_pb2",
         "bench.produce": "import subprocess\nfrom quorumq import connect",
     }

@@ -7,9 +7,8 @@ from typing import NamedTuple
 
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter, propose
-from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition.commands import Append, Appended
-from node.records.ingest import BatchLimits
+from node.records.ingest import BYTES_LIMIT, BatchLimits
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
 from node.storage.disk_watch import DiskRoom

@@ -29,13 +29,12 @@ from node.consume.queue.leader.dispatcher import Dispatcher
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition.commands import DeadLetterOrigin
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, FailedAttempt
 from node.records.batches import records_of
-from node.records.ingest import SCHEDULED, ingest
+from node.records.ingest import BYTES_LIMIT, SCHEDULED, ingest
 from node.replica.local import LocalReplica
 from node.replica.store import StoredBatch
 from node.rpc.call import Deadline

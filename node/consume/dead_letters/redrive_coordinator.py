@@ -51,7 +51,7 @@ class _Progress:
 
 
 class RedriveCoordinator:
-    """One per node."""
+    """Runs the redrive operations of the dead-letter topics whose partition 0 this node leads."""
 
     def __init__(
         self,

@@ -33,7 +33,6 @@ from node.consume.dead_letters.letters import (
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.model import SubscriptionKind
 from node.metadata.partition_router import PartitionRouter, propose
-from node.metadata.topic_settings import BYTES_LIMIT
 from node.observability.counters import NodeCounters
 from node.partition.commands import (
     ADDRESSED,
@@ -46,7 +45,7 @@ from node.partition.commands import (
 from node.partition.offset_bits import runs
 from node.partition.redrives import DepartingLetters
 from node.records.batches import records_of
-from node.records.ingest import FEATURES, SCHEDULED, ingest
+from node.records.ingest import BYTES_LIMIT, FEATURES, SCHEDULED, ingest
 from node.replica.local import LocalReplica
 from node.replica.store import StoredBatch
 from node.rpc.call import Deadline

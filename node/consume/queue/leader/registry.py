@@ -38,7 +38,8 @@ class LinkCall(Protocol):
 
 
 class DispatcherRegistry:
-    """One per node. `gave_up`: there are dead letters to be moved."""
+    """Owns a dispatcher for each partition that this node leads, and drives their timers. It calls
+    `gave_up` when a queue has dead letters to move."""
 
     def __init__(
         self,

@@ -15,12 +15,12 @@ from heapq import heappop, heappush
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.granting import Granting
 from node.metadata.subscription_settings import QueueSettings
-from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import Lease, Waiting
 from node.partition.queue_turn import Selection
 from node.records.batches import key_hashes_of
+from node.records.ingest import BYTES_LIMIT
 from node.replica.store import PartitionStore
 from node.storage.record_index import RecordRow
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition.offset_bits import runs
 from node.partition.queue_rows import Lease
 from node.read.request import Taken
 from node.records.batches import RECORD_OVERHEAD_BYTES, records_of, select
 from node.records.compression import COMPRESSED, decompressed
+from node.records.ingest import BYTES_LIMIT
 from node.replica.store import StoredBatch, row_features
 from node.v1 import wire_pb2 as wire
 

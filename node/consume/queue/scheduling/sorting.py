@@ -15,13 +15,12 @@ from zlib import crc32
 from node.metadata.record_filter import record_filter
 from node.metadata.subject_filter import subject_filter
 from node.metadata.subscription_settings import QueueSettings
-from node.metadata.topic_settings import BYTES_LIMIT
 from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import bits_at
 from node.partition.queue_rows import Waiting
 from node.partition.queue_turn import RecordGroup, Sorting
 from node.records.batches import records_of, subjects_of
-from node.records.ingest import SCHEDULED
+from node.records.ingest import BYTES_LIMIT, SCHEDULED
 from node.replica.store import PartitionStore, row_columns
 from node.storage.record_index import RecordRow
 from node.v1 import command_pb2 as pb

@@ -43,7 +43,7 @@ _GRANT_S = 1.0  # until what waits is granted, or somebody else has it
 
 
 class PullService:
-    """One per node."""
+    """Serves Pull requests by leasing records from the leaders of the requested partitions."""
 
     def __init__(self, router: PartitionRouter, leading: DispatcherRegistry) -> None:
         self._router = router

@@ -63,7 +63,7 @@ class _Asked:
 
 
 class SettlementForwarder:
-    """One per node."""
+    """Forwards settlements to the partition leader and retries after a leader change."""
 
     def __init__(self, router: PartitionRouter, leading: DispatcherRegistry) -> None:
         self._router = router

@@ -1,0 +1,48 @@
+"""Converts between opaque batches and single records, for protocols that need the latter."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from node.records.compression import decompressed
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import records_pb2 as pb
+
+
+class DeliveredRecord(NamedTuple):
+    """Holds one record of a delivery. Only queues count attempts; only `receive` has receipts."""
+
+    offset: int
+    record: pb.Record
+    delivery_count: int = 0
+    failed_attempts: int = 0
+    receipt: str = ""
+
+
+def encode_batch(records: Sequence[pb.Record]) -> bytes:
+    """Returns the batch that publishes these records."""
+    batch = pb.RecordBatch(record_count=len(records), records=pb.RecordList(records=records))
+    return batch.SerializeToString()
+
+
+def decode_delivery(delivery: wire.Delivery) -> list[DeliveredRecord]:
+    """Returns the delivered records, omitting those of the batch that are not part of the lease."""
+    batch = pb.RecordBatch.FromString(decompressed(delivery.batch))
+    records = batch.records.records
+    offsets = [delivery.base_offset + delta for delta in batch.offset_deltas or range(len(records))]
+    if not delivery.ranges:
+        return list(map(DeliveredRecord, offsets, records))
+    receipts = iter(delivery.receipts)
+    return [
+        DeliveredRecord(
+            offsets[index],
+            records[index],
+            leased.delivery_count,
+            leased.failed_attempts,
+            next(receipts, ""),
+        )
+        for leased in delivery.ranges
+        for index in range(bisect_left(offsets, leased.first), bisect_right(offsets, leased.last))
+    ]

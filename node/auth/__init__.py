@@ -1,0 +1,1 @@
+"""Defines principals and the permissions that `node.api` checks on every request."""
