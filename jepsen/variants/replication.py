@@ -96,7 +96,7 @@ REPLICATION = (
                 "            del error\n",
             ),
             Change(  # otherwise RocksDB itself refuses to go on
-                _ENGINE,
+                "node/storage/engine_options.py",
                 "    options.create_if_missing(True)\n",
                 "    options.create_if_missing(True)\n    options.set_paranoid_checks(False)\n",
             ),

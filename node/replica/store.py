@@ -421,6 +421,7 @@ class PartitionStore:
             self._counters.trimmed_records += trimmed.records
 
     def delete_stale_rows(self, batch: WriteBatch) -> None:
+        self.index.note_copied_rows()
         for first, end, *_ in (*self.machine.holes, (self.machine.next_offset, OFFSET_MAX)):
             self.index.delete(batch, first, end)
 

@@ -1,5 +1,5 @@
-"""The engine: RocksDB, one column family, one ordered key space for all groups of a node. The only
-file that knows rocksdict.
+"""The engine: RocksDB, one column family, one ordered key space for all groups of a node. Only
+this module, engine_options.py and engine_compaction.py import rocksdict.
 
 What rocksdict 0.3.29 does and does not do, measured, and what follows from it here:
 
@@ -10,28 +10,28 @@ What rocksdict 0.3.29 does and does not do, measured, and what follows from it h
   * A write that meets a stall blocks with the interpreter lock held. So the limits at which RocksDB
     would slow writes down are set out of reach, except the number of memtables, and `pressure`
     tells the node to stop taking appends long before that one.
+  * The first read after a range deletion sorts all range tombstones of the memtable again, and a
+    memtable lasts for days under light traffic. The engine therefore flushes it after a fixed
+    number of them. (rocksdict has no setter for RocksDB's `memtable_max_range_deletions`.)
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 import shutil
 import sys
 import time
-from bisect import bisect_right
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
-from itertools import accumulate
 from pathlib import Path
 
 import rocksdict
 
 from cluster.interfaces import CorruptRow, LostDurableData, StorageError, WriteBatch
-from node.config import default_of
 from node.storage.durability import DurableMark, Flusher, FlushStatistics
+from node.storage.engine_compaction import Compactor
+from node.storage.engine_options import LEVEL_ZERO_FILES_MAX, WRITE_BUFFERS_MAX, open_rocksdb
+from node.storage.engine_options import EngineSettings as EngineSettings
 from node.storage.iteration import PinnedIterator, falling, read_error, rising
 from node.storage.keys import COMMIT_NUMBER
 
@@ -42,13 +42,7 @@ _log = logging.getLogger(__name__)
 _SWITCH_INTERVAL_S = 0.0005
 _PRESSURE_INTERVAL_S = 0.05
 
-_BYTES_PER_SYNC = 1 << 20
-_WRITE_BUFFERS_MAX = 8
-_LEVEL_ZERO_FILES_MAX = 60
-# The share of the blob files, oldest first, whose live values a compaction writes again, so that
-# the files can go. It asks no file whether it has garbage: so none, as long as there is little.
-_BLOB_AGE_CUTOFF = "blob_garbage_collection_age_cutoff"
-_BLOB_AGE_CUTOFF_EVERYDAY, _BLOB_AGE_CUTOFF_COLLECTING = "0.0", "0.25"
+RANGE_TOMBSTONES_MAX = 1_000  # in one memtable
 # Level 0 and the next one are compacted as a whole: so many write buffers, however much is stored.
 _TABLES_AT_ONCE = 10
 
@@ -67,12 +61,21 @@ _ENVIRONMENT_ERRORS = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class EngineSettings:
-    """Memory is about write_buffer_bytes x 2 (8 when the disk falls behind) + block_cache_bytes."""
+class _Batch:
+    """A write batch that counts its range deletions."""
 
-    write_buffer_bytes: int = default_of("write_buffer_bytes")
-    block_cache_bytes: int = default_of("block_cache_bytes")
+    __slots__ = ("delete", "put", "range_tombstones", "raw")
+
+    def __init__(self) -> None:
+        self.raw = rocksdict.WriteBatch(raw_mode=True)
+        # Bound directly, so that the frequent operations cost no Python call.
+        self.put = self.raw.put
+        self.delete = self.raw.delete
+        self.range_tombstones = 0
+
+    def delete_range(self, begin: bytes, end: bytes) -> None:
+        self.raw.delete_range(begin, end)
+        self.range_tombstones += 1
 
 
 class RocksEngine:
@@ -92,12 +95,11 @@ class RocksEngine:
         self._commit_number = mark.number
         self._poison: StorageError | None = None
         self._closed = False
-        self._compacting = False
-        self._blob_age_cutoff = _BLOB_AGE_CUTOFF_EVERYDAY
+        self._range_tombstones = 0  # written since the last flush that they caused
         self._pressure = self._pressure_read = 0.0
         self._room_bytes, self._room_read = 0, 0.0
         self.recovered_number = mark.number
-        self._compactor = ThreadPoolExecutor(1, thread_name_prefix="storage-compactor")
+        self._compactor = Compactor(database, path)
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
         self._flusher = Flusher(lambda: self._database.flush_wal(True), mark, self._attempt)
 
@@ -109,7 +111,7 @@ class RocksEngine:
         assert not path.exists(), f"{path} exists"
         settings = settings or EngineSettings()
         try:
-            database = rocksdict.Rdict(str(path), _options(settings))
+            database = open_rocksdb(path, settings)
             return cls(database, DurableMark.create(mark_path), path, settings)
         except Exception as error:
             raise StorageError(f"cannot create an engine in {path}: {error}") from error
@@ -128,7 +130,7 @@ class RocksEngine:
         kept = _keep_logs(path)
         mark = _open_mark(mark_path)
         try:
-            database = _open_database(path, _options(settings))
+            database = _open_database(path, settings)
             recovered = _last_number(database)
         except StorageError:
             mark.close()
@@ -188,18 +190,33 @@ class RocksEngine:
         return self._flusher.statistics
 
     def new_batch(self) -> WriteBatch:
-        return rocksdict.WriteBatch(raw_mode=True)
+        return _Batch()
 
     def write(self, batch: WriteBatch) -> None:
         self._check()
-        assert isinstance(batch, rocksdict.WriteBatch), f"not a batch of this engine: {batch!r}"
+        assert isinstance(batch, _Batch), f"not a batch of this engine: {batch!r}"
         number = self._commit_number + 1
         try:
             batch.put(COMMIT_NUMBER, number.to_bytes(8, "big"))
-            self._database.write(batch)
+            self._database.write(batch.raw)
         except Exception as error:
             raise self._poisoned(f"cannot write batch {number}: {error}") from error
         self._commit_number = number
+        self._range_tombstones += batch.range_tombstones
+        if self._range_tombstones >= RANGE_TOMBSTONES_MAX:
+            self._flush_memtable()
+
+    def _flush_memtable(self) -> None:
+        """Starts a background flush, unless that could stall the caller or fill the disk."""
+        if self.figure("num-immutable-mem-table") or self.pressure >= 1:
+            return
+        if self.room_bytes < self._tables_at_once_bytes:
+            return
+        self._range_tombstones = 0
+        try:
+            self._database.flush(wait=False)
+        except Exception as error:
+            raise self._poisoned(f"cannot flush the memtable: {error}") from error
 
     async def sync(self) -> None:
         """Returns at once when everything is durable already."""
@@ -214,8 +231,8 @@ class RocksEngine:
         if now - self._pressure_read >= _PRESSURE_INTERVAL_S and not self._closed:
             self._pressure_read = now
             self._pressure = max(
-                self.figure("num-immutable-mem-table") * 2 / _WRITE_BUFFERS_MAX,
-                self.figure("num-files-at-level0") * 2 / _LEVEL_ZERO_FILES_MAX,
+                self.figure("num-immutable-mem-table") * 2 / WRITE_BUFFERS_MAX,
+                self.figure("num-files-at-level0") * 2 / LEVEL_ZERO_FILES_MAX,
                 float(self.figure("is-write-stopped")),
             )
         return self._pressure
@@ -236,23 +253,14 @@ class RocksEngine:
         self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
     ) -> None:
         """Give the room of what was deleted in begin <= key < end back to the disk, values in blob
-        files included. Runs in a thread of its own, one at a time; may take minutes."""
+        files included. Runs in a thread of its own, one at a time; may take minutes. Raises
+        StorageError if the compaction failed."""
         self._check()
-        await self._in_compactor("compaction", self._compact, begin, end, rewritten_bytes_max)
+        await self._compactor.compact(begin, end, rewritten_bytes_max)
 
     async def collect_garbage(self, is_due: bool) -> None:
         """Whether compactions that new data causes are to free room besides."""
-        cutoff = _BLOB_AGE_CUTOFF_COLLECTING if is_due else _BLOB_AGE_CUTOFF_EVERYDAY
-        if cutoff != self._blob_age_cutoff:
-            await self._in_compactor("setting an option", self._set_blob_age_cutoff, cutoff)
-
-    async def _in_compactor(self, what: str, act: Callable[..., None], *arguments: object) -> None:
-        loop = asyncio.get_running_loop()
-        try:
-            await loop.run_in_executor(self._compactor, act, *arguments)
-        except Exception as error:
-            # Nothing is lost by it; if it was the disk, the next write says so.
-            raise StorageError(f"{what} failed: {error}") from error
+        await self._compactor.collect_garbage(is_due)
 
     def stored_bytes(self) -> int:
         """Of the files that are in use, the write-ahead log aside."""
@@ -289,10 +297,7 @@ class RocksEngine:
             return
         self._closed = True
         self._flusher.close()
-        if self._compacting:
-            # It would be waited for. What is not flushed for it now is in the write-ahead log.
-            self._database.cancel_all_background(True)
-        self._compactor.shutdown()
+        self._compactor.close()
         try:
             self._database.close()
         except Exception as error:
@@ -326,39 +331,6 @@ class RocksEngine:
             return self._poisoned(f"{what} failed: {error}")
         return None
 
-    # In the compactor thread
-
-    def _compact(self, begin: bytes, end: bytes, rewritten_bytes_max: int | None) -> None:
-        options = rocksdict.CompactOptions()
-        options.set_bottommost_level_compaction(rocksdict.BottommostLevelCompaction.force())
-        options.set_exclusive_manual_compaction(False)  # everyday compactions go on beside it
-        # Other compactions move values out of the oldest blob files at most; here out of all that
-        # there is room for. A file of which nothing lives any more goes without that.
-        cutoff = self._blob_age_cutoff
-        self._compacting = True
-        try:
-            self._set_blob_age_cutoff(str(self._oldest_blobs(rewritten_bytes_max)))
-            self._database.compact_range(begin, end, options)
-        finally:
-            self._compacting = False
-            self._set_blob_age_cutoff(cutoff)
-
-    def _oldest_blobs(self, bytes_max: int | None) -> float:
-        """The share of the blob files, oldest first, that are no bigger than this together."""
-        if bytes_max is None:
-            return 1.0
-        blobs = sorted(self._path.glob("*.blob"), key=lambda blob: int(blob.stem))
-        sizes = list(accumulate(blob.stat().st_size for blob in blobs))
-        count = bisect_right(sizes, bytes_max)
-        return min(1.0, (count + 0.5) / max(1, len(blobs)))  # RocksDB rounds the number down
-
-    def _set_blob_age_cutoff(self, cutoff: str) -> None:
-        if cutoff == self._blob_age_cutoff:
-            return  # RocksDB writes a file of all options each time, which takes room
-        # An error means that this file could not be written: the option holds all the same.
-        self._blob_age_cutoff = cutoff
-        self._database.set_options({_BLOB_AGE_CUTOFF: cutoff})
-
 
 def _keep_logs(path: Path) -> Path:
     """Opening may drop what follows a damaged place in the write-ahead log, for good. A second link
@@ -384,9 +356,9 @@ def _open_mark(path: Path) -> DurableMark:
         raise LostDurableData(str(error)) from error
 
 
-def _open_database(path: Path, options: rocksdict.Options) -> rocksdict.Rdict:
+def _open_database(path: Path, settings: EngineSettings) -> rocksdict.Rdict:
     try:
-        return rocksdict.Rdict(str(path), options)
+        return open_rocksdb(path, settings)
     except Exception as error:
         reason = str(error).lower()
         if any(sign in reason for sign in _ENVIRONMENT_ERRORS):
@@ -403,49 +375,3 @@ def _last_number(database: rocksdict.Rdict) -> int:
         if isinstance(failure, CorruptRow):
             return 0
         raise failure from error
-
-
-def _options(settings: EngineSettings) -> rocksdict.Options:
-    options = rocksdict.Options(raw_mode=True)
-    options.create_if_missing(True)
-    # The default mode of the C++ library may change; ours is what `recovered_number` is built on.
-    options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.point_in_time())
-    # A log written over an old one keeps its size and blocks: a flush has no metadata to write.
-    options.set_recycle_log_file_num(2)
-    options.set_wal_bytes_per_sync(_BYTES_PER_SYNC)
-    options.set_bytes_per_sync(_BYTES_PER_SYNC)
-    options.set_max_background_jobs(2)
-    options.set_avoid_unnecessary_blocking_io(True)
-    options.set_max_open_files(512)
-    options.set_skip_stats_update_on_db_open(True)
-    options.set_keep_log_file_num(3)
-    options.set_max_log_file_size(4 << 20)
-    options.set_stats_dump_period_sec(0)
-    options.set_stats_persist_period_sec(0)
-    # A stalled write would hold the interpreter lock: out of reach, see `pressure`.
-    options.set_write_buffer_size(settings.write_buffer_bytes)
-    options.set_max_write_buffer_number(_WRITE_BUFFERS_MAX)
-    options.set_level_zero_file_num_compaction_trigger(4)
-    options.set_level_zero_slowdown_writes_trigger(_LEVEL_ZERO_FILES_MAX)
-    options.set_level_zero_stop_writes_trigger(_LEVEL_ZERO_FILES_MAX + 20)
-    options.set_soft_pending_compaction_bytes_limit(0)
-    options.set_hard_pending_compaction_bytes_limit(0)
-    options.set_max_bytes_for_level_base(4 * settings.write_buffer_bytes)
-    options.set_target_file_size_base(settings.write_buffer_bytes)
-    options.set_compression_type(rocksdict.DBCompressionType.lz4())
-    # Producers compress; a blob that is compressed again costs time on the way in and out.
-    options.set_enable_blob_files(True)
-    options.set_min_blob_size(4 << 10)
-    options.set_blob_file_size(64 << 20)
-    options.set_blob_compression_type(rocksdict.DBCompressionType.none())
-    options.set_enable_blob_gc(True)
-    options.set_blob_gc_age_cutoff(float(_BLOB_AGE_CUTOFF_EVERYDAY))
-    options.set_blob_gc_force_threshold(0.5)
-    table = rocksdict.BlockBasedOptions()
-    table.set_block_cache(rocksdict.Cache(settings.block_cache_bytes))
-    table.set_cache_index_and_filter_blocks(True)
-    table.set_pin_l0_filter_and_index_blocks_in_cache(True)
-    table.set_bloom_filter(10, False)
-    table.set_block_size(16 << 10)
-    options.set_block_based_table_factory(table)
-    return options

@@ -22,7 +22,7 @@ Row = tuple[bytes, bytes]
 
 
 class RawIterator(Protocol):
-    """rocksdict.RdictIter; here as a Protocol because only engine.py may know that package."""
+    """rocksdict.RdictIter; here as a Protocol because only the engine may know that package."""
 
     def valid(self) -> bool: ...
     def status(self) -> None: ...

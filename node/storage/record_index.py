@@ -50,8 +50,14 @@ class RecordIndex:
         # it, and the latest that was found, of which queues give one part after the other.
         self._latest: RecordRow | None = None
         self._found: RecordRow | None = None
+        # Where the next trim begins: no row that was put through this object lies below it. Rows
+        # from before a restart or from another replica may, until the engine has been checked.
+        self._floor = OFFSET_MAX
+        self._is_floor_checked = False
 
     def put(self, batch: WriteBatch, row: RecordRow) -> None:
+        if row[0] < self._floor:
+            self._floor = row[0]
         self._latest = row if len(row.columns) <= _KEPT_BYTES_MAX else None
         batch.put(
             self._prefix + row[0].to_bytes(8, "big"),
@@ -72,17 +78,20 @@ class RecordIndex:
                 yield kept
                 offset = kept.next_offset
         scanned = self._reader if reader is None else reader
-        key = self._key(offset)
-        for found in scanned.scan(self._prefix, self._key(offset + 1), reverse=True):
-            row = self._row(found)
-            if row.next_offset > offset:
-                key = found[0]
-            break
-        for found in scanned.scan(key, self._end):
+        for found in scanned.scan(self._start_key(scanned, offset), self._end):
             row = self._row(found)
             if reader is None and len(row.columns) <= _KEPT_BYTES_MAX:
                 self._found = row
             yield row
+
+    def _start_key(self, reader: EngineReader, offset: int) -> bytes:
+        """Returns the key of the row that holds `offset`, or of `offset` itself if none does."""
+        key = self._key(offset)
+        if offset == self._floor and reader.get(key) is not None:
+            return key  # a reverse seek would step over every trimmed row in the memtable
+        for found in reader.scan(self._prefix, self._key(offset + 1), reverse=True):
+            return found[0] if self._row(found).next_offset > offset else key
+        return key
 
     def last(self) -> RecordRow | None:
         for found in self._reader.scan(self._prefix, self._end, reverse=True):
@@ -108,14 +117,35 @@ class RecordIndex:
         return found
 
     def delete_below(self, batch: WriteBatch, offset: int) -> None:
-        """Delete the rows with base_offset < offset."""
-        self._forget(0, offset)
-        batch.delete_range(self._prefix, self._key(offset))
+        """Deletes the rows with base_offset < offset.
+
+        The range begins at the previous trim point, because nested range tombstones cost RocksDB
+        time and memory that are quadratic in their number.
+        """
+        if not self._is_floor_checked:
+            self._floor = min(self._floor, offset, self._lowest_stored())
+            self._is_floor_checked = True
+        if self._floor < offset:
+            self.delete(batch, self._floor, offset)
+            self._floor = offset
+
+    def note_copied_rows(self) -> None:
+        """Records that rows of another replica were stored, possibly below the last trim point."""
+        self._is_floor_checked = False
 
     def delete(self, batch: WriteBatch, first: int, end: int) -> None:
         """Delete the rows with first <= base_offset < end."""
         self._forget(first, end)
         batch.delete_range(self._key(first), self._key(end))
+
+    def _lowest_stored(self) -> int:
+        """Returns a lower bound of the base offsets in the engine."""
+        try:
+            for key, _ in self._reader.scan(self._prefix, self._end):
+                return int.from_bytes(key[-8:], "big")
+        except CorruptRow:
+            return 0
+        return OFFSET_MAX
 
     def _forget(self, first: int, end: int) -> None:
         if self._latest is not None and first <= self._latest.base_offset < end:

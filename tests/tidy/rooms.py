@@ -177,7 +177,7 @@ ROOMS = (
     ),
     Room(
         "engine",
-        ("node.storage.engine",),
+        ("node.storage.engine", "node.storage.engine_options", "node.storage.engine_compaction"),
         ("node.storage", "node.config", "node.observability.counters", "cluster.interfaces"),
         ("rocksdict", "structlog"),
     ),

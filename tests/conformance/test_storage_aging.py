@@ -1,0 +1,135 @@
+"""The real engine keeps its options across restarts and does not accumulate range tombstones."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from itertools import pairwise
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from cluster.interfaces import StorageError
+from node.storage.engine import RANGE_TOMBSTONES_MAX, EngineSettings, RocksEngine
+from node.storage.record_index import RecordIndex, RecordRow
+
+MIB = 1 << 20
+GROUP = 7
+
+
+def start(folder: Path, settings: EngineSettings | None = None) -> closing[RocksEngine]:
+    folder.mkdir(exist_ok=True)
+    opener = RocksEngine.open if (folder / "engine").exists() else RocksEngine.create
+    return closing(opener(folder / "engine", mark_path=folder / "mark", settings=settings))
+
+
+def effective_options(folder: Path) -> dict[str, str]:
+    """Returns the options that RocksDB recorded when it last opened or changed them."""
+    newest = max((folder / "engine").glob("OPTIONS-*"))
+    return dict(re.findall(r"^\s+(\w+)=(.*)$", newest.read_text(), re.MULTILINE))
+
+
+class RecordingBatch:
+    """A batch of the engine that appends its deleted ranges to a list."""
+
+    def __init__(self, engine: RocksEngine, ranges: list[tuple[bytes, bytes]]) -> None:
+        self.inner = engine.new_batch()
+        self.put, self.delete = self.inner.put, self.inner.delete
+        self._ranges = ranges
+
+    def delete_range(self, begin: bytes, end: bytes) -> None:
+        self._ranges.append((begin, end))
+        self.inner.delete_range(begin, end)
+
+
+def append_and_trim(
+    engine: RocksEngine, index: RecordIndex, offsets: range, below: int
+) -> list[tuple[bytes, bytes]]:
+    """Does both in one batch, and returns the deleted ranges."""
+    ranges: list[tuple[bytes, bytes]] = []
+    batch = RecordingBatch(engine, ranges)
+    for offset in offsets:
+        index.put(batch, RecordRow(offset, offset + 1, 1, 0, 0, 0, b""))
+    index.delete_below(batch, below)
+    engine.write(batch.inner)
+    return ranges
+
+
+def stored_offsets(engine: RocksEngine) -> list[int]:
+    return [row.base_offset for row in RecordIndex(engine, GROUP).rows(0)]
+
+
+async def test_a_reopened_engine_has_the_options_of_a_new_one(tmp_path: Path) -> None:
+    old, new = tmp_path / "old", tmp_path / "new"
+    with start(old) as engine:
+        await engine.collect_garbage(True)
+    assert float(effective_options(old)["blob_garbage_collection_age_cutoff"]) > 0
+    changed = EngineSettings(write_buffer_bytes=3 * MIB, block_cache_bytes=21 * MIB)
+    with start(old, changed) as engine, start(new, changed):
+        assert engine.figure("block-cache-capacity") == 21 * MIB
+    options = effective_options(old)
+    assert options == effective_options(new)
+    assert int(options["write_buffer_size"]) == 3 * MIB
+    assert options["filter_policy"] != "nullptr"
+    assert float(options["blob_garbage_collection_age_cutoff"]) == 0
+
+
+def test_trims_never_overlap_even_across_restarts(tmp_path: Path) -> None:
+    ranges = []
+    for first in (0, 20, 40):
+        with start(tmp_path) as engine:
+            index = RecordIndex(engine, GROUP)
+            for offset in range(first, first + 20, 2):
+                ranges += append_and_trim(engine, index, range(offset, offset + 2), offset + 1)
+                assert append_and_trim(engine, index, range(0), offset + 1) == []
+                assert stored_offsets(engine) == [offset + 1]
+    assert len(ranges) == 30
+    assert all(earlier[1] <= later[0] for earlier, later in pairwise(ranges))
+
+
+def test_rows_that_a_replay_writes_again_are_trimmed_again(tmp_path: Path) -> None:
+    for _ in range(2):
+        with start(tmp_path) as engine:
+            index = RecordIndex(engine, GROUP)
+            append_and_trim(engine, index, range(5), 3)
+            append_and_trim(engine, index, range(5, 10), 8)
+            assert stored_offsets(engine) == [8, 9]
+
+
+def test_rows_copied_from_a_lagging_replica_go_with_the_next_trim(tmp_path: Path) -> None:
+    with start(tmp_path) as engine:
+        index = RecordIndex(engine, GROUP)
+        append_and_trim(engine, index, range(10), 8)
+        append_and_trim(engine, RecordIndex(engine, GROUP), range(4, 10), 0)
+        index.note_copied_rows()
+        append_and_trim(engine, index, range(0), 9)
+        assert stored_offsets(engine) == [9]
+
+
+async def test_range_tombstones_do_not_pile_up_in_the_memtable(tmp_path: Path) -> None:
+    with start(tmp_path, EngineSettings(write_buffer_bytes=4 * MIB)) as engine:
+        index = RecordIndex(engine, GROUP)
+        for offset in range(RANGE_TOMBSTONES_MAX + 1):
+            assert engine.figure("num-entries-active-mem-table") >= offset
+            append_and_trim(engine, index, range(offset, offset + 1), offset)
+        assert engine.figure("num-entries-active-mem-table") == 0
+        await engine.sync()
+    with start(tmp_path) as engine:
+        assert stored_offsets(engine) == [RANGE_TOMBSTONES_MAX]
+
+
+async def test_a_failed_compaction_raises_with_its_cause(tmp_path: Path) -> None:
+    with start(tmp_path) as engine:
+        batch = engine.new_batch()
+        for number in range(100):
+            batch.put(b"%02d" % number, Random(number).randbytes(1000))
+        engine.write(batch)
+    (table,) = (tmp_path / "engine").glob("*.sst")
+    content = bytearray(table.read_bytes())
+    content[len(content) // 2] ^= 1
+    table.write_bytes(content)
+    with start(tmp_path) as engine:
+        for _ in range(2):
+            with pytest.raises(StorageError, match="compaction failed: Corruption"):
+                await engine.compact_range(b"0", b"a")
