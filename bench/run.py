@@ -6,7 +6,7 @@ import importlib
 import os
 import subprocess
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +47,7 @@ async def measure(
     machine = {"cores": os.cpu_count(), "load_before": round(os.getloadavg()[0], 2)}
     machine |= await yardstick()
     module = importlib.import_module(f"bench.scenarios.{scenario.replace('-', '_')}")
+    options = replace(options, settings={**SCENARIOS[scenario].settings, **options.settings})
     async with options.cluster() as cluster:
         setup = Setup(
             cluster=cluster,

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 _RELATIONS = {"<=": operator.le, ">=": operator.ge}
@@ -39,11 +39,13 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """`sizes`: the shares of its full size that it is measured at, a line each."""
+    """`sizes`: the shares of its full size that it is measured at, a line each. `settings`: node
+    settings that it runs with, unless `--set` overrides them."""
 
     meaning: str
     targets: tuple[Target, ...]
     sizes: tuple[float, ...] = (1.0,)
+    settings: Mapping[str, str] = field(default_factory=dict)
 
 
 SCENARIOS: Mapping[str, Scenario] = {
@@ -148,6 +150,23 @@ SCENARIOS: Mapping[str, Scenario] = {
     "backlog": Scenario(
         "1 GB stored, read slowly from the start while producing",
         (Target("rss_mb", "<=", 400),),
+    ),
+    "soak": Scenario(
+        "resource growth over an accelerated week; runs for 10 times --seconds",
+        (
+            Target("cpu_growth", "<=", 1.2),
+            Target("rss_growth", "<=", 1.2),
+            Target("descriptors_growth", "<=", 1.2),
+            Target("disk_growth", "<=", 1.2),
+        ),
+        settings={
+            "retention_interval_ms": "100",
+            "checkpoint_entries_max": "100",
+            "tail_budget_bytes": "1MiB",
+            "write_buffer_bytes": "1MiB",
+            "block_cache_bytes": "1MiB",
+            "disk_ballast_bytes": "0",  # a constant that would hide growth
+        },
     ),
 }
 

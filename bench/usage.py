@@ -6,6 +6,7 @@ import os
 import resource
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -42,19 +43,19 @@ class UsageMeter:
         self._machine_s = machine_cpu_s()
         self._rss.clear()
         for name, pid in self._names.items():
-            self._cpu_s[name] = _cpu_s(pid)
+            self._cpu_s[name] = cpu_s(pid)
         self.sample()
 
     def sample(self) -> None:
         for name, pid in self._names.items():
-            self._rss[name] = max(self._rss.get(name, 0), _rss_bytes(pid))
+            self._rss[name] = max(self._rss.get(name, 0), rss_bytes(pid))
 
     def end(self) -> tuple[dict[str, Usage], float]:
         """By process: `client`, `node-1`, ...; and the percent of a core that everything else on
         the machine used meanwhile, what a hypervisor took away included."""
         self.sample()
         seconds = time.monotonic() - self._began
-        used = {name: _cpu_s(pid) - self._cpu_s[name] for name, pid in self._names.items()}
+        used = {name: cpu_s(pid) - self._cpu_s[name] for name, pid in self._names.items()}
         others_s = machine_cpu_s() - self._machine_s - sum(used.values())
         usages = {
             name: Usage(
@@ -73,7 +74,7 @@ def machine_cpu_s() -> float:
     return busy / _TICKS_A_SECOND
 
 
-def _cpu_s(pid: int) -> float:
+def cpu_s(pid: int) -> float:
     """User and system time so far; 0 for a process that is gone."""
     try:
         after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -82,8 +83,22 @@ def _cpu_s(pid: int) -> float:
     return (int(after_name[11]) + int(after_name[12])) / _TICKS_A_SECOND
 
 
-def _rss_bytes(pid: int) -> int:
+def rss_bytes(pid: int) -> int:
     try:
         return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * _PAGE_BYTES
     except OSError:
         return 0
+
+
+def open_descriptors(pid: int) -> int:
+    """Returns the number of files and sockets that a running process has open."""
+    return len(list(Path(f"/proc/{pid}/fd").iterdir()))
+
+
+def disk_bytes(folder: str) -> int:
+    """Returns the disk space allocated to the files under a folder."""
+    blocks = 0
+    for path in Path(folder).rglob("*"):
+        with suppress(FileNotFoundError):  # a compaction has just deleted it
+            blocks += path.stat().st_blocks
+    return blocks * 512
