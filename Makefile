@@ -80,7 +80,7 @@ test-compatibility: setup ## Test data and programs of earlier releases (needs t
 jepsen: setup ## Inject faults into a five-node cluster (needs root)
 	$(PY) -m jepsen suite ci
 
-# Stubs from each language's own generator, and its example (clients/README.md) on real nodes.
+# Stubs from each language's own generator, and its example (docs/other-languages.md) on real nodes.
 test-languages: setup ## Test the Go, Java and TypeScript examples (needs their toolchains)
 	$(PY) -m pytest -q tests/languages
 

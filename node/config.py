@@ -4,7 +4,7 @@
 
 The fields of NodeConfig are the table: each one has its meaning, unit and default here, its flag
 (`--data-dir`), its variable (`QUORUMQ_DATA_DIR`) and its key in the file (`data_dir`) follow from
-the name, and the table of node/README.md is generated from it. A contradiction is a ConfigError:
+the name, and docs/configuration.md is generated from it. A contradiction is a ConfigError:
 one line that names the setting and where its value came from.
 
 Unknown keys of the file are refused, for they are typing errors. Unknown variables are not:
@@ -404,7 +404,7 @@ def _check_sizes(config: NodeConfig) -> None:
 
 
 def table() -> str:
-    """The configuration table of node/README.md, Markdown."""
+    """The configuration table of docs/configuration.md, Markdown."""
     lines = ["| setting | default | meaning |", "|---|---|---|"]
     for setting in SETTINGS:
         default = setting.metadata["shown"] or f"`{shown_default(setting)}`"

@@ -3,9 +3,9 @@ examples are the code's. RECORD=1 writes the configuration table anew."""
 
 from __future__ import annotations
 
-import importlib
 import inspect
 import os
+import pkgutil
 import re
 import shlex
 from collections.abc import Iterator
@@ -19,10 +19,13 @@ from node.admin.limits import QUEUE_LIMITS
 from node.cli import failures
 from node.cli.root import COMMANDS, cli
 from node.config_values import parse_bytes
+from quorumq.v1 import admin_pb2
 from tests.tidy.source import ROOT, all_sources
 
 README = ROOT / "README.md"
-NODE_PAGE = ROOT / "node/README.md"
+CONFIGURATION = ROOT / "docs/configuration.md"
+CLI = ROOT / "docs/cli.md"
+LIMITS = ROOT / "docs/limits.md"
 BEGIN = "<!-- configuration: begin (RECORD=1 pytest tests/tidy/test_docs.py) -->\n"
 END = "<!-- configuration: end -->"
 PAGES = sorted(
@@ -71,6 +74,11 @@ def test_links_lead_to_files_and_headings() -> None:
     assert broken == []
 
 
+def test_the_readme_links_to_every_page_of_the_manual() -> None:
+    linked = {ROOT / target for target in _LINK.findall(README.read_text(encoding="utf-8"))}
+    assert set((ROOT / "docs").glob("*.md")) <= linked
+
+
 # --- commands -------------------------------------------------------------------------------------
 
 
@@ -117,11 +125,11 @@ def test_the_commands_of_the_pages_exist() -> None:
 
 
 def test_the_make_targets_of_the_pages_exist() -> None:
-    targets = re.findall(r"^([a-z]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
     named = [
         (name, target)
         for name, text, _ in pages()
-        for target in re.findall(r"(?:^|[`\s])make ([a-z]+)\b", shell_code(text))
+        for target in re.findall(r"(?:^|[`\s])make ([a-z][a-z-]*)\b", shell_code(text))
     ]
     assert named
     assert [found for found in named if found[1] not in targets] == []
@@ -131,24 +139,32 @@ def test_the_make_targets_of_the_pages_exist() -> None:
 
 
 def test_the_configuration_table_is_the_codes() -> None:
-    text = NODE_PAGE.read_text(encoding="utf-8")
+    text = CONFIGURATION.read_text(encoding="utf-8")
     before, rest = text.split(BEGIN)
     table, after = rest.split(END)
     if os.environ.get("RECORD"):
-        NODE_PAGE.write_text(before + BEGIN + config.table() + END + after, encoding="utf-8")
+        CONFIGURATION.write_text(before + BEGIN + config.table() + END + after, encoding="utf-8")
         return
     assert table == config.table(), "RECORD=1 pytest tests/tidy/test_docs.py writes it anew"
 
 
+@pytest.mark.parametrize("kind", ["Topic", "Subscription"])
+def test_every_topic_and_subscription_setting_is_documented(kind: str) -> None:
+    text = CONFIGURATION.read_text(encoding="utf-8")
+    section = text.split(f"## {kind} settings")[1].split("\n## ")[0]
+    fields = admin_pb2.DESCRIPTOR.message_types_by_name[f"{kind}Config"].fields_by_name
+    assert sorted(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == sorted(fields)
+
+
 def test_the_table_of_commands_is_whole() -> None:
-    section = NODE_PAGE.read_text(encoding="utf-8").split("## Commands")[1].split("\n## ")[0]
+    section = CLI.read_text(encoding="utf-8").split("## Commands")[1].split("\n## ")[0]
     assert re.findall(r"^\| `quorumq (\w+)` \|", section, re.MULTILINE) == list(COMMANDS)
 
 
 def test_the_tables_of_exit_codes_are_whole() -> None:
-    text = NODE_PAGE.read_text(encoding="utf-8")
+    text = CLI.read_text(encoding="utf-8")
     section = text.split("## Exit codes")[1].split("\n## ")[0]
-    of_serve, of_others = section.split("| other commands |")
+    of_serve, of_others = section.split("| Other commands |")
     row = re.compile(r"^\| (\d+) \| (?:`(\w+)`)?", re.MULTILINE)
     kinds = [
         kind
@@ -162,22 +178,24 @@ def test_the_tables_of_exit_codes_are_whole() -> None:
 
 
 def test_the_table_of_limits_has_the_codes_values() -> None:
-    text = NODE_PAGE.read_text(encoding="utf-8")
-    rows = re.findall(r"^\| `([\w.]+)\.([A-Z_]+)` \| ([^|]+) \|", text, re.MULTILINE)
-    assert len(rows) > 20
-    for module, name, shown in rows:
-        value = getattr(importlib.import_module(module), name)
-        assert parse_bytes(0)(shown.replace(",", "")) == value, f"{module}.{name} is {value}"
+    text = LIMITS.read_text(encoding="utf-8")
+    rows = re.findall(r"^\|[^|]+\| ([^|]+) \|[^|]+\| `(\w+\.[\w.]+)` \|$", text, re.MULTILINE)
+    assert len(rows) > 50
+    for shown, name in rows:
+        owner, _, attribute = name.rpartition(".")
+        holder = pkgutil.resolve_name(owner)
+        value = getattr(holder() if inspect.isclass(holder) else holder, attribute)
+        assert parse_bytes(0)(shown.replace(",", "")) == value, f"{name} is {value}"
 
 
 def test_the_table_of_queue_limits_is_what_get_cluster_tells() -> None:
-    rows = re.findall(r"^\| `(\w+_max)` \| ([\d,]+) \|", NODE_PAGE.read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+_max)` \| ([\d,]+) \|", LIMITS.read_text(), re.MULTILINE)
     assert {name: int(value.replace(",", "")) for name, value in rows} == QUEUE_LIMITS
 
 
 def test_what_comments_refer_to_is_in_the_pages() -> None:
-    house = NODE_PAGE.read_text(encoding="utf-8").split("## House rules")[1]
-    classes = (ROOT / "tests/README.md").read_text(encoding="utf-8").split("## Bug classes")[1]
+    house = (ROOT / "docs/architecture/invariants.md").read_text(encoding="utf-8")
+    classes = (ROOT / "docs/contributing.md").read_text(encoding="utf-8").split("## Bug classes")[1]
     scenarios = [path.read_text() for path in (ROOT / "tests/scenarios").glob("*.txt")]
     for text in [source.text for source in all_sources()] + scenarios:
         for number in re.findall(r"house §(4\.\d+)", text):

@@ -1,5 +1,4 @@
-"""One word for one thing: the glossaries of cluster/README.md and node/README.md. Words that they
-replaced do not come back."""
+"""Terms that were replaced by standard ones do not come back."""
 
 from __future__ import annotations
 

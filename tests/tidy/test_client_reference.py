@@ -1,39 +1,16 @@
-"""The page of the client library: its examples run and print what it says, its tables are whole."""
+"""The reference page of the Python client lists every error, option and public call."""
 
 from __future__ import annotations
 
 import inspect
 import re
-import time
-from pathlib import Path
-from typing import Any
 
 import quorumq
 from quorumq import errors
 from quorumq.testing import MemoryBroker
-from tests.client_harness.backends import Harness, over_grpc
-from tests.client_harness.examples import run_example
+from tests.tidy.source import ROOT
 
-README = Path(__file__).resolve().parents[3] / "clients/python/README.md"
-TEXT = README.read_text(encoding="utf-8")
-EXAMPLE = re.compile(r"```python\n(.*?)```\n(?:\n```text\n(.*?)```)?", re.DOTALL)
-
-
-def test_the_examples_do_what_the_page_says() -> None:
-    async def scenario(harness: Harness) -> None:
-        names: dict[str, Any] = {}
-        harness.cluster.now_ms = int(time.time() * 1000)
-        text = TEXT
-        for number in range(3):  # where the page's nodes are
-            text = text.replace(f"localhost:900{number + 1}", harness.backend.endpoint(number))
-        examples = EXAMPLE.findall(text)
-        assert len(examples) == text.count("```python") > 8
-        for source, expected in examples:
-            source = source.replace("asyncio.run(main())", "await main()")
-            assert await run_example(source, names) == expected, source
-            names.setdefault("client", await harness.client())
-
-    over_grpc(scenario)
+TEXT = (ROOT / "docs/python-client.md").read_text(encoding="utf-8")
 
 
 def test_every_error_is_in_the_table_with_its_policy() -> None:
@@ -43,7 +20,7 @@ def test_every_error_is_in_the_table_with_its_policy() -> None:
             continue
         retriable = "yes" if kind.retriable else "no"
         known = "yes" if kind.outcome_known else "no"
-        known = "it says" if kind in (errors.DeliveryTimeout, errors.LeaseLost) else known
+        known = "varies" if kind in (errors.DeliveryTimeout, errors.LeaseLost) else known
         assert rows.pop(name) == f"{retriable} | {known}", name
     assert not rows
 
@@ -63,7 +40,7 @@ def test_every_option_is_in_a_table_with_its_default() -> None:
 
 
 def test_every_public_call_is_listed() -> None:
-    listed = TEXT[TEXT.index("## All calls") :]
+    listed = TEXT[TEXT.index("## API summary") :]
     for kind in (
         quorumq.Client,
         quorumq.Producer,

@@ -1,0 +1,110 @@
+"""Runs the examples of the README and the manual on real nodes and checks their output."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.local_cluster import LocalCluster
+from quorumq import connect
+from tests.client_harness.examples import run_example
+
+ROOT = Path(__file__).resolve().parents[2]
+_ADDRESS = "localhost:9400"
+_EXAMPLE = re.compile(r"```python\n(.*?)```\n(?:\n```text\n(.*?)```)?", re.DOTALL)
+_PRINTED_BYTES = re.compile(r"# (b'.*')$", re.MULTILINE)
+_BLOCK = re.compile(r"^```(sh|python)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+_TOLD = re.compile(r"# (\d+)$")  # what a command is said to print
+_TIMEOUT_S = 60
+
+
+def output(cluster: LocalCluster, *command: str) -> str:
+    """Of a command that must succeed, with this environment's `quorumq`."""
+    environment = {
+        **os.environ,
+        "QUORUMQ_SERVERS": cluster.servers,
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+    }
+    ran = subprocess.run(
+        command, env=environment, capture_output=True, text=True, check=False, timeout=_TIMEOUT_S
+    )
+    assert ran.returncode == 0, f"{command}: {ran.stderr}"
+    return ran.stdout
+
+
+def run_blocks(text: str, cluster: LocalCluster) -> Iterator[str]:
+    """Each command and program of the text; programs twice, as the page says. Gives what the
+    last run of each printed."""
+    for language, code in _BLOCK.findall(text):
+        if language == "python":
+            output(cluster, sys.executable, "-c", code)
+            yield output(cluster, sys.executable, "-c", code)
+            continue
+        for line in code.splitlines():
+            printed = output(cluster, "bash", "-o", "pipefail", "-c", line)
+            if told := _TOLD.search(line):
+                assert printed.split() == [told[1]], line
+            yield printed
+
+
+async def leader_of(cluster: LocalCluster, topic: str, partition: int) -> int:
+    async with await connect(cluster.servers) as client:
+        described = await client.admin.describe_topic(topic)
+        return int(described.partitions[partition].leader.node_id)
+
+
+async def test_getting_started() -> None:
+    text = (ROOT / "docs/getting-started.md").read_text(encoding="utf-8")
+    before, after = text.split("## Kill a leader")
+    async with LocalCluster() as cluster:
+        printed = list(run_blocks(before, cluster))
+        assert len(printed[3].splitlines()) == 3
+        cluster.kill(await leader_of(cluster, "orders", 2))
+        printed = list(run_blocks(after, cluster))
+        assert len(printed) == 8
+        assert printed[3].endswith("\n5 b'payment 5'\n")
+
+
+def page_for(cluster: LocalCluster, page: str) -> str:
+    """Returns the page with the cluster's addresses in place of the default address."""
+    return (ROOT / page).read_text(encoding="utf-8").replace(_ADDRESS, cluster.servers)
+
+
+async def test_readme_example(cluster: LocalCluster) -> None:
+    ((source, expected),) = _EXAMPLE.findall(page_for(cluster, "README.md"))
+    assert output(cluster, sys.executable, "-c", source) == expected
+
+
+@pytest.mark.parametrize("page", ["producing", "queues", "streams", "python-client"])
+async def test_examples_print_the_documented_output(cluster: LocalCluster, page: str) -> None:
+    text = page_for(cluster, f"docs/{page}.md")
+    examples = _EXAMPLE.findall(text)
+    assert len(examples) == text.count("```python") > 3
+    names: dict[str, Any] = {}
+    await run_example(examples[0][0], names)
+    async with names["client"]:
+        for source, expected in examples[1:]:
+            assert await run_example(source, names) == expected, source
+
+
+async def test_migration_examples(cluster: LocalCluster) -> None:
+    text = page_for(cluster, "docs/migrating.md")
+    connecting, *pairs = [source for source, _ in _EXAMPLE.findall(text)]
+    before, after = pairs[::2], pairs[1::2]
+    assert len(before) == len(after) == text.count("\n## From ")
+    for source in before:  # The other brokers' clients are not installed.
+        compile(source, "example", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    names: dict[str, Any] = {}
+    await run_example(connecting, names)
+    async with names["client"]:
+        for source in after:
+            printed = await run_example(source, names)
+            assert printed.splitlines() == _PRINTED_BYTES.findall(source), source
