@@ -171,8 +171,8 @@ def test_the_tables_of_exit_codes_are_whole() -> None:
         for _, kind in inspect.getmembers(startup, inspect.isclass)
         if kind is not startup.StartupError and issubclass(kind, startup.StartupError)
     ]
-    named = {int(code): reason for code, reason in row.findall(of_serve) if reason}
-    assert named == {kind.exit_code: kind.reason for kind in kinds}
+    named = {(int(code), reason) for code, reason in row.findall(of_serve) if reason}
+    assert named == {(kind.exit_code, kind.reason) for kind in kinds}
     codes = [value for name, value in vars(failures).items() if name.isupper() and name[0] != "_"]
     assert sorted(int(code) for code, _ in row.findall(of_others)) == sorted(codes)
 
@@ -218,7 +218,8 @@ def test_the_example_settings_are_good(number: int) -> None:
 def test_the_unit_knows_the_exit_codes_that_a_restart_does_not_repair() -> None:
     unit = (ROOT / "deploy/quorumq.service").read_text()
     (listed,) = re.findall(r"^RestartPreventExitStatus=(.+)$", unit, re.MULTILINE)
-    known = [kind.exit_code for kind in startup.StartupError.__subclasses__()]
+    known = {kind.exit_code for kind in startup.StartupError.__subclasses__()}
+    known.remove(startup.AddressUnavailable.exit_code)  # The address may appear later.
     assert [int(code) for code in listed.split()] == sorted([startup.EXIT_CONFIG, *known])
     (timeout_s,) = re.findall(r"^TimeoutStopSec=(\d+)$", unit, re.MULTILINE)
     grace_ms = next(s.default for s in config.SETTINGS if s.name == "grace_ms")
