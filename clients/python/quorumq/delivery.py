@@ -222,7 +222,10 @@ class Delivery:
                 batch.in_doubt = True
                 self._retry(batch, missing)
             elif not answer.HasField("error"):
-                self._stored(batch, answer)  # also when it is the answer to an older attempt
+                # A reply to an older attempt counts only if every record succeeded, because the
+                # current attempt may store the others.
+                if awaited or not any(result.HasField("error") for result in answer.results):
+                    self._stored(batch, answer)
             elif awaited:
                 self._refused(batch, from_message(answer.error))
         self.offer(queue)
