@@ -33,6 +33,7 @@ from quorumq.errors import (
 )
 from quorumq.fetching import LEFT_NODE_AVOIDED_S, Patience, Responses, note_status
 from quorumq.inbox import Inbox
+from quorumq.loss_reporter import LossReporter
 from quorumq.settling import Settler
 from quorumq.stream_positions import StreamPositions
 from quorumq.tasks import Tasks
@@ -65,11 +66,13 @@ class ConsumeLink:
         timeout_s: float,
     ) -> None:
         self.is_open = False
+        self._losses = LossReporter(opening.topic, opening.subscription)
         self.settler = Settler(
             self._wake_writer,
             positions=positions,
             give=inbox.give,
             drop=inbox.drop,
+            on_lost=self._losses.leases_lost,
             window_records=opening.window_records,
             lease_ms=opening.lease_ms,
         )
@@ -127,6 +130,7 @@ class ConsumeLink:
         self._wake_writer()
 
     async def close(self) -> None:
+        self._losses.close()
         await self._tasks.close()
 
     # ------------------------------------------------------------------------------------ streams
@@ -255,6 +259,7 @@ class ConsumeLink:
 
     def _opened(self, node: NodeConnection, opened: messaging_pb2.Opened) -> None:
         node.succeeded()
+        self._losses.session_opened(opened.session_timeout_ms)
         self._failures = 0
         self._failing_since = None
         self._opening.session_id = opened.session_id
@@ -280,12 +285,14 @@ class ConsumeLink:
             # was cut off and came back: to open the session again ends that one for good.
             pass
         elif isinstance(error, SessionLost):
+            self._losses.session_lost(error, records=sum(held.left for held in self.settler.held))
             self._opening.ClearField("session_id")
             self._inbox.lose_all(self.settler)
         elif not (error.retriable or not error.outcome_known):
             raise error
         if isinstance(error, ConnectionLost | Unreachable) or error.reason == "NODE_DRAINING":
             node.failed()
+            self._losses.connection_lost()
         if error.reason == "NO_LEADER":
             await self._tell_outage()
         self._failures += 1

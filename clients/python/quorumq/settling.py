@@ -80,7 +80,8 @@ class Settler:
     """Of one consumer. `wake` is called when `next_request` has something. `give` delivers a record
     to the program again, `drop` keeps from it what it has not got yet. `window_records`: how many
     records the consumer may hold; `lease_ms`: how long it may hold them unless it extends their
-    lease, 0 = as long as its session."""
+    lease, 0 = as long as its session. `on_lost` receives the number of records whose lease a node
+    reports as ended, and `lease_ms`."""
 
     def __init__(
         self,
@@ -89,6 +90,7 @@ class Settler:
         positions: StreamPositions,
         give: Callable[[ConsumedRecord], None],
         drop: Callable[[HeldRecords], None],
+        on_lost: Callable[[int, int], None],
         window_records: int,
         lease_ms: int,
     ) -> None:
@@ -99,6 +101,7 @@ class Settler:
         self._wake = wake
         self._give = give
         self._drop = drop
+        self._on_lost = on_lost
         self._window_records = window_records
         self._waiting: deque[HeldRecords] = deque()
         self._waiting_records = 0  # in the deliveries that wait, more or less
@@ -345,9 +348,12 @@ class Settler:
             elif first >= 0:
                 if outcome not in DONE and told.is_repeated:
                     held.asked_below = max(held.asked_below, last + 1)  # the first time it counted
+                elif outcome not in DONE:
+                    self._on_lost(last + 1 - first, self.lease_ms)
                 held.set_states(first, last, SETTLED if outcome in DONE else LOST)
                 self._ended(held, last + 1 - first)
             elif outcome not in DONE:
+                self._on_lost(held.states.count(HELD), self.lease_ms)
                 self.lose(held)
         if (self._waiting or self._leases) and (self._is_awaited or self._timer is None):
             self._wake()

@@ -369,3 +369,32 @@ def test_an_extension_that_found_no_leader_is_repeated_before_the_lease_ends() -
         assert [one.extend.lease_ms for one in node.settlements] == [10_000, 10_000]
 
     play(scenario, lease_ms=10_000)
+
+
+def test_every_lost_session_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(node: ScriptedNode, consumer: quorumq.Consumer) -> None:
+        for reason in ("SESSION_REPLACED", "SESSION_EXPIRED", "SESSION_EXPIRED"):
+            await node.deliver(5, 10, 11)
+            await asyncio.sleep(1)
+            node.refuse(reason)
+            await asyncio.sleep(1)
+
+    play(scenario)
+    assert len(caplog.messages) == 2
+    for message in caplog.messages:
+        assert "t/q lost its session; 2 unsettled" in message
+        assert "as the script says" in message
+        assert "blocked" not in message
+
+
+def test_late_acknowledgements_are_logged_together(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(node: ScriptedNode, consumer: quorumq.Consumer) -> None:
+        for number in range(1, 6):
+            node.outcomes.append(pb.SettlementResult(outcome=pb.SETTLEMENT_OUTCOME_LEASE_LOST))
+            await node.deliver(number, number)
+            (await anext(consumer)).ack()
+            await consumer.flush()
+
+    play(scenario)
+    (message,) = caplog.messages
+    assert "lost the lease on 5 record(s)" in message
