@@ -16,6 +16,7 @@ async with quorumq.connect("a:9000,b:9000,c:9000") as client:
 
 from quorumq import blocking as blocking
 from quorumq.admin import Admin as Admin
+from quorumq.arguments import Duration as Duration
 from quorumq.batching import RecordFuture as RecordFuture
 from quorumq.client import Client as Client
 from quorumq.client import connect as connect
@@ -39,6 +40,7 @@ from quorumq.pulling import PulledRecord as PulledRecord
 from quorumq.read_batch import ReadBatch as ReadBatch
 from quorumq.reader import Reader as Reader
 from quorumq.records import Header as Header
+from quorumq.records import Headers as Headers
 from quorumq.records import Record as Record
 from quorumq.records import RecordMetadata as RecordMetadata
 from quorumq.records import RecordOptions as RecordOptions

@@ -10,6 +10,9 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
+from quorumq.arguments import (
+    wrong_type,
+)
 from quorumq.batching import DEDUP_RECORDS_MAX, Batch, PartitionQueue
 from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
@@ -71,9 +74,12 @@ class Accumulator:
             )
 
     def queue(self, partition: int) -> PartitionQueue:
-        if not 0 <= partition < len(self.queues):
-            raise PartitionNotFound(f"topic {self._route.name} has no partition {partition}")
-        return self.queues[partition]
+        try:
+            if 0 <= partition < len(self.queues):
+                return self.queues[partition]
+        except TypeError:
+            raise wrong_type("partition", "int or None", partition) from None
+        raise PartitionNotFound(f"topic {self._route.name} has no partition {partition}")
 
     def queue_by_id(
         self, partition: int | None, key: bytes | None, dedup_id: str

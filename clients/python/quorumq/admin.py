@@ -8,11 +8,20 @@ quorumq.errors.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
+from datetime import timedelta
 from typing import Literal, Protocol, TypeVar
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from quorumq import methods, offsets
+from quorumq.arguments import (
+    Duration,
+    check_not_text,
+    config_message,
+    methods_name_arguments,
+    milliseconds,
+    seconds,
+)
 from quorumq.channel import Method, Q, R
 from quorumq.connection import Connection
 from quorumq.grpc_channel import MESSAGE_BYTES_MAX
@@ -39,13 +48,18 @@ A = TypeVar("A", bound=_Page)
 _KINDS = {"stream": pb.SUBSCRIPTION_KIND_STREAM, "queue": pb.SUBSCRIPTION_KIND_QUEUE}
 
 
+@methods_name_arguments
 class Admin:
     """From `Client.admin`. `timeout_ms` of each call; nodes hold a request while what it needs has
     no leader."""
 
-    def __init__(self, connection: Connection, *, timeout_ms: int = 30_000) -> None:
+    def __init__(self, connection: Connection, *, timeout_ms: Duration = 30_000) -> None:
         self._connection = connection
         self.timeout_ms = timeout_ms
+
+    @property
+    def _timeout_s(self) -> float:
+        return seconds("timeout_ms", self.timeout_ms)
 
     # -------------------------------------------------------------------------------------- topics
 
@@ -57,11 +71,11 @@ class Admin:
         partitions: int = 1,
         config: pb.TopicConfig | None = None,
         validate_only: bool = False,
-        **settings: int,
+        **settings: int | timedelta,
     ) -> pb.TopicInfo:
         """`settings` are fields of TopicConfig, for example retention_ms=86_400_000. Equal settings
         again are OK, others raise AlreadyExists. Returns when its partitions have leaders."""
-        wanted = pb.TopicConfig(partitions=partitions, **settings)  # type: ignore[arg-type]
+        wanted = config_message(pb.TopicConfig, {"partitions": partitions, **settings})
         if config is not None:
             wanted.MergeFrom(config)
         request = pb.CreateTopicRequest(name=name, config=wanted, validate_only=validate_only)
@@ -71,12 +85,13 @@ class Admin:
         return response.topic
 
     async def alter_topic(
-        self, /, name: str, *, reset: Sequence[str] = (), **settings: int
+        self, /, name: str, *, reset: Sequence[str] = (), **settings: int | timedelta
     ) -> pb.AlterTopicResponse:
         """Change the settings given; those named in `reset` go back to their defaults."""
+        check_not_text("reset", reset)
         request = pb.AlterTopicRequest(
             name=name,
-            config=pb.TopicConfig(**settings),  # type: ignore[arg-type]
+            config=config_message(pb.TopicConfig, settings),
             update_mask=FieldMask(paths=[*settings, *reset]),
         )
         return await self._call(methods.ALTER_TOPIC, request)
@@ -114,7 +129,7 @@ class Admin:
             topic,
             queries,
             by_created=by_created,
-            timeout_s=self.timeout_ms / 1000,
+            timeout_s=self._timeout_s,
         )
 
     async def get_record(self, topic: str, partition: int, offset: int) -> Record:
@@ -140,7 +155,7 @@ class Admin:
         None = all that is stored now. Raises OffsetOutOfRange; then nothing goes."""
         if before is None:
             partitions = (
-                await self._connection.topic(topic, timeout_s=self.timeout_ms / 1000)
+                await self._connection.topic(topic, timeout_s=self._timeout_s)
             ).partition_count
             ends = await self.list_offsets(topic, dict.fromkeys(range(partitions), "latest"))
             before = {partition: end.offset for partition, end in ends.items()}
@@ -168,14 +183,14 @@ class Admin:
         kind: Literal["stream", "queue"] | pb.SubscriptionKind,
         start: Start = "latest",
         config: pb.SubscriptionConfig | None = None,
-        **settings: int | str,
+        **settings: int | timedelta | str,
     ) -> pb.SubscriptionInfo:
         """`start`: "earliest", "latest", an offset or a Time, in each partition. `settings` are
         fields of SubscriptionConfig, for example dead_letter_topic="failed"."""
         if isinstance(kind, str) and kind not in _KINDS:
             raise ValueError(f"a subscription's kind is 'stream' or 'queue', not {kind!r}")
         number = _KINDS[kind] if isinstance(kind, str) else kind
-        wanted = pb.SubscriptionConfig(kind=number, **settings)  # type: ignore[arg-type]
+        wanted = config_message(pb.SubscriptionConfig, {"kind": number, **settings})
         if config is not None:
             wanted.MergeFrom(config)
         request = pb.CreateSubscriptionRequest(
@@ -184,14 +199,21 @@ class Admin:
         return (await self._call(methods.CREATE_SUBSCRIPTION, request)).subscription
 
     async def alter_subscription(
-        self, /, topic: str, name: str, *, reset: Sequence[str] = (), **settings: int | str
+        self,
+        /,
+        topic: str,
+        name: str,
+        *,
+        reset: Sequence[str] = (),
+        **settings: int | timedelta | str,
     ) -> pb.SubscriptionInfo:
         """Change the settings given, fields of SubscriptionConfig; those named in `reset` go back
         to their defaults."""
+        check_not_text("reset", reset)
         request = pb.AlterSubscriptionRequest(
             topic=topic,
             name=name,
-            config=pb.SubscriptionConfig(**settings),  # type: ignore[arg-type]
+            config=config_message(pb.SubscriptionConfig, settings),
             update_mask=FieldMask(paths=[*settings, *reset]),
         )
         return (await self._call(methods.ALTER_SUBSCRIPTION, request)).subscription
@@ -267,6 +289,7 @@ class Admin:
     ) -> list[pb.CancelResult]:
         """Settle records of a queue subscription, whoever has them, so that they are not delivered:
         by partition and offset, and by dedup_id. Each has a result, in this order."""
+        check_not_text("dedup_ids", dedup_ids)
         request = pb.CancelRecordsRequest(
             topic=topic,
             subscription=subscription,
@@ -361,7 +384,7 @@ class Admin:
         metadata: str = "",
     ) -> None:
         """Store positions of a stream subscription: next offsets to read, by partition."""
-        route = await self._connection.topic(topic, timeout_s=self.timeout_ms / 1000)
+        route = await self._connection.topic(topic, timeout_s=self._timeout_s)
         await offsets.commit(
             self._connection,
             topic,
@@ -369,7 +392,7 @@ class Admin:
             positions,
             topic_id=route.topic_id,
             metadata=metadata,
-            timeout_s=self.timeout_ms / 1000,
+            timeout_s=self._timeout_s,
         )
 
     async def positions(
@@ -377,7 +400,7 @@ class Admin:
     ) -> dict[int, messaging_pb2.PartitionPosition]:
         """By partition, of all or those given. Raises the first error."""
         return await offsets.get_positions(
-            self._connection, topic, subscription, partitions, timeout_s=self.timeout_ms / 1000
+            self._connection, topic, subscription, partitions, timeout_s=self._timeout_s
         )
 
     # ------------------------------------------------------------------------------------- cluster
@@ -429,9 +452,10 @@ class Admin:
         return (await self._call(methods.RECOVER_PARTITION, request)).leader
 
     async def get_operation(
-        self, operation_id: str, *, known_version: int | None = None, wait_ms: int = 0
+        self, operation_id: str, *, known_version: int | None = None, wait_ms: Duration = 0
     ) -> pb.Operation:
         """As it is; with `known_version`, after waiting up to `wait_ms` for news of it."""
+        wait_ms = milliseconds("wait_ms", wait_ms)
         request = pb.GetOperationRequest(
             operation_id=operation_id, known_version=known_version, wait_ms=wait_ms
         )
@@ -474,5 +498,5 @@ class Admin:
                 return
 
     async def _call(self, method: Method[Q, R], request: Q, *, extra_ms: int = 0) -> R:
-        timeout_s = (self.timeout_ms + extra_ms) / 1000
+        timeout_s = self._timeout_s + extra_ms / 1000
         return await self._connection.call(method, request, timeout_s=timeout_s)

@@ -16,14 +16,21 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from inspect import iscoroutine
 from types import TracebackType
 from typing import Self
 
 from quorumq.admin import Admin
+from quorumq.arguments import (
+    Duration,
+    check_plain_function,
+    check_positive,
+    wrong_type,
+)
 from quorumq.batching import RecordFuture
 from quorumq.client import Client
 from quorumq.client import connect as connect_client
-from quorumq.consumed import Action, ConsumedRecord, HeldRecords, RecordSettler
+from quorumq.consumed import Action, ConsumedRecord, HeldRecords
 from quorumq.consumer import Consumer
 from quorumq.errors import Closed
 from quorumq.handling import ErrorHandler
@@ -31,7 +38,13 @@ from quorumq.loop_thread import Blocking, LoopThread, calling, closing, iteratin
 from quorumq.opening import OpenedPartition
 from quorumq.producer import Producer
 from quorumq.reader import Reader
-from quorumq.records import Header, HeaderValue, Record, RecordMetadata, RecordOptions
+from quorumq.records import (
+    Headers,
+    Record,
+    RecordMetadata,
+    RecordOptions,
+)
+from quorumq.settling import Settler
 
 FETCHED_TOGETHER = 500  # records
 
@@ -76,6 +89,15 @@ class BlockingAdmin(Blocking[Admin]):
     list_operations = waiting(Admin.list_operations)
     watch_operation = iterating(Admin.watch_operation)
     browse_records = iterating(Admin.browse_records)
+
+    @property
+    def timeout_ms(self) -> Duration:
+        """The time limit of each call."""
+        return self._there.timeout_ms
+
+    @timeout_ms.setter
+    def timeout_ms(self, timeout_ms: Duration) -> None:
+        self._there.timeout_ms = timeout_ms
 
 
 class SentRecord:
@@ -124,7 +146,7 @@ class BlockingProducer(Blocking[Producer]):
         value: bytes | None,
         *,
         key: bytes | None = None,
-        headers: Sequence[Header | tuple[str, HeaderValue]] = (),
+        headers: Headers = (),
         partition: int | None = None,
         timestamp_ms: int | None = None,
         dedup_id: str | None = None,
@@ -217,7 +239,7 @@ class BlockingReader(Blocking[Reader]):
 class _Crossing:
     """What records of a consumer tell its settler, from any thread."""
 
-    def __init__(self, settler: RecordSettler, thread: LoopThread) -> None:
+    def __init__(self, settler: Settler, thread: LoopThread) -> None:
         self._settler = settler
         self._thread = thread
 
@@ -232,8 +254,8 @@ class _Crossing:
         with suppress(Closed):  # then others get it
             self._thread.call(self._settler.give_again, record, action)
 
-    async def settled(self, held: HeldRecords, offset: int) -> None:
-        await self._settler.settled(held, offset)
+    def settled(self, held: HeldRecords, offset: int) -> None:
+        self._thread.run(self._settler.settled(held, offset))
 
 
 class _ThreadCalls:
@@ -257,12 +279,17 @@ class _ThreadCalls:
     def handle(self, record: ConsumedRecord) -> BaseException | None:
         """Gives what the handler raised."""
         try:
-            self._handler(record)
+            result = self._handler(record)
         except Exception as error:
             return error
         except BaseException as error:
             self._end_with(error)
             return error
+        if iscoroutine(result):
+            # The work has not been done, so the record must not be acknowledged.
+            result.close()
+            self._end_with(TypeError("handler must be a plain function, but returned a coroutine"))
+            record.release()
         return None
 
     def tell(self, record: ConsumedRecord | None, error: Exception) -> None:
@@ -307,7 +334,7 @@ class BlockingConsumer(Blocking[Consumer]):
                 yield record
 
     def getmany(
-        self, max_records: int = FETCHED_TOGETHER, *, timeout_ms: int | None = None
+        self, max_records: int = FETCHED_TOGETHER, *, timeout_ms: Duration | None = None
     ) -> list[ConsumedRecord]:
         """See `Consumer.getmany`."""
         records = self._thread.run(self._there.getmany(max_records, timeout_ms=timeout_ms))
@@ -317,7 +344,7 @@ class BlockingConsumer(Blocking[Consumer]):
 
     def settled(self, record: ConsumedRecord) -> None:
         """See `ConsumedRecord.settled`."""
-        self._thread.run(record.settled())
+        record.settled()
 
     def run(
         self,
@@ -331,6 +358,10 @@ class BlockingConsumer(Blocking[Consumer]):
         ones. A call that takes too long can not be cancelled, but its record is retried. Ctrl-C
         lets those end that are at it; another one gives their records to others. `sys.exit()` in a
         thread does what it does elsewhere: the others end, and it is raised here."""
+        if not callable(handler):
+            raise wrong_type("handler", "a function", handler)
+        check_plain_function("on_error", on_error)
+        check_positive("concurrency", concurrency)
         calls = _ThreadCalls(handler, on_error, stop=self.stop)
         with ThreadPoolExecutor(concurrency, thread_name_prefix="quorumq") as threads:
 
@@ -372,7 +403,7 @@ class BlockingConsumer(Blocking[Consumer]):
         self.close()
 
     def _cross(self, record: ConsumedRecord) -> None:
-        if not isinstance(record.held.settler, _Crossing):
+        if isinstance(record.held.settler, Settler):
             record.held.settler = _Crossing(record.held.settler, self._thread)
 
 
@@ -413,7 +444,7 @@ class BlockingClient(Blocking[Client]):
 
 
 def connect(
-    servers: str | Sequence[str] | None = None, *, timeout_ms: int = 10_000
+    servers: str | Sequence[str] | None = None, *, timeout_ms: Duration = 10_000
 ) -> BlockingClient:
     """See `quorumq.connect`."""
     thread = LoopThread()
@@ -425,5 +456,5 @@ def connect(
     return BlockingClient(client, thread)
 
 
-async def _connected(servers: str | Sequence[str] | None, timeout_ms: int) -> Client:
+async def _connected(servers: str | Sequence[str] | None, timeout_ms: Duration) -> Client:
     return await connect_client(servers, timeout_ms=timeout_ms)

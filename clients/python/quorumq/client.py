@@ -9,6 +9,13 @@ from types import TracebackType
 from typing import Any, Self
 
 from quorumq.admin import Admin
+from quorumq.arguments import (
+    Duration,
+    check_not_text,
+    milliseconds,
+    names_arguments,
+    seconds,
+)
 from quorumq.channel import Channel, ChannelFactory
 from quorumq.connection import Connection
 from quorumq.consumed import ConsumedRecord
@@ -18,8 +25,8 @@ from quorumq.offsets import Start
 from quorumq.producer import BATCH_BYTES_MAX, BUFFER_BYTES_MAX, Producer
 from quorumq.pulling import Outcome, PulledRecord, pull, settle
 from quorumq.reader import MAX_MESSAGE_BYTES, Reader
-from quorumq.records import Record, RecordMetadata, RecordOptions
-from quorumq.requests import Headers, Requests
+from quorumq.records import Headers, Record, RecordMetadata, RecordOptions
+from quorumq.requests import Requests
 from quorumq.servers import bootstrap_endpoints, unreachable_hint
 from quorumq.stream_positions import PartitionListener
 from quorumq.v1 import messaging_pb2
@@ -43,19 +50,20 @@ class Client:
             reader=lambda topic: self.reader(topic, start="latest"),
         )
 
+    @names_arguments
     def producer(
         self,
         topic: str,
         *,
         name: str | None = None,
         idempotent: bool = True,
-        linger_ms: float = 5.0,
+        linger_ms: Duration = 5.0,
         batch_bytes_max: int = BATCH_BYTES_MAX,
         in_flight_max: int = 16,
         buffer_bytes_max: int = BUFFER_BYTES_MAX,
         compression: str | None = None,
-        delivery_timeout_ms: int = 120_000,
-        open_timeout_ms: int = 30_000,
+        delivery_timeout_ms: Duration = 120_000,
+        open_timeout_ms: Duration = 30_000,
     ) -> Producer:
         """A producer to one topic, to be started: `async with client.producer("t") as producer`.
 
@@ -82,6 +90,7 @@ class Client:
         self._producers.append(producer)
         return producer
 
+    @names_arguments
     def reader(
         self,
         topic: str,
@@ -92,7 +101,7 @@ class Client:
         max_records: int | None = None,
         by_created: bool = False,
         max_message_bytes: int = MAX_MESSAGE_BYTES,
-        timeout_ms: int = 30_000,
+        timeout_ms: Duration = 30_000,
     ) -> Reader:
         """A reader of partitions of one topic: `async for record in client.reader("t")`.
 
@@ -115,6 +124,7 @@ class Client:
         self._readers.append(reader)
         return reader
 
+    @names_arguments
     def consumer(
         self,
         topic: str,
@@ -122,13 +132,13 @@ class Client:
         *,
         window_records: int = 1_000,
         window_bytes: int = WINDOW_BYTES,
-        lease_ms: int | None = None,
-        max_processing_ms: int = 3_600_000,
-        session_timeout_ms: int = 30_000,
+        lease_ms: Duration | None = None,
+        max_processing_ms: Duration = 3_600_000,
+        session_timeout_ms: Duration = 30_000,
         priority: int = 0,
         name: str = "",
         max_message_bytes: int = MAX_MESSAGE_BYTES,
-        timeout_ms: int = 30_000,
+        timeout_ms: Duration = 30_000,
         on_assigned: PartitionListener | None = None,
         on_revoked: PartitionListener | None = None,
     ) -> Consumer:
@@ -200,7 +210,7 @@ class Client:
         reply_topic: str,
         key: bytes | None = None,
         headers: Headers = (),
-        timeout_ms: int = 30_000,
+        timeout_ms: Duration = 30_000,
     ) -> Record:
         """Send a request and wait for its reply, which whoever consumes `topic` gives by `reply`.
         Many clients can share a `reply_topic`. Raises RequestTimeout: the request may still be
@@ -211,9 +221,10 @@ class Client:
             reply_topic=reply_topic,
             key=key,
             headers=headers,
-            timeout_ms=timeout_ms,
+            timeout_s=seconds("timeout_ms", timeout_ms),
         )
 
+    @names_arguments
     async def reply(
         self, request: ConsumedRecord | Record, value: bytes | None, *, headers: Headers = ()
     ) -> RecordMetadata:
@@ -222,15 +233,16 @@ class Client:
         a record that asks for no reply."""
         return await self._requests.reply(request, value, headers)
 
+    @names_arguments
     async def pull(
         self,
         topic: str,
         subscription: str,
         max_records: int = 1,
         *,
-        wait_ms: int = 0,
-        lease_ms: int | None = None,
-        timeout_ms: int = 30_000,
+        wait_ms: Duration = 0,
+        lease_ms: Duration | None = None,
+        timeout_ms: Duration = 30_000,
     ) -> list[PulledRecord]:
         """Some records of a queue subscription without a consumer; none if none came within
         `wait_ms`, at most 60,000. They are this caller's for `lease_ms`, None = as the subscription
@@ -240,30 +252,32 @@ class Client:
             topic=topic,
             subscription=subscription,
             max_records=max_records,
-            wait_ms=wait_ms,
-            lease_ms=lease_ms,
+            wait_ms=milliseconds("wait_ms", wait_ms),
+            lease_ms=milliseconds("lease_ms", lease_ms),
         )
-        return await pull(self.connection, request, timeout_s=timeout_ms / 1000)
+        return await pull(self.connection, request, timeout_s=seconds("timeout_ms", timeout_ms))
 
+    @names_arguments
     async def settle(
         self,
         receipts: Sequence[str],
         outcome: Outcome = "ack",
         *,
-        delay_ms: int | None = None,
+        delay_ms: Duration | None = None,
         reason: str = "",
-        timeout_ms: int = 30_000,
+        timeout_ms: Duration = 30_000,
     ) -> None:
         """What was pulled, by this program or another one: "ack", "release", "retry" or
         "dead_letter", as the methods of a ConsumedRecord. It may be repeated. Raises LeaseLost when
         some were not held any more; the others are settled."""
+        check_not_text("receipts", receipts)
         await settle(
             self.connection,
             receipts,
             outcome,
-            delay_ms=delay_ms,
+            delay_ms=milliseconds("delay_ms", delay_ms),
             reason=reason,
-            timeout_s=timeout_ms / 1000,
+            timeout_s=seconds("timeout_ms", timeout_ms),
         )
 
     async def close(self) -> None:
@@ -339,7 +353,7 @@ class Connecting:
 def connect(
     servers: str | Sequence[str] | None = None,
     *,
-    timeout_ms: int = 10_000,
+    timeout_ms: Duration = 10_000,
     channels: ChannelFactory | None = None,
     rng: Random | None = None,
 ) -> Connecting:
@@ -353,22 +367,24 @@ def connect(
     `channels` makes the channel to an endpoint, by default over gRPC; `rng` decides what is left
     to chance: a simulation gives both."""
     endpoints = bootstrap_endpoints(servers)
-    return Connecting(_connected(endpoints, timeout_ms, channels or _grpc, rng or Random()))
+    timeout_s = seconds("timeout_ms", timeout_ms)
+    return Connecting(_connected(endpoints, timeout_s, channels or _grpc, rng or Random()))
 
 
 async def _connected(
-    endpoints: Sequence[str], timeout_ms: int, channels: ChannelFactory, rng: Random
+    endpoints: Sequence[str], timeout_s: float, channels: ChannelFactory, rng: Random
 ) -> Client:
     connection = Connection(endpoints, channels=channels, rng=rng)
     try:
-        await connection.metadata([], timeout_s=timeout_ms / 1000)
+        await connection.metadata([], timeout_s=timeout_s)
     except BaseException as error:
         await asyncio.shield(connection.close())
         if not isinstance(error, QuorumqError) or not (error.retriable or not error.outcome_known):
             raise
         asked = ", ".join(endpoints)
         raise Unavailable(
-            f"none of {asked} answered within {timeout_ms} ms: {error}{unreachable_hint(endpoints)}"
+            f"none of {asked} answered within {timeout_s * 1000:.0f} ms: {error}"
+            f"{unreachable_hint(endpoints)}"
         ) from None
     return Client(connection)
 

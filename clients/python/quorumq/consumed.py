@@ -8,16 +8,21 @@ range.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from copy import copy
 from functools import partial
 from itertools import chain, repeat
 from types import TracebackType
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
+from quorumq.arguments import (
+    Duration,
+    milliseconds,
+    wrong_type,
+)
 from quorumq.checking import YEAR_MS
 from quorumq.read_batch import ReadBatch
-from quorumq.records import Header, HeaderValue, encoded_header
+from quorumq.records import Header, Headers, HeaderValue, encoded_header, header_pairs
 from quorumq.v1 import messaging_pb2
 
 REASON_BYTES_MAX = 1_000
@@ -46,7 +51,9 @@ class RecordSettler(Protocol):
         """There is something to be told of these."""
 
     def extend(self, held: HeldRecords, lease_ms: int | None) -> None: ...
-    async def settled(self, held: HeldRecords, offset: int) -> None: ...
+    def settled(self, held: HeldRecords, offset: int) -> Awaitable[None] | None:
+        """Waits for the outcome: by blocking, or by returning a coroutine."""
+
     def give_again(self, record: ConsumedRecord, action: Action) -> None:
         """Of a stream subscription: the consumer itself delivers it again."""
 
@@ -75,6 +82,11 @@ class ConsumedRecord(NamedTuple):
     failed_attempts: int
     held: HeldRecords
 
+    @property
+    def header_map(self) -> dict[str, HeaderValue]:
+        """Returns the headers as a new dict. If a name repeats, its last value wins."""
+        return {header.name: header.value for header in self.headers}
+
     def ack(self) -> None:
         """Done: it is never delivered again."""
         held = self.held
@@ -88,20 +100,20 @@ class ConsumedRecord(NamedTuple):
         """Not processed: it is delivered again at once, to anybody, and counts as no attempt."""
         self.held.settle(self, RELEASED, RELEASE)
 
-    def retry(self, *, delay_ms: int | None = None, reason: str = "") -> None:
+    def retry(self, *, delay_ms: Duration | None = None, reason: str = "") -> None:
         """Processing failed: it is delivered again after `delay_ms`, by default the subscription's
         backoff. `reason` is for people. Raises ValueError for a delay of more than a year."""
+        delay_ms = milliseconds("delay_ms", delay_ms)
         if delay_ms is not None and not 0 <= delay_ms <= YEAR_MS:
             raise ValueError(f"delay_ms is 0 to {YEAR_MS}, one year, not {delay_ms}")
         action = Action(retry=messaging_pb2.Retry(delay_ms=delay_ms, reason=cut_reason(reason)))
         self.held.settle(self, OTHERWISE, action)
 
-    def dead_letter(
-        self, *, reason: str = "", headers: Sequence[Header | tuple[str, HeaderValue]] = ()
-    ) -> None:
+    def dead_letter(self, *, reason: str = "", headers: Headers = ()) -> None:
         """Give up: it moves to the subscription's dead-letter topic, with these headers added, at
         most 100 of 32,000 bytes together. Raises ValueError for more, FeatureNotEnabled for a
         stream subscription, which has no dead letters."""
+        headers = header_pairs(headers)
         letter = messaging_pb2.DeadLetter(headers=[encoded_header(header) for header in headers])
         if len(headers) > LETTER_HEADERS_MAX or letter.ByteSize() > LETTER_HEADERS_BYTES_MAX:
             raise ValueError(
@@ -111,20 +123,23 @@ class ConsumedRecord(NamedTuple):
         letter.reason = cut_reason(reason)
         self.held.settle(self, OTHERWISE, Action(dead_letter=letter))
 
-    def extend(self, lease_ms: int | None = None) -> None:
+    def extend(self, lease_ms: Duration | None = None) -> None:
         """Still at it: whatever is held of this delivery stays so for `lease_ms` from now on, by
         default as long as at first. The consumer does it by itself up to its
         `max_processing_ms`. Nothing happens if it lasts as long as the session anyway. Raises
         ValueError for less than a second or more than 12 hours."""
+        lease_ms = milliseconds("lease_ms", lease_ms)
         if lease_ms is not None and not EXTEND_MS_MIN <= lease_ms <= EXTEND_MS_MAX:
             raise ValueError(f"lease_ms is {EXTEND_MS_MIN} to {EXTEND_MS_MAX}, not {lease_ms}")
         self.held.settler.extend(self.held, lease_ms)
 
-    async def settled(self) -> None:
+    def settled(self) -> Any:
         """Returns when it is settled for good. Raises LeaseLost when it was not this consumer's any
         more: somebody else may get it. If `outcome_known` is False, it may be settled all the same,
-        because it was told in time. To be called behind `ack` or one of the others."""
-        await self.held.settler.settled(self.held, self.offset)
+        because it was told in time. To be called behind `ack` or one of the others.
+
+        With the asyncio client, await the result. With the blocking client, the call blocks."""
+        return self.held.settler.settled(self.held, self.offset)
 
     def process(self) -> Processing:
         """`async with record.process():` acknowledges it behind the block. An exception of the
@@ -316,4 +331,6 @@ class HeldRecords:
 
 def cut_reason(reason: str) -> str:
     """To what nodes take."""
+    if not isinstance(reason, str):
+        raise wrong_type("reason", "str", reason)
     return reason.encode(errors="replace")[:REASON_BYTES_MAX].decode(errors="ignore")

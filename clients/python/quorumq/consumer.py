@@ -12,6 +12,14 @@ from itertools import islice
 from typing import Self
 
 from quorumq.admin import Admin
+from quorumq.arguments import (
+    Duration,
+    check_plain_function,
+    check_positive,
+    milliseconds,
+    seconds,
+    wrong_type,
+)
 from quorumq.connection import Connection, report
 from quorumq.consume_link import ConsumeLink
 from quorumq.consumed import ConsumedRecord
@@ -44,34 +52,36 @@ class Consumer:
         *,
         window_records: int = 1_000,
         window_bytes: int = WINDOW_BYTES,
-        lease_ms: int | None = None,
-        max_processing_ms: int = 3_600_000,
-        session_timeout_ms: int = 30_000,
+        lease_ms: Duration | None = None,
+        max_processing_ms: Duration = 3_600_000,
+        session_timeout_ms: Duration = 30_000,
         priority: int = 0,
         name: str = "",
         max_message_bytes: int = MAX_MESSAGE_BYTES,
-        timeout_ms: int = 30_000,
+        timeout_ms: Duration = 30_000,
         on_assigned: PartitionListener | None = None,
         on_revoked: PartitionListener | None = None,
     ) -> None:
         if window_records < 1:
             raise ValueError(f"window_records must be at least 1, not {window_records}")
+        check_plain_function("on_assigned", on_assigned)
+        check_plain_function("on_revoked", on_revoked)
         self.topic = topic
         self.subscription = subscription
         self.closed = False
         self._connection = connection
         self._window_records = window_records
-        self._max_processing_s = max_processing_ms / 1000
-        self._timeout_s = timeout_ms / 1000
+        self._max_processing_s = seconds("max_processing_ms", max_processing_ms)
+        self._timeout_s = seconds("timeout_ms", timeout_ms)
         self._opening = messaging_pb2.OpenSession(
             topic=topic,
             subscription=subscription,
-            session_timeout_ms=session_timeout_ms,
+            session_timeout_ms=milliseconds("session_timeout_ms", session_timeout_ms),
             consumer_name=name,
             priority=priority,
             window_records=window_records,
             window_bytes=window_bytes,
-            lease_ms=lease_ms,
+            lease_ms=milliseconds("lease_ms", lease_ms),
             max_message_bytes=max_message_bytes,
             accept_codecs=[records_pb2.CODEC_ZSTD],
         )
@@ -113,16 +123,16 @@ class Consumer:
         return await self._next()
 
     async def getmany(
-        self, max_records: int = 500, *, timeout_ms: int | None = None
+        self, max_records: int = 500, *, timeout_ms: Duration | None = None
     ) -> list[ConsumedRecord]:
         """What is there, at least one record unless `timeout_ms` passes or the consumer stops."""
-        if max_records < 1:
-            raise ValueError(f"max_records must be at least 1, not {max_records}")
+        check_positive("max_records", max_records)
         if self._now() >= self._give_way_at:
             await self._give_way()
         if not (records := self._at_hand(max_records)):
+            timeout_s = None if timeout_ms is None else seconds("timeout_ms", timeout_ms)
             try:
-                async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
+                async with asyncio.timeout(timeout_s):
                     records = [await anext(self)]
             except (TimeoutError, StopAsyncIteration):
                 return []
@@ -144,6 +154,8 @@ class Consumer:
         (None); by default the loop's exception handler is.
 
         Returns when the last handler has. Cancelling it releases what is being handled."""
+        if not callable(handler):
+            raise wrong_type("handler", "an async function", handler)
         handling = RecordHandling(
             self,
             handler,
@@ -172,7 +184,7 @@ class Consumer:
             self._link.settler.hurry()
             await self._inbox.changed.wait()
 
-    async def close(self, *, timeout_ms: int | None = None) -> None:
+    async def close(self, *, timeout_ms: Duration | None = None) -> None:
         """`stop`, tell what was settled, and give back what is still held; that counts as no
         attempt. Takes at most `timeout_ms`, by default the consumer's: then the session ends by its
         own timeout."""
@@ -180,7 +192,7 @@ class Consumer:
         self.closed = True
         if self._running is not None and self._link.is_open:
             self._link.close_session()
-            timeout_s = self._timeout_s if timeout_ms is None else timeout_ms / 1000
+            timeout_s = self._timeout_s if timeout_ms is None else seconds("timeout_ms", timeout_ms)
             await asyncio.wait([self._running], timeout=timeout_s)
         await self._tasks.close()
         await self._link.close()

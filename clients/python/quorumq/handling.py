@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from inspect import isawaitable
+from inspect import isawaitable, iscoroutine
 from typing import Protocol, Self
 
+from quorumq.arguments import check_positive
 from quorumq.consumed import ConsumedRecord
 from quorumq.errors import QuorumqError
 from quorumq.tasks import Tasks
@@ -57,8 +58,7 @@ class RecordHandling:
 
     async def run(self, concurrency: int) -> None:
         """Until the consumer stops. Raises why it can not go on."""
-        if concurrency < 1:
-            raise ValueError(f"concurrency must be at least 1, not {concurrency}")
+        check_positive("concurrency", concurrency)
         tasks = Tasks(lambda _name, _error: None)  # `result` raises it
         workers = [
             tasks.start(self._work(), name=f"worker {number} of {self._consumer.topic}")
@@ -84,7 +84,7 @@ class RecordHandling:
             except QuorumqError as error:
                 if consumer.failure is not None:
                     raise
-                self._on_error(None, error)
+                await self._report(None, error)
 
     async def _in_line(self, record: ConsumedRecord, key: bytes) -> None:
         if key in self._lines:
@@ -109,7 +109,11 @@ class RecordHandling:
         except _PlainFunction:
             raise
         except Exception as error:
-            self._on_error(record, error)
+            await self._report(record, error)
+
+    async def _report(self, record: ConsumedRecord | None, error: Exception) -> None:
+        if iscoroutine(result := self._on_error(record, error)):
+            await result
 
     async def _call(self, record: ConsumedRecord) -> None:
         """What the handler waits for may be cancelled by others: that is a failure like any, and no

@@ -8,20 +8,30 @@ object. Everything else happens once per batch (accumulator.py).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from types import TracebackType
 from typing import Self
 from zlib import crc32
 
 from quorumq.accumulator import Accumulator
+from quorumq.arguments import (
+    Duration,
+    check_name,
+    seconds,
+    wrong_type,
+)
 from quorumq.batching import RECORDS_MAX, Batch, RecordFuture
-from quorumq.checking import checked_record
+from quorumq.checking import check_record_types, checked_record
 from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
 from quorumq.errors import BufferFull, Closed, ProducerFailed, QuorumqError
 from quorumq.opening import OpenedPartition, Renewal, open_identity, without_identity
 from quorumq.partitioner import partition_of
-from quorumq.records import Header, HeaderValue, RecordMetadata, RecordOptions
+from quorumq.records import (
+    Headers,
+    RecordMetadata,
+    RecordOptions,
+)
 from quorumq.v1 import records_pb2
 from quorumq.wire import framed_record, keyed_heads, plain_head
 
@@ -51,14 +61,16 @@ class Producer:
         *,
         name: str | None = None,
         idempotent: bool = True,
-        linger_ms: float = 5.0,
+        linger_ms: Duration = 5.0,
         batch_bytes_max: int = BATCH_BYTES_MAX,
         in_flight_max: int = 16,
         buffer_bytes_max: int = BUFFER_BYTES_MAX,
         compression: str | None = None,
-        delivery_timeout_ms: int = 120_000,
-        open_timeout_ms: int = 30_000,
+        delivery_timeout_ms: Duration = 120_000,
+        open_timeout_ms: Duration = 30_000,
     ) -> None:
+        check_name("topic", topic)
+        check_name("name", "" if name is None else name)
         if compression not in (None, "zstd"):
             raise ValueError(f"compression must be None or 'zstd', not {compression!r}")
         if not 1 <= in_flight_max <= 64:
@@ -77,13 +89,13 @@ class Producer:
         self.opened: Mapping[int, OpenedPartition] = {}
         self._connection = connection
         self._idempotent = idempotent
-        self._linger_s = linger_ms / 1000
+        self._linger_s = seconds("linger_ms", linger_ms)
         self._batch_bytes_max = batch_bytes_max
         self._in_flight_max = in_flight_max
         self._buffer_bytes_max = buffer_bytes_max
         self._compress = compression == "zstd"
-        self._delivery_timeout_s = delivery_timeout_ms / 1000
-        self._open_timeout_s = open_timeout_ms / 1000
+        self._delivery_timeout_s = seconds("delivery_timeout_ms", delivery_timeout_ms)
+        self._open_timeout_s = seconds("open_timeout_ms", open_timeout_ms)
         self._accumulator: Accumulator | None = None
         self._delivery: Delivery | None = None
         self._refusal: QuorumqError | None = None  # why nothing is taken any more
@@ -195,7 +207,7 @@ class Producer:
         value: bytes | None,
         *,
         key: bytes | None = None,
-        headers: Sequence[Header | tuple[str, HeaderValue]] = (),
+        headers: Headers = (),
         partition: int | None = None,
         timestamp_ms: int | None = None,
         dedup_id: str | None = None,
@@ -256,7 +268,7 @@ class Producer:
         value: bytes | None,
         *,
         key: bytes | None = None,
-        headers: Sequence[Header | tuple[str, HeaderValue]] = (),
+        headers: Headers = (),
         partition: int | None = None,
         timestamp_ms: int | None = None,
         dedup_id: str | None = None,
@@ -284,7 +296,7 @@ class Producer:
         value: bytes | None,
         *,
         key: bytes | None = None,
-        headers: Sequence[Header | tuple[str, HeaderValue]] = (),
+        headers: Headers = (),
         partition: int | None = None,
         timestamp_ms: int | None = None,
         dedup_id: str | None = None,
@@ -342,22 +354,26 @@ class Producer:
         to: Accumulator,
         value: bytes | None,
         key: bytes | None,
-        headers: Sequence[Header | tuple[str, HeaderValue]],
+        headers: Headers,
         partition: int | None,
         timestamp_ms: int | None,
         dedup_id: str | None,
         options: RecordOptions | None,
     ) -> RecordFuture:
         """A record with more than key and value, or with other kinds of bytes."""
-        key = _as_bytes(key)
-        record = checked_record(
-            key=key,
-            value=_as_bytes(value),
-            headers=headers,
-            timestamp_ms=timestamp_ms,
-            dedup_id=dedup_id,
-            options=options,
-        )
+        key = _as_bytes("key", key)
+        try:
+            record = checked_record(
+                key=key,
+                value=_as_bytes("value", value),
+                headers=headers,
+                timestamp_ms=timestamp_ms,
+                dedup_id=dedup_id,
+                options=options,
+            )
+        except (TypeError, AttributeError):
+            check_record_types(timestamp_ms, dedup_id, options)
+            raise
         if options is not None:
             to.check_options(options)
         is_sticky = False
@@ -426,10 +442,10 @@ class Producer:
         self._room.clear()
 
 
-def _as_bytes(given: bytes | None) -> bytes | None:
+def _as_bytes(name: str, given: bytes | None) -> bytes | None:
     """Only bytes can be kept until they are sent without a copy."""
     if given is None or type(given) is bytes:
         return given
     if isinstance(given, bytes | bytearray | memoryview):
         return bytes(given)
-    raise TypeError(f"keys and values must be bytes, not {type(given).__name__}")
+    raise wrong_type(name, "bytes or None", given)

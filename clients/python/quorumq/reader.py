@@ -7,11 +7,19 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Self
+from typing import Self, SupportsFloat
 
 from quorumq import offsets
+from quorumq.arguments import (
+    Duration,
+    check_name,
+    check_positive,
+    names_arguments,
+    seconds,
+    wrong_type,
+)
 from quorumq.connection import Connection, TopicRoute
 from quorumq.errors import Closed, OffsetOutOfRange, PartitionNotFound, QuorumqError
 from quorumq.fetching import Fetched, Fetcher, FetchPosition
@@ -42,8 +50,15 @@ class Reader:
         max_records: int | None = None,
         by_created: bool = False,
         max_message_bytes: int = MAX_MESSAGE_BYTES,
-        timeout_ms: int = 30_000,
+        timeout_ms: Duration = 30_000,
     ) -> None:
+        check_name("topic", topic)
+        if partitions is not None and not isinstance(partitions, Iterable):
+            raise wrong_type("partitions", "a list of int or None", partitions)
+        if max_records is not None and not isinstance(max_records, SupportsFloat):
+            raise wrong_type("max_records", "int or None", max_records)
+        if not isinstance(max_message_bytes or 0, SupportsFloat):
+            raise wrong_type("max_message_bytes", "int", max_message_bytes)
         self.topic = topic
         self.closed = False
         self._connection = connection
@@ -56,7 +71,7 @@ class Reader:
         self._left = max_records
         self._by_created = by_created
         self._max_message_bytes = max_message_bytes
-        self._timeout_s = timeout_ms / 1000
+        self._timeout_s = seconds("timeout_ms", timeout_ms)
         self._route: TopicRoute | None = None
         self._fetcher: Fetcher | None = None
         self._starting: asyncio.Task[None] | None = None
@@ -124,8 +139,7 @@ class Reader:
 
     async def getmany(self, max_records: int = 500) -> list[Record]:
         """The next ones that are there, at least one; none at the end."""
-        if max_records < 1:
-            raise ValueError(f"max_records must be at least 1, not {max_records}")
+        check_positive("max_records", max_records)
         async for record in self:
             records = [record, *islice(self._records_left, max_records - 1)]
             self._last = records[-1]
@@ -143,6 +157,7 @@ class Reader:
                 self._left = max(0, self._left - len(batch))
             yield batch
 
+    @names_arguments
     async def commit(
         self,
         subscription: str,

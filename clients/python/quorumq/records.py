@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, cast
 
 import zstandard
 
+from quorumq.arguments import (
+    Duration,
+    wrong_type,
+)
 from quorumq.errors import Corrupt
 from quorumq.v1 import records_pb2
 
@@ -23,6 +28,9 @@ class Header(NamedTuple):
     name: str
     value: HeaderValue
     type: int = records_pb2.HEADER_TYPE_UNSPECIFIED
+
+
+Headers = Mapping[str, HeaderValue] | Sequence[Header | tuple[str, HeaderValue]]
 
 
 class Record(NamedTuple):
@@ -45,6 +53,11 @@ class Record(NamedTuple):
     deliver_at_ms: int = 0
     expires_at_ms: int = 0
 
+    @property
+    def header_map(self) -> dict[str, HeaderValue]:
+        """Returns the headers as a new dict. If a name repeats, its last value wins."""
+        return {header.name: header.value for header in self.headers}
+
 
 class RecordOptions(NamedTuple):
     """How queue subscriptions are to deliver a record. `subject`: words with dots between them, for
@@ -53,9 +66,9 @@ class RecordOptions(NamedTuple):
 
     subject: str = ""
     priority: int = 0
-    delay_ms: int | None = None
+    delay_ms: Duration | None = None
     deliver_at_ms: int | None = None
-    ttl_ms: int | None = None
+    ttl_ms: Duration | None = None
     expires_at_ms: int | None = None
 
 
@@ -126,12 +139,30 @@ _HEADER_TYPES = frozenset(records_pb2.HeaderType.values())
 _INTEGERS = (records_pb2.HEADER_TYPE_INT64, records_pb2.HEADER_TYPE_TIMESTAMP_MS)
 
 
+def header_pairs(headers: Headers) -> Sequence[Header | tuple[str, HeaderValue]]:
+    """Returns the `headers` argument as a sequence, in the caller's order."""
+    if type(headers) is tuple or type(headers) is list:  # much faster than the checks below
+        return headers
+    if isinstance(headers, Mapping):
+        return list(headers.items())
+    if not headers:
+        return ()
+    if isinstance(headers, str | bytes) or not isinstance(headers, Iterable):
+        raise wrong_type("headers", "a mapping or a list of (name, value) pairs", headers)
+    return list(headers)
+
+
 def encoded_header(header: Header | tuple[str, HeaderValue]) -> records_pb2.Header:
     """Raises TypeError for a value that no type fits, ValueError for a name or a number out of
     bounds."""
-    if isinstance(header, str) or not isinstance(header[0], str):
-        raise TypeError(f"a header is a name and a value, not {header!r}")
-    name, value = header[0], header[1]
+    try:
+        if isinstance(header, str):
+            raise TypeError
+        name, value = header[0], header[1]
+    except (TypeError, LookupError):
+        raise wrong_type("each item of headers", "a (name, value) pair", header) from None
+    if not isinstance(name, str):
+        raise wrong_type("each name in headers", "str", name)
     kind = header.type if isinstance(header, Header) else records_pb2.HEADER_TYPE_UNSPECIFIED
     if not 1 <= len(name.encode()) <= 200 or name.startswith("quorumq-"):
         raise ValueError(f"a header's name has 1 to 200 bytes, quorumq- is reserved: {name!r}")
@@ -141,7 +172,7 @@ def encoded_header(header: Header | tuple[str, HeaderValue]) -> records_pb2.Head
         return records_pb2.Header(name=name, type=_header_type(kind))
     if kind == records_pb2.HEADER_TYPE_UNSPECIFIED:
         kind = _type_of(value)
-    return records_pb2.Header(name=name, value=_packed(value, kind), type=_header_type(kind))
+    return records_pb2.Header(name=name, value=_packed(name, value, kind), type=_header_type(kind))
 
 
 def decoded_header(header: records_pb2.Header) -> Header:
@@ -180,7 +211,7 @@ def _type_of(value: HeaderValue) -> int:
     return records_pb2.HEADER_TYPE_BYTES
 
 
-def _packed(value: HeaderValue, kind: int) -> bytes:
+def _packed(name: str, value: HeaderValue, kind: int) -> bytes:
     if isinstance(value, bytes):
         return value
     if isinstance(value, str) and kind == records_pb2.HEADER_TYPE_STRING:
@@ -193,4 +224,7 @@ def _packed(value: HeaderValue, kind: int) -> bytes:
         return struct.pack(">q", value)
     if isinstance(value, float) and kind == records_pb2.HEADER_TYPE_DOUBLE:
         return struct.pack(">d", value)
-    raise TypeError(f"a header value of {type(value).__name__} as {kind}")
+    expected = "bytes, str, bool, int, float or None"
+    if isinstance(value, str | int | float):
+        expected = f"a value of {records_pb2.HeaderType.Name(_header_type(kind))}"
+    raise wrong_type(f"headers[{name!r}]", expected, value)

@@ -8,8 +8,11 @@ A request says in its headers where the reply goes (`reply-to`) and which one it
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 
+from quorumq.arguments import (
+    check_name,
+)
 from quorumq.connection import Connection, report
 from quorumq.consumed import ConsumedRecord
 from quorumq.errors import (
@@ -22,12 +25,10 @@ from quorumq.errors import (
     RequestTimeout,
 )
 from quorumq.reader import Reader
-from quorumq.records import Header, HeaderValue, Record, RecordMetadata
+from quorumq.records import Headers, Record, RecordMetadata, header_pairs
 from quorumq.tasks import Tasks
 
 REPLY_TO, CORRELATION_ID = "reply-to", "correlation-id"
-
-Headers = Sequence[Header | tuple[str, HeaderValue]]
 
 
 class Requests:
@@ -55,14 +56,15 @@ class Requests:
         reply_topic: str,
         key: bytes | None,
         headers: Headers,
-        timeout_ms: int,
+        timeout_s: float,
     ) -> Record:
         """See `Client.request`."""
+        check_name("reply_topic", reply_topic)
         if reply_topic == topic:
             raise ValueError(f"replies need a topic of their own: {topic} has the requests")
-        follows = False
+        follows, limit = False, f"{timeout_s * 1000:.0f} ms"
         try:
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with asyncio.timeout(timeout_s):
                 await self._follow(reply_topic)
                 follows = True
                 return await self._ask(topic, value, reply_topic, key, headers)
@@ -70,11 +72,11 @@ class Requests:
             if not follows:
                 raise RequestTimeout(
                     f"the request was not sent: not all partitions of {reply_topic}, where its"
-                    f" reply would come, had a leader within {timeout_ms} ms",
+                    f" reply would come, had a leader within {limit}",
                     outcome_known=True,
                 ) from None
             raise RequestTimeout(
-                f"no reply came in {reply_topic} within {timeout_ms} ms. The request may be stored"
+                f"no reply came in {reply_topic} within {limit}. The request may be stored"
                 f" in {topic}, and still be processed"
             ) from None
 
@@ -85,7 +87,11 @@ class Requests:
         reply: asyncio.Future[Record] = asyncio.get_running_loop().create_future()
         self._waiting[correlation_id] = reply_topic, reply
         try:
-            told = (*headers, (REPLY_TO, reply_topic), (CORRELATION_ID, correlation_id))
+            told = (
+                *header_pairs(headers),
+                (REPLY_TO, reply_topic),
+                (CORRELATION_ID, correlation_id),
+            )
             await self._send(topic, value, key=key, headers=told)
             return await reply
         finally:
@@ -95,7 +101,7 @@ class Requests:
         self, request: ConsumedRecord | Record, value: bytes | None, headers: Headers
     ) -> RecordMetadata:
         """See `Client.reply`."""
-        told = _headers_of(request)
+        told = request.header_map
         reply_topic, correlation_id = told.get(REPLY_TO), told.get(CORRELATION_ID)
         if not isinstance(reply_topic, str) or correlation_id is None:
             where = f"{request.topic}, partition {request.partition}, offset {request.offset}"
@@ -104,7 +110,7 @@ class Requests:
                 f" {CORRELATION_ID}"
             )
         return await self._send(
-            reply_topic, value, headers=(*headers, (CORRELATION_ID, correlation_id))
+            reply_topic, value, headers=(*header_pairs(headers), (CORRELATION_ID, correlation_id))
         )
 
     async def close(self) -> None:
@@ -127,7 +133,7 @@ class Requests:
         while True:
             try:
                 async for record in reader:
-                    correlation_id = str(_headers_of(record).get(CORRELATION_ID))
+                    correlation_id = str(record.header_map.get(CORRELATION_ID))
                     _, reply = self._waiting.get(correlation_id, ("", None))
                     if reply is not None and not reply.done():  # else a repeat, or for others
                         reply.set_result(record)
@@ -142,7 +148,3 @@ class Requests:
                         reply.set_exception(error)
                 await reader.close()
                 return
-
-
-def _headers_of(record: ConsumedRecord | Record) -> dict[str, HeaderValue]:
-    return {header.name: header.value for header in record.headers}

@@ -293,3 +293,29 @@ def test_a_block_settles_its_record(client: BlockingClient) -> None:
             assert record.failed_attempts == 1
         consumer.flush()
         assert consumer.getmany(timeout_ms=100) == []
+
+
+def test_settled_waits_for_the_outcome(client: BlockingClient) -> None:
+    produce(client, 1)
+    with client.consumer("t", "q") as consumer:
+        (record,) = consumer.getmany()
+    with pytest.raises(errors.LeaseLost):
+        record.settled()
+    with client.consumer("t", "q") as consumer:
+        (record,) = consumer.getmany()
+        record.ack()
+        assert record.settled() is None
+        assert record.held.left == 0
+
+
+def test_an_async_handler_is_rejected_and_its_record_kept(client: BlockingClient) -> None:
+    produce(client, 1)
+    with client.consumer("t", "q") as consumer, pytest.raises(TypeError, match="plain function"):
+        consumer.run(lambda _record: asyncio.sleep(0))
+    (pulled,) = client.pull("t", "q")
+    assert pulled.failed_attempts == 0
+
+
+def test_the_admin_timeout_reaches_the_calls(client: BlockingClient) -> None:
+    client.admin.timeout_ms = 1234
+    assert client.admin._there.timeout_ms == 1234

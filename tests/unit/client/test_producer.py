@@ -314,7 +314,7 @@ def test_what_cannot_be_a_record_is_refused_at_once() -> None:
         with pytest.raises(ValueError, match="reserved"):
             producer.send(b"", headers=[("quorumq-dead-letter-reason", b"")])
         with pytest.raises(TypeError):
-            producer.send(b"", headers={"name": b"value"})  # type: ignore[arg-type]
+            producer.send(b"", headers={"name": object()})  # type: ignore[arg-type]
         never: list[dict[str, object]] = [
             {"dedup_id": "x" * 201},
             {"timestamp_ms": -1},
