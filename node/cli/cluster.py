@@ -10,6 +10,8 @@ from typing import Any
 import click
 
 from node.cli import failures
+from node.cli.completion import complete_topic
+from node.cli.groups import CommandGroup
 from node.cli.operations import operate, show_operation, wait_option
 from node.cli.output import Output, as_dict, enum_name, shown_bytes, table
 from node.cli.session import confirm, options, run, settings_of, yes_option
@@ -56,9 +58,9 @@ def _parse_endpoint(ctx: click.Context, param: click.Parameter, value: str) -> s
 _node_id = click.argument("node_id", type=click.IntRange(1, (1 << 31) - 1))
 
 
-@click.group("cluster")
+@click.group("cluster", cls=CommandGroup)
 def command() -> None:
-    """Show and change the cluster."""
+    """Inspect and administer the cluster."""
 
 
 # --- looking --------------------------------------------------------------------------------------
@@ -67,7 +69,7 @@ def command() -> None:
 @command.command("status")
 @click.pass_context
 def status(ctx: click.Context) -> None:
-    """Show the nodes and what they hold, as the controller's leader sees it."""
+    """Show nodes, replica counts and disk space, as reported by the controller leader."""
     cluster = run(ctx, _seen)
     output = Output(settings_of(ctx).output)
     if output.form != "table":
@@ -87,10 +89,10 @@ def status(ctx: click.Context) -> None:
 @command.command("health")
 @click.pass_context
 def health(ctx: click.Context) -> int:
-    """Say whether all is well; the exit code is 1 when it is not.
+    """Check cluster health; exit with code 1 if unhealthy.
 
-    Well is: the controller has a leader, every node is alive with disk room and a true clock, every
-    partition has a leader and all its replicas, and these get what is stored.
+    A cluster is healthy when the controller has a leader, every node is reachable with enough disk
+    space and an accurate clock, and every partition has a leader and all replicas in sync.
     """
     cluster = run(ctx, _seen)
     problems, seen_by = problems_of(cluster), _viewer(cluster)
@@ -105,7 +107,7 @@ def health(ctx: click.Context) -> int:
 
 
 @command.command("operations")
-@click.option("--running", is_flag=True, help="Show only operations that still run.")
+@click.option("--running", is_flag=True, help="Show only running operations.")
 @click.pass_context
 def operations(ctx: click.Context, running: bool) -> None:
     """List operations, newest first."""
@@ -119,7 +121,7 @@ def operations(ctx: click.Context, running: bool) -> None:
 @click.argument("operation_id", metavar="OPERATION")
 @click.pass_context
 def cancel(ctx: click.Context, operation_id: str) -> None:
-    """End an operation that drains, removes or redrives; what it has done stays done."""
+    """Cancel a drain, removal or redrive. Completed steps are not undone."""
     operation = run(ctx, lambda client: client.admin.cancel_operation(operation_id))
     show_operation(ctx, operation)
 
@@ -215,7 +217,7 @@ def _node_row(node: pb.NodeInfo) -> list[str]:
 @wait_option
 @click.pass_context
 def add_node(ctx: click.Context, node_id: int, peer_endpoint: str, wait: bool) -> None:
-    """Take node NODE_ID in, which runs and is reached by other nodes at PEER_ENDPOINT."""
+    """Add a running node to the cluster. Other nodes connect to it at PEER_ENDPOINT."""
     operate(ctx, lambda client: client.admin.add_node(node_id, peer_endpoint), wait=wait)
 
 
@@ -224,12 +226,12 @@ def add_node(ctx: click.Context, node_id: int, peer_endpoint: str, wait: bool) -
 @click.option(
     "--cancel",
     is_flag=True,
-    help="End the drain, or a removal that waits: the node takes part again.",
+    help="Cancel a drain or pending removal and return the node to service.",
 )
 @wait_option
 @click.pass_context
 def drain(ctx: click.Context, node_id: int, cancel: bool, wait: bool) -> None:
-    """Move all replicas and leaderships away from node NODE_ID."""
+    """Move all replicas and leaders off a node."""
     if cancel:
         operation = run(ctx, lambda client: client.admin.drain_node(node_id, cancel=True))
         show_operation(ctx, operation)
@@ -240,16 +242,19 @@ def drain(ctx: click.Context, node_id: int, cancel: bool, wait: bool) -> None:
 @command.command("remove-node")
 @_node_id
 @click.option(
-    "--force", is_flag=True, help="If it is refused, say what would be lost, ask, and remove it."
+    "--force",
+    is_flag=True,
+    help="If the removal is unsafe, show what would be lost and ask for confirmation.",
 )
 @yes_option
 @wait_option
 @click.pass_context
 def remove_node(ctx: click.Context, node_id: int, force: bool, yes: bool, wait: bool) -> None:
-    """Take a drained node out of the cluster, or one that is dead: silent for 30 s.
+    """Remove a drained or dead node from the cluster.
 
-    Refused when a partition would be left without a majority. A removed node never comes back: what
-    only it has is lost for good.
+    A node is dead after dead_after_ms without contact (30 s by default). The removal is rejected if
+    a partition would lose its majority. A removed node cannot rejoin, and data stored only on that
+    node is permanently lost.
     """
 
     async def remove(client: Client) -> pb.Operation | str:
@@ -275,11 +280,11 @@ def remove_node(ctx: click.Context, node_id: int, force: bool, yes: bool, wait: 
 
 
 @command.command("move-replica")
-@click.argument("topic")
+@click.argument("topic", shell_complete=complete_topic)
 @click.argument("partition", type=click.IntRange(0))
 @options(
-    click.option("--from", "from_node", type=int, required=True, help="Node that has the replica."),
-    click.option("--to", "to_node", type=int, required=True, help="Node that gets the replica."),
+    click.option("--from", "from_node", type=int, required=True, help="Source node id."),
+    click.option("--to", "to_node", type=int, required=True, help="Destination node id."),
 )
 @wait_option
 @click.pass_context
@@ -297,15 +302,19 @@ def move_replica(
 
 
 @command.command("recover")
-@click.argument("topic", required=False)
+@click.argument("topic", shell_complete=complete_topic, required=False)
 @click.argument("partition", type=click.IntRange(0), required=False)
-@click.option("--controller", is_flag=True, help="Recover the controller instead, before all else.")
+@click.option(
+    "--controller",
+    is_flag=True,
+    help="Recover the controller. Do this before recovering partitions.",
+)
 @click.option(
     "--lost",
     "lost_nodes",
     type=int,
     multiple=True,
-    help="With --controller: a node that never comes back. May be given several times.",
+    help="With --controller, the id of a permanently lost node. Can be repeated.",
 )
 @yes_option
 @click.pass_context
@@ -317,10 +326,13 @@ def recover(
     lost_nodes: tuple[int, ...],
     yes: bool,
 ) -> None:
-    """Let PARTITION of TOPIC go on that lost its majority for good, or all that have no leader.
+    """Recover partitions that permanently lost their majority.
 
-    Records that only the lost nodes had are gone, acknowledged or not. So start these nodes again
-    if you can. Else remove them first, with remove-node --force, and never start them again.
+    Without PARTITION, all leaderless partitions of TOPIC are recovered.
+
+    Records stored only on the lost nodes are discarded, even if they were acknowledged. Restart
+    those nodes instead if possible. Otherwise remove them first with remove-node --force, and never
+    start them again.
     """
     if controller == (topic is not None):
         raise click.UsageError("give TOPIC, or --controller")
@@ -358,11 +370,14 @@ def recover(
 
 
 @command.command("transfer-leader")
-@click.argument("topic", required=False)
+@click.argument("topic", shell_complete=complete_topic, required=False)
 @click.argument("partition", type=click.IntRange(0), required=False)
-@click.option("--controller", is_flag=True, help="Move the controller's leadership instead.")
+@click.option("--controller", is_flag=True, help="Transfer leadership of the controller.")
 @click.option(
-    "--to", "to_node", type=int, help="New leader. Default: the node that is furthest along."
+    "--to",
+    "to_node",
+    type=int,
+    help="Node id of the new leader. Default: the most up-to-date replica.",
 )
 @click.pass_context
 def transfer_leader(
@@ -372,7 +387,7 @@ def transfer_leader(
     controller: bool,
     to_node: int | None,
 ) -> None:
-    """Hand over the leadership of PARTITION of TOPIC, or with --controller the controller's."""
+    """Transfer leadership of a partition or the controller."""
     if controller == (topic is not None) or (topic is None) != (partition is None):
         raise click.UsageError("give TOPIC and PARTITION, or --controller")
 

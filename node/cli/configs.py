@@ -3,25 +3,29 @@ or by options of their own."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 import click
 from google.protobuf.message import Message
 
 from node.cli.output import enum_name
 from node.cli.session import parse_pairs
-from node.config_values import ValueRefused, parse_bytes, parse_number
+from node.config_values import ValueRefused, parse_bytes, parse_duration_ms, parse_number
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 _YES_OR_NO = {"yes": True, "true": True, "no": False, "false": False}
 
 
-def config_option(config: type[Message]) -> Any:
+def config_option(config: type[Message]) -> Callable[[F], F]:
+    names = ", ".join(field.name for field in config.DESCRIPTOR.fields)
     return click.option(
         "--config",
         "more",
         multiple=True,
         metavar="NAME=VALUE",
-        help=f"Any field of {config.DESCRIPTOR.name}, see admin.proto.",
+        help=f"Set a setting by name. Can be repeated. Settings: {names}.",
     )
 
 
@@ -76,8 +80,12 @@ def _value(field: Any, text: str) -> int | str:
         if text.lower() not in _YES_OR_NO:
             raise click.BadParameter(f"{field.name} is yes or no, not {text!r}")
         return _YES_OR_NO[text.lower()]
+    words = field.name.split("_")
+    parser = (
+        parse_bytes if "bytes" in words else parse_duration_ms if "ms" in words else parse_number
+    )
     try:
-        number = (parse_bytes if "bytes" in field.name else parse_number)(0)(text)
+        number = parser(0)(text)
     except ValueRefused as error:
         raise click.BadParameter(f"{field.name}: {error}") from error
     if field.type == field.TYPE_UINT32 and number >= 1 << 32:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
 import signal
-from tempfile import TemporaryFile
 
 import click
 
 from cluster.tasks import TaskGroup
 from node.cli import failures
-from node.cli.numbers import FiniteRange
+from node.cli.numbers import Seconds
 from node.cli.read import MESSAGE_BYTES_MAX, VALUE, Printer
+from node.cli.record_process import execute, may_overflow_arguments
 from node.cli.session import failed, run, settings_of
 from node.cli.subscriptions import subscription_arguments
 from quorumq import Client, ConsumedRecord, Consumer, QuorumqError
@@ -21,7 +19,8 @@ from quorumq.errors import FeatureNotEnabled, from_message
 from quorumq.v1 import admin_pb2 as pb
 
 RETRY = 75  # EX_TEMPFAIL of sysexits.h
-_CAN_NOT_RUN = (126, 127)  # what a shell says of a command that is not there
+_CANNOT_EXECUTE = 126  # A shell also returns this for "Argument list too long".
+_CAN_NOT_RUN = (_CANNOT_EXECUTE, 127)  # what a shell says of a command that is not there
 _SIGNALLED = range(129, 193)  # as a shell tells it
 _RECORDS_AT_ONCE = 500
 _STUCK_S = 30.0  # a consumer notices after 20 that its node hangs, and asks another one
@@ -35,34 +34,32 @@ _PROCESSING_MS_MAX = 7 * 86_400_000  # `timeout` limits a command that must not 
     type=click.Choice(["auto", "none"]),
     default="auto",
     show_default=True,
-    help="auto: acknowledge each record that was printed. none: give all of them back at the end.",
+    help="auto: acknowledge each printed record. none: release all records on exit.",
 )
-@click.option(
-    "--exec", "executed", metavar="COMMAND", help="Run this command for each record, see above."
-)
+@click.option("--exec", "executed", metavar="COMMAND", help="Shell command to run for each record.")
 @click.option(
     "--concurrency",
     type=click.IntRange(1, 1_000),
     default=1,
     show_default=True,
-    help="Run up to this many commands at a time, but one at a time for each key.",
+    help="Maximum number of concurrent commands. Records with the same key run one at a time.",
 )
-@click.option("--count", type=click.IntRange(1), help="End after this many records.")
+@click.option("--count", type=click.IntRange(1), help="Exit after this many records.")
 @click.option(
     "--idle",
     "idle_s",
-    type=FiniteRange(0, min_open=True),
-    metavar="SECONDS",
-    help="End when no record came for this long. If some may be left, that is an error.",
+    type=Seconds(0, min_open=True),
+    help="Exit after this long without a record, in seconds or with a unit. Fails if"
+    " undelivered records may remain.",
 )
 @click.option(
     "--priority",
     type=click.IntRange(0, 9),
     default=0,
     show_default=True,
-    help="Consumers of a higher priority get the records as long as they have room. Queues only.",
+    help="Queues deliver to the highest-priority consumers that have capacity.",
 )
-@click.option("--name", default="", help="Name that `quorumq session list` shows.")
+@click.option("--name", default="", help="Consumer name shown by `quorumq session list`.")
 @click.option("--value", "value_only", is_flag=True, help="Print only the values, one per line.")
 @click.pass_context
 def command(
@@ -79,19 +76,21 @@ def command(
     name: str,
     value_only: bool,
 ) -> None:
-    """Consume records of a subscription until Ctrl-C.
+    """Consume records from a subscription until interrupted.
 
-    Without --exec they are printed as `quorumq read` does.
+    Without --exec, records are printed in the format of `quorumq read`.
 
-    With --exec a shell runs COMMAND for each record. The value comes on its standard input;
-    QUORUMQ_KEY, QUORUMQ_TOPIC, QUORUMQ_PARTITION, QUORUMQ_OFFSET, QUORUMQ_DELIVERY_COUNT and
-    QUORUMQ_FAILED_ATTEMPTS are in its environment. Exit code 0 means done, 75 that the record is
-    to be tried again later, as does a signal that ends the command. Any other code gives the record
-    up: it goes to the subscription's dead-letter topic, and is lost if there is none. A stream
-    subscription gives nothing up: consuming ends there. So it does where the command can not be run
-    at all (126, 127).
+    With --exec, a shell runs COMMAND for each record, with the value on standard input. The
+    environment contains QUORUMQ_TOPIC, QUORUMQ_PARTITION, QUORUMQ_OFFSET, QUORUMQ_DELIVERY_COUNT
+    and QUORUMQ_FAILED_ATTEMPTS. A key is in the file named by QUORUMQ_KEY_FILE, and also in
+    QUORUMQ_KEY unless it is too large or contains a NUL byte.
 
-    Records that are not settled at the end are given back, and that is no failed attempt.
+    Exit code 0 acknowledges the record. Code 75 or termination by a signal schedules a retry. Codes
+    126 and 127 (cannot execute) stop the consumer, but 126 is retried for records above 16 KiB. Any
+    other code dead-letters the record, or discards it if there is no dead-letter topic; on a stream
+    subscription it stops the consumer.
+
+    Unsettled records are released on exit, which does not count as a failed attempt.
     """
     if executed is not None and ack == "none":
         raise click.UsageError("with --exec the exit code settles the record: there is no --ack")
@@ -253,7 +252,7 @@ class Commands:
         self._running += 1
         self._changed.set()
         try:
-            exit_code = await _execute(self._command, record)
+            exit_code = await execute(self._command, record)
         except OSError as error:  # this machine's trouble, not the record's
             text = f"no process can be started for {self._command!r}: {error}"
             failure = failures.CommandFailed("NOT_STARTED", text, exit_code=failures.OTHER)
@@ -262,7 +261,14 @@ class Commands:
         finally:
             self._running -= 1
             self._changed.set()
-        if exit_code in _CAN_NOT_RUN:
+        if exit_code == _CANNOT_EXECUTE and may_overflow_arguments(record):
+            # Stopping would let this record stop every consumer that receives it.
+            failures.warn(
+                f"the command exited with {exit_code} at {record.partition}:{record.offset},"
+                " which may be too large to pass as an argument; this counts as a failed attempt"
+            )
+            record.retry(reason=f"exit code {exit_code}")
+        elif exit_code in _CAN_NOT_RUN:
             text = f"the shell can not run {self._command!r}: exit code {exit_code}"
             self._end(record, failures.CommandFailed("USAGE", text, exit_code=failures.USAGE))
         elif exit_code == RETRY or exit_code < 0 or exit_code in _SIGNALLED:
@@ -324,32 +330,3 @@ class Commands:
         except failures.CommandFailed as failure:
             self._failure = failure
         return True
-
-
-async def _execute(command: str, record: ConsumedRecord) -> int:
-    """Its exit code; below 0 = the signal that ended it. Raises OSError where it can not begin."""
-    environment = {
-        **{name: value for name, value in os.environb.items() if name != b"QUORUMQ_KEY"},
-        b"QUORUMQ_TOPIC": record.topic.encode(),
-        b"QUORUMQ_PARTITION": b"%d" % record.partition,
-        b"QUORUMQ_OFFSET": b"%d" % record.offset,
-        b"QUORUMQ_DELIVERY_COUNT": b"%d" % record.delivery_count,
-        b"QUORUMQ_FAILED_ATTEMPTS": b"%d" % record.failed_attempts,
-    }
-    if record.key is not None and b"\0" not in record.key:  # no environment can hold that
-        environment[b"QUORUMQ_KEY"] = record.key
-    # A file, since a pipe breaks when the command ends without having read it.
-    with TemporaryFile() as value:
-        value.write(record.value or b"")
-        value.seek(0)
-        # In a session of its own: a Ctrl-C is for this program, which then ends the command.
-        process = await asyncio.create_subprocess_shell(
-            command, stdin=value, env=environment, start_new_session=True
-        )
-    try:
-        return await process.wait()
-    except asyncio.CancelledError:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGTERM)
-        await process.wait()
-        raise

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from node.cli.groups import CommandGroup
 from node.cli.output import Output, as_dict
 from node.cli.session import run, settings_of
 from node.cli.subscriptions import subscription_arguments
@@ -20,18 +21,18 @@ _COLUMNS = (
 )
 
 
-@click.group("session")
+@click.group("session", cls=CommandGroup)
 def command() -> None:
-    """Show consumers, and end their sessions."""
+    """List and terminate consumer sessions."""
 
 
 @command.command("list")
 @subscription_arguments
 @click.pass_context
 def list_sessions(ctx: click.Context, topic: str, subscription: str) -> None:
-    """List the consumers of a subscription.
+    """List the consumer sessions of a subscription.
 
-    Node 0: the consumer has no stream just now, and may come back until its timeout.
+    Node 0 means that the consumer is disconnected. It can reconnect until its session times out.
     """
 
     rows = run(ctx, lambda client: client.admin.list_sessions(topic, subscription))
@@ -43,10 +44,10 @@ def list_sessions(ctx: click.Context, topic: str, subscription: str) -> None:
 @click.argument("session_id")
 @click.pass_context
 def kick(ctx: click.Context, topic: str, subscription: str, session_id: str) -> None:
-    """End a consumer's session: it is told, and what it holds goes to others at once.
+    """Terminate a consumer session and release its records.
 
-    That is no failed attempt. The consumer may open a new session. `quorumq session list` shows
-    the SESSION_ID.
+    This does not count as a failed attempt. The consumer is notified and may open a new session.
+    Use `quorumq session list` to find SESSION_ID.
     """
 
     async def work(client: Client) -> int:

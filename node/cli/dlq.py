@@ -7,6 +7,8 @@ from typing import Any
 import click
 
 from node.cli import failures
+from node.cli.completion import complete_subscription, complete_topic
+from node.cli.groups import CommandGroup
 from node.cli.operations import operate, wait_option
 from node.cli.output import Output, record_dict, shown_time
 from node.cli.read import MESSAGE_BYTES_MAX
@@ -26,32 +28,40 @@ _COLUMNS = (
     ("key", "key"),
 )
 _filters = options(
-    click.option("--topic", help="Only those that came from this topic."),
-    click.option("--subscription", help="And were given up by this subscription."),
-    click.option("--reason", help="Only those whose reason contains this."),
-    click.option("--key", help="Only those with this key."),
-    click.option("--count", type=click.IntRange(1), help="At most this many."),
+    click.option(
+        "--topic", shell_complete=complete_topic, help="Select dead letters from this source topic."
+    ),
+    click.option(
+        "--subscription",
+        shell_complete=complete_subscription,
+        help="Select dead letters from this source subscription. Requires --topic.",
+    ),
+    click.option("--reason", help="Select dead letters whose reason contains this text."),
+    click.option("--key", help="Select dead letters with this key."),
+    click.option("--count", type=click.IntRange(1), help="Maximum number of dead letters."),
 )
-_dry_run = click.option("--dry-run", is_flag=True, help="Only count them.")
+_dry_run = click.option(
+    "--dry-run", is_flag=True, help="Count matching dead letters without changing them."
+)
 
 
-@click.group("dlq")
+@click.group("dlq", cls=CommandGroup)
 def command() -> None:
-    """Show dead letters, give them back, or delete them."""
+    """List, redrive and purge dead letters."""
 
 
 @command.command("list")
-@click.argument("dead_letter_topic")
+@click.argument("dead_letter_topic", shell_complete=complete_topic)
 @click.option(
     "--count",
     type=click.IntRange(1),
     default=100,
     show_default=True,
-    help="Show at most this many.",
+    help="Maximum number of dead letters to show.",
 )
 @click.pass_context
 def list_letters(ctx: click.Context, dead_letter_topic: str, count: int) -> None:
-    """Show the dead letters of a topic: where they came from, and why they were given up."""
+    """List dead letters with their source and failure reason."""
 
     async def work(client: Client) -> tuple[list[dict[str, Any]], int]:
         """Also, how many records are none: somebody produced them to this topic."""
@@ -107,9 +117,9 @@ def _letter_dict(record: Record) -> dict[str, Any]:
 
 
 @command.command("redrive")
-@click.argument("dead_letter_topic")
+@click.argument("dead_letter_topic", shell_complete=complete_topic)
 @_filters
-@click.option("--rate", type=click.IntRange(1), default=None, help="At most this many a second.")
+@click.option("--rate", type=click.IntRange(1), default=None, help="Maximum records per second.")
 @_dry_run
 @wait_option
 @click.pass_context
@@ -122,16 +132,16 @@ def redrive(
     wait: bool,
     **filters: Any,
 ) -> None:
-    """Give dead letters back to the subscriptions that gave them up.
+    """Return dead letters to their source subscriptions.
 
-    Nobody else gets them. Each arrives once, as if it had never failed, and is gone from the
-    dead-letter topic. `quorumq cluster cancel` ends it.
+    Each record is requeued once with its failure count reset, and is removed from the dead-letter
+    topic. Other subscriptions do not receive it. Use `quorumq cluster cancel` to stop a redrive.
     """
     _move(ctx, dead_letter_topic, filters, rate=rate, dry_run=dry_run, wait=wait)
 
 
 @command.command("purge")
-@click.argument("dead_letter_topic")
+@click.argument("dead_letter_topic", shell_complete=complete_topic)
 @_filters
 @_dry_run
 @yes_option

@@ -59,6 +59,11 @@ class CommandFailed(Exception):
         self.exit_code = exit_code_of(reason) if exit_code is None else exit_code
 
 
+def bad_input(message: str) -> CommandFailed:
+    """Returns the error for input that cannot be turned into records."""
+    return CommandFailed("BAD_INPUT", message, exit_code=USAGE)
+
+
 def tell(reason: str, message: str) -> None:
     """One line on standard error, whatever the message holds."""
     with contextlib.suppress(OSError):  # of a full disk: the exit code still tells

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from node.cli.completion import complete_subscription, complete_topic
 from node.cli.output import Output
 from node.cli.session import run, settings_of
 from node.cli.subscriptions import PARTITION_COLUMNS, partition_dict
@@ -22,14 +23,14 @@ _TOPIC_COLUMNS = (
 
 
 @click.command("lag")
-@click.argument("topic")
-@click.argument("subscription", default="")
+@click.argument("topic", shell_complete=complete_topic)
+@click.argument("subscription", shell_complete=complete_subscription, default="")
 @click.pass_context
 def command(ctx: click.Context, topic: str, subscription: str) -> None:
-    """Show what SUBSCRIPTION has not settled, by partition.
+    """Show the backlog of SUBSCRIPTION by partition.
 
-    Without it, all subscriptions of TOPIC, a line each. The backlog is what nobody holds, delayed
-    records included; `oldest ms` is the age of the oldest record that is not settled.
+    Without SUBSCRIPTION, show totals for each subscription of TOPIC. The backlog includes delayed
+    records and excludes leased ones. `oldest ms` is the age of the oldest unsettled record.
     """
 
     async def work(client: Client) -> list[pb.DescribeSubscriptionResponse]:

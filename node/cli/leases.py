@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from node.cli.groups import CommandGroup
 from node.cli.output import Output, as_dict
 from node.cli.session import parse_place, run, settings_of
 from node.cli.subscriptions import subscription_arguments
@@ -24,9 +25,9 @@ _COLUMNS = (
 _RANGES_SHOWN_MAX = 5
 
 
-@click.group("lease")
+@click.group("lease", cls=CommandGroup)
 def command() -> None:
-    """Show what consumers hold, and release it."""
+    """List and release leases."""
 
 
 @command.command("list")
@@ -37,9 +38,9 @@ def command() -> None:
 def list_leases(
     ctx: click.Context, topic: str, subscription: str, partition: int | None, session_id: str
 ) -> None:
-    """List what consumers of a queue subscription hold, by partition.
+    """List the leases of a queue subscription by partition.
 
-    A lease without an end lasts as long as its session.
+    A lease without an expiry lasts until its session ends.
     """
 
     async def work(client: Client) -> list[pb.LeaseInfo]:
@@ -56,15 +57,15 @@ def list_leases(
 @command.command("release")
 @subscription_arguments
 @click.argument("leases", nargs=-1, metavar="[PARTITION:LEASE]...")
-@click.option("--session", "session_id", default="", help="Release all that this session holds.")
+@click.option("--session", "session_id", default="", help="Release all leases of this session.")
 @click.pass_context
 def release(
     ctx: click.Context, topic: str, subscription: str, leases: tuple[str, ...], session_id: str
 ) -> None:
-    """Take leases from their consumers; others get the records at once.
+    """Release leases for immediate redelivery.
 
-    That is no failed attempt. What a consumer does with them meanwhile is not stopped: it learns
-    only when it settles them that they are not its own any more.
+    This does not count as a failed attempt. The previous consumer is not interrupted; it detects
+    the lost lease when it settles the records.
     """
     if not leases and not session_id:
         raise click.UsageError("give leases as PARTITION:LEASE, or --session")

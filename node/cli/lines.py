@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
 import os
 import stat
 import sys
@@ -10,16 +11,27 @@ from collections.abc import AsyncIterator
 from typing import BinaryIO
 
 from node.cli import failures
+from node.cli.text_encoding import as_utf8
 
 LINE_BYTES_MAX = 16 << 20  # a larger record no topic takes
+_JSON_LINE_BYTES_MAX = 7 * LINE_BYTES_MAX  # JSON escapes a control character as six bytes.
 _CHUNK_BYTES = 1 << 16
 
 
-def lines(path: str) -> AsyncIterator[bytes]:
-    """Without their ends; what comes after the last end too, if it is not empty. "-" = standard
-    input, whose lines come as soon as they are written. Raises CommandFailed: at once when there is
-    no such file, later when a line cannot be read."""
-    return _split(_chunks_of_input() if path == "-" else _chunks_of_file(_opened(path)))
+def lines(
+    path: str, input_format: str = "text", encoding: str | None = None
+) -> AsyncIterator[bytes]:
+    """Returns the lines of a file, or of standard input for "-", without their line endings.
+
+    Raw input is only split at LF. Other input is converted to UTF-8 without byte order marks, and
+    its lines end in LF or CRLF, or in CR if there is no LF. Raises CommandFailed immediately if
+    the file cannot be opened, and during iteration if a line cannot be read.
+    """
+    chunks = _chunks_of_input() if path == "-" else _chunks_of_file(_opened(path))
+    if input_format == "raw":
+        return _split(chunks, LINE_BYTES_MAX, is_raw=True)
+    bytes_max = _JSON_LINE_BYTES_MAX if input_format == "jsonl" else LINE_BYTES_MAX
+    return _split(_with_lf_endings(as_utf8(chunks, encoding)), bytes_max, is_raw=False)
 
 
 def _opened(path: str) -> BinaryIO:
@@ -31,16 +43,35 @@ def _opened(path: str) -> BinaryIO:
         ) from error
 
 
-async def _split(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    rest = b""
+async def _with_lf_endings(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Converts CR to LF if the input has no LF within the maximum length of a line."""
+    start = bytearray()
     async for chunk in chunks:
-        *whole, rest = (rest + chunk).split(b"\n")
-        for line in whole:
-            yield line.removesuffix(b"\r")
-        if len(rest) > LINE_BYTES_MAX:
-            raise failures.CommandFailed("RECORD_TOO_LARGE", f"more than {LINE_BYTES_MAX} bytes")
-    if rest:
-        yield rest.removesuffix(b"\r")
+        start += chunk
+        if b"\n" in chunk or len(start) > LINE_BYTES_MAX:
+            break
+    uses_cr = b"\n" not in start and b"\r" in start
+    yield bytes(start.replace(b"\r", b"\n") if uses_cr else start)
+    async for chunk in chunks:
+        yield chunk.replace(b"\r", b"\n") if uses_cr else chunk
+
+
+async def _split(
+    chunks: AsyncIterator[bytes], bytes_max: int, *, is_raw: bool
+) -> AsyncIterator[bytes]:
+    # Any line can begin with a byte order mark, because files may have been concatenated.
+    prefix, suffix = (b"", b"") if is_raw else (codecs.BOM_UTF8, b"\r")
+    rest = bytearray()
+    async for chunk in chunks:
+        rest += chunk
+        if b"\n" in chunk:
+            *whole, rest[:] = bytes(rest).split(b"\n")
+            for line in whole:
+                yield line.removeprefix(prefix).removesuffix(suffix)
+        if len(rest) > bytes_max:
+            raise failures.CommandFailed("RECORD_TOO_LARGE", f"more than {bytes_max} bytes")
+    if last := bytes(rest).removeprefix(prefix):
+        yield last.removesuffix(suffix)
 
 
 async def _chunks_of_file(file: BinaryIO) -> AsyncIterator[bytes]:

@@ -39,14 +39,14 @@ from node.local_node import NodeEnded
 @click.option(
     "--base-dir",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Where data and logs are kept. Default: a temporary folder, deleted at the end.",
+    help="Directory for data and logs. Default: a temporary directory, deleted on exit.",
 )
 @click.option(
     "--set", "settings", multiple=True, metavar="NAME=VALUE", help="A setting for all nodes."
 )
-@click.option("--control", is_flag=True, help="Take commands from standard input.")
+@click.option("--control", is_flag=True, help="Read control commands from standard input.")
 def command(nodes: int, base_dir: Path | None, settings: tuple[str, ...], control: bool) -> None:
-    """A cluster of NODES node processes on this machine; Ctrl-C ends it."""
+    """Run a local cluster on free ports until interrupted."""
     pairs = dict(setting.partition("=")[::2] for setting in settings)
     try:
         uvloop.run(_run(LocalCluster(nodes, base_dir=base_dir, settings=pairs), control=control))

@@ -21,7 +21,7 @@ wait_option = click.option(
     "--wait/--no-wait",
     default=True,
     show_default=True,
-    help="Return when the operation has ended. Ctrl-C ends the waiting, not the operation.",
+    help="Wait for the operation to finish. Ctrl-C stops waiting but does not cancel it.",
 )
 
 

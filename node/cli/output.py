@@ -22,7 +22,8 @@ from rich.console import Console
 from rich.table import Table
 
 from quorumq.consumed import ConsumedRecord
-from quorumq.records import Record
+from quorumq.records import Header, Record
+from quorumq.v1 import records_pb2
 
 T = TypeVar("T")
 
@@ -67,15 +68,33 @@ def record_dict(record: Record | ConsumedRecord) -> dict[str, Any]:
         "offset": record.offset,
         "key": record.key,
         "value": record.value,
-        "headers": [{"name": header.name, "value": header.value} for header in record.headers],
+        "headers": [_header_dict(header) for header in record.headers],
         "subject": record.subject,
         "priority": record.priority,
         "timestamp_ms": record.timestamp_ms,
         "append_time_ms": record.append_time_ms,
     }
+    for name in ("dedup_id", "deliver_at_ms", "expires_at_ms"):
+        if value := getattr(record, name):
+            out[name] = value
     if isinstance(record, ConsumedRecord):
         out["delivery_count"] = record.delivery_count
         out["failed_attempts"] = record.failed_attempts
+    return out
+
+
+def _header_dict(header: Header) -> dict[str, Any]:
+    """Includes the type only if the JSON value does not imply it."""
+    value = header.value
+    out: dict[str, Any] = {"name": header.name, "value": value}
+    if (
+        isinstance(value, bytes)
+        or (isinstance(value, float) and not isfinite(value))
+        or (value is None and header.type)
+        or header.type == records_pb2.HEADER_TYPE_TIMESTAMP_MS
+    ):
+        kind = header.type or records_pb2.HEADER_TYPE_BYTES
+        out["type"] = enum_name(records_pb2.HeaderType.DESCRIPTOR, kind)
     return out
 
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import sys
 import time
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -15,13 +16,17 @@ import click
 
 from cluster.tasks import TaskGroup
 from node.cli import failures
+from node.cli.completion import complete_topic
 from node.cli.lines import lines
-from node.cli.numbers import FiniteRange
+from node.cli.numbers import FiniteRange, Milliseconds
 from node.cli.output import Output, shown_bytes
+from node.cli.produce_input import JsonLineSender, ProduceSettings, TextLineSender, parse_separator
 from node.cli.session import failed, options, parse_pairs, run, settings_of
-from quorumq import Client, Producer, RecordOptions
+from node.cli.text_encoding import check_encoding
+from quorumq import Client, Producer, RecordFuture, RecordOptions
 from quorumq.batching import Batch
-from quorumq.errors import BufferFull, QuorumqError
+from quorumq.errors import BufferFull, QuorumqError, from_message
+from quorumq.v1.records_pb2 import FEATURE_DEDUP_ID
 
 _READY_EVERY = 256  # records; lets answers be read and waits for room in the buffer
 _PROGRESS_S = 0.5
@@ -29,48 +34,33 @@ _LAST_ANSWERS_S = 1.0  # for what is under way when a line has failed
 _AHEAD_S = 0.002  # how far ahead of its rate a producer may be: timers are not exact
 
 
-@dataclass(frozen=True, slots=True)
-class Wanted:
-    """What every record has, and how they are sent."""
-
-    key: bytes | None
-    key_separator: bytes | None
-    headers: list[tuple[str, str]]
-    options: RecordOptions | None  # None = the defaults, which cost no time per record
-    partition: int | None
-    rate: float | None
-    compression: str | None
-    shows_progress: bool
-
-    def keyed(self, line: bytes) -> tuple[bytes | None, bytes]:
-        """Key and value of a line."""
-        if self.key_separator is None:
-            return self.key, line
-        before, separator, after = line.partition(self.key_separator)
-        return (before, after) if separator else (self.key, line)
-
-
 class Sent:
     """Lines that were sent, and which of them are stored. Those of a batch are, or are not, as a
     whole."""
 
     def __init__(self) -> None:
-        self.records = self.value_bytes = 0
-        self._open: dict[Batch, int] = {}  # not known to be stored: how many lines were before
+        self.records = self.value_bytes = self.duplicates = 0
+        self.line_number = 1  # This is the next line. Blank JSON lines are not records.
+        # For each unconfirmed batch: the number of records before it, and its first line.
+        self._open: dict[Batch, tuple[int, int]] = {}
         self.failure: QuorumqError | None = None  # why the first batch that failed did
         self._failed = asyncio.Event()
 
     def add(self, batch: Batch, value_bytes: int) -> None:
         if batch.count == 1:  # it begins with this line
-            self._open[batch] = self.records
+            self._open[batch] = (self.records, self.line_number)
             batch.waiters.append(partial(self._resolved, batch))
         self.records += 1
+        self.line_number += 1
         self.value_bytes += value_bytes
 
     def _resolved(self, batch: Batch) -> None:
         error = batch.first_error()
         if error is None:
             del self._open[batch]
+            if batch.features & 1 << FEATURE_DEDUP_ID:
+                results = (RecordFuture(batch, index).result() for index in range(batch.count))
+                self.duplicates += sum(result.duplicate for result in results)
         elif self.failure is None:
             self.failure = error
             self._failed.set()
@@ -86,14 +76,14 @@ class Sent:
         error = self.failure or error
         failure = failed(error, changes=True) if isinstance(error, QuorumqError) else error
         missing = {b: before for b, before in self._open.items() if not b.is_stored}
-        before = min(missing.values(), default=self.records)
+        before, line_number = min(missing.values(), default=(self.records, self.line_number))
         behind = self.records - before - sum(batch.count for batch in missing)
         in_doubt = sum(
             batch.count
             for batch in missing
             if (why := batch.first_error()) is not None and not why.outcome_known
         )
-        text = f"line {before + 1}: {failure.message}; {before} before it are stored"
+        text = f"line {line_number}: {failure.message}; {before} before it are stored"
         if behind:
             text += f", and {behind} behind it"
         if in_doubt:
@@ -106,11 +96,37 @@ class Sent:
         return failures.CommandFailed(failure.reason, text, exit_code=code)
 
 
+_input = options(
+    click.option(
+        "--input",
+        "input_format",
+        type=click.Choice(["text", "raw", "jsonl"]),
+        default="text",
+        show_default=True,
+        help="text: detect line endings and byte order marks. raw: split at LF and keep all other"
+        " bytes. jsonl: records as printed by `quorumq read -o jsonl`.",
+    ),
+    click.option(
+        "--encoding",
+        callback=check_encoding,
+        help="Convert input that has no byte order mark from this encoding to UTF-8.",
+    ),
+    click.option(
+        "--keep-partitions",
+        is_flag=True,
+        help="With --input jsonl, use each record's partition field even if it has a key.",
+    ),
+    click.option(
+        "--drop-reserved-headers",
+        is_flag=True,
+        help="With --input jsonl, omit the quorumq-* headers of dead letters instead of failing.",
+    ),
+)
 _delivery = options(
     click.option(
         "--subject",
         default="",
-        help="Subject of all records: words with dots between them, for filters of subscriptions.",
+        help="Dot-separated subject for all records, used by subscription filters.",
     ),
     click.option(
         "--priority",
@@ -121,26 +137,37 @@ _delivery = options(
     ),
     click.option(
         "--delay-ms",
-        type=click.IntRange(0),
-        help="Queues deliver the records this long after they are stored, not before.",
+        "--delay",
+        type=Milliseconds(0),
+        help="Delay before queues deliver each record, in milliseconds or with a unit (30s).",
     ),
     click.option(
         "--ttl-ms",
-        type=click.IntRange(1),
-        help="Queues deliver the records within this time after they are stored, or not at all.",
+        "--ttl",
+        type=Milliseconds(1),
+        help="Time to live, in milliseconds or with a unit (1h). Queues do not deliver expired"
+        " records.",
     ),
 )
 
 
 @click.command("produce")
-@click.argument("topic")
-@click.argument("file", default="-")
+@click.argument("topic", shell_complete=complete_topic)
+@click.argument("file", default="-", type=click.Path(allow_dash=True, readable=False))
+@_input
 @click.option("--key", help="Key of all records. Default: none.")
 @click.option(
-    "--key-separator", metavar="TEXT", help="Text between the key and the value in each line."
+    "--key-separator",
+    metavar="TEXT",
+    help="Split each line into key and value at the first occurrence of TEXT. Accepts escapes"
+    " such as \\t and \\x1f.",
 )
 @click.option(
-    "--header", "headers", multiple=True, metavar="NAME=VALUE", help="Header of all records."
+    "--header",
+    "headers",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Add a header to all records. Can be repeated.",
 )
 @_delivery
 @click.option(
@@ -168,50 +195,35 @@ def command(
     key: str | None,
     key_separator: str | None,
     headers: tuple[str, ...],
-    partition: int | None,
-    rate: float | None,
-    compression: str | None,
     progress: bool | None,
-    **delivery: Any,
+    **given: Any,
 ) -> None:
-    """Produce the lines of FILE, or of standard input, to TOPIC.
+    """Produce each line of FILE, or of standard input, as a record of TOPIC.
 
-    Each line is stored once, in order within its partition, however often it has to be sent.
-    Returns when all of them are acknowledged, with what was sent. The first line that cannot be
-    stored ends it. The error names that line, and tells how many others are stored.
+    Each line is stored once and in order within its partition, even after retries. The command
+    prints a summary when all lines are acknowledged. It stops at the first line that cannot be
+    stored, and reports that line and the number of stored lines.
+
+    With --input jsonl, options override the fields of each record, and --header adds headers.
     """
-    if key_separator == "":
-        raise click.UsageError("--key-separator is empty")
-    wanted = Wanted(
-        key=None if key is None else key.encode(),
-        key_separator=None if key_separator is None else key_separator.encode(),
+    delivery = RecordOptions(
+        **{name: given.pop(name) for name in ("subject", "priority", "delay_ms", "ttl_ms")}
+    )
+    # --delay-ms 0 has an effect only on JSON records, whose delivery time it clears.
+    has_options = any(delivery) or given["input_format"] == "jsonl"
+    wanted = ProduceSettings(
+        key=None if key is None else os.fsencode(key),
+        key_separator=None if key_separator is None else parse_separator(key_separator),
         headers=parse_pairs(headers, option="--header"),
-        options=RecordOptions(**delivery) if any(delivery.values()) else None,
-        partition=partition,
-        rate=rate,
-        compression=compression,
+        options=delivery if has_options else None,
         shows_progress=sys.stderr.isatty() if progress is None else progress,
+        **given,
     )
     timeout_ms = int(settings_of(ctx).timeout_s * 1000)
 
-    async def work(client: Client) -> tuple[Sent, float]:
-        began = time.monotonic()
-        producer = client.producer(
-            topic,
-            compression=wanted.compression,
-            delivery_timeout_ms=timeout_ms,
-            open_timeout_ms=timeout_ms,
-        )
-        try:
-            await producer.start()
-        except QuorumqError as error:
-            failure = failed(error, changes=False)
-            failure.message += "; no line was sent"
-            raise failure from error
-        async with producer:
-            return await produce_lines(producer, file, wanted), time.monotonic() - began
-
-    sent, seconds = run(ctx, work, changes=True)
+    sent, seconds = run(
+        ctx, lambda client: _produce(client, topic, file, wanted, timeout_ms), changes=True
+    )
     shown = {
         "topic": topic,
         "records": sent.records,
@@ -222,9 +234,35 @@ def command(
     Output(settings_of(ctx).output).one(shown)
 
 
-async def produce_lines(producer: Producer, file: str, wanted: Wanted) -> Sent:
+async def _produce(
+    client: Client, topic: str, file: str, wanted: ProduceSettings, timeout_ms: int
+) -> tuple[Sent, float]:
+    """Returns what was sent and the elapsed time in seconds."""
+    began = time.monotonic()
+    producer = client.producer(
+        topic,
+        compression=wanted.compression,
+        delivery_timeout_ms=timeout_ms,
+        open_timeout_ms=timeout_ms,
+    )
+    try:
+        if wanted.input_format == "jsonl":
+            (metadata,) = (await client.admin.metadata(topic)).topics
+            if metadata.HasField("error"):
+                raise from_message(metadata.error)
+            wanted = replace(wanted, topic_partitions=len(metadata.partitions))
+        await producer.start()
+    except QuorumqError as error:
+        failure = failed(error, changes=False)
+        failure.message += "; no line was sent"
+        raise failure from error
+    async with producer:
+        return await produce_lines(producer, file, wanted), time.monotonic() - began
+
+
+async def produce_lines(producer: Producer, file: str, wanted: ProduceSettings) -> Sent:
     """Raises CommandFailed."""
-    sent, given = Sent(), lines(file)
+    sent, given = Sent(), lines(file, wanted.input_format, wanted.encoding)
     try:
         async with TaskGroup("produce") as tasks:
             tasks.start(sent.fail(), name="failures")  # also while no line comes
@@ -237,31 +275,40 @@ async def produce_lines(producer: Producer, file: str, wanted: Wanted) -> Sent:
                 await producer.flush()
         producer.abort()
         raise sent.ended_by(error) from error
+    if sent.duplicates:
+        failures.warn(
+            f"{sent.duplicates} of {sent.records} records had a dedup_id that was already stored,"
+            " and were not stored again"
+        )
     return sent
 
 
 async def _send(
-    producer: Producer, given: AsyncIterator[bytes], wanted: Wanted, sent: Sent
+    producer: Producer, given: AsyncIterator[bytes], wanted: ProduceSettings, sent: Sent
 ) -> None:
     loop = asyncio.get_running_loop()
     began, shown_at = loop.time(), 0.0
-    send = partial(
-        producer.send, headers=wanted.headers, partition=wanted.partition, options=wanted.options
-    )
+    is_jsonl = wanted.input_format == "jsonl"
+    send = (JsonLineSender if is_jsonl else TextLineSender)(producer, wanted).send
     async for line in given:
+        if is_jsonl and not line.strip():
+            sent.line_number += 1
+            continue
         if wanted.rate is not None:
             ahead_s = began + sent.records / wanted.rate - loop.time()
             if ahead_s > _AHEAD_S:
                 await asyncio.sleep(ahead_s)
         if sent.records % _READY_EVERY == 0:
             await producer.ready()
-        key, value = wanted.keyed(line)
-        try:
-            future = send(value, key=key)
-        except BufferFull:
-            await producer.ready()
-            future = send(value, key=key)
-        sent.add(future.batch, len(value))
+        while True:
+            try:
+                future, value_bytes = await send(line, sent.line_number)
+                break
+            except BufferFull:
+                await producer.ready()
+            except (ValueError, TypeError) as error:
+                raise failures.bad_input(str(error)) from error
+        sent.add(future.batch, value_bytes)
         if wanted.shows_progress and loop.time() - shown_at >= _PROGRESS_S:
             shown_at = loop.time()
             _progress(sent, shown_at - began)

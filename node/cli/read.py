@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
@@ -9,8 +10,10 @@ from datetime import datetime
 import click
 
 from node.cli import failures
+from node.cli.completion import complete_topic
 from node.cli.output import ItemPrinter, json_line, record_dict, shown
 from node.cli.session import failed, run, settings_of
+from node.config_values import ValueRefused, parse_duration_ms
 from quorumq import Client, ConsumedRecord, Record, Start, Time
 from quorumq.errors import Corrupt, RecordTooLarge
 
@@ -26,11 +29,18 @@ def parse_start(ctx: click.Context, param: click.Parameter, value: str) -> Start
             return "latest"
     if value.isdecimal():
         return int(value)
+    # A unit is required, because -10 could also mean the last ten records.
+    if value.startswith(("-", "now-")) and value[-1].isalpha():
+        try:
+            age_ms = parse_duration_ms(0)(value.partition("-")[2])
+        except ValueRefused as error:
+            raise click.BadParameter(str(error), ctx, param) from None
+        return Time(max(0, int(time.time() * 1000) - age_ms))
     try:
         moment = datetime.fromisoformat(value).timestamp()
     except ValueError:
         raise click.BadParameter(
-            f"{value!r} is none of: earliest, latest, an offset, a time such as"
+            f"{value!r} is none of: earliest, latest, an offset, a time such as -1h,"
             " 2026-01-31T12:00 (local) or 2026-01-31T12:00Z",
             ctx,
             param,
@@ -54,7 +64,7 @@ def one_start_for_all(partitions: Sequence[int]) -> Iterator[None]:
 
 
 @click.command("read")
-@click.argument("topic")
+@click.argument("topic", shell_complete=complete_topic)
 @click.option(
     "--from",
     "start",
@@ -62,19 +72,22 @@ def one_start_for_all(partitions: Sequence[int]) -> Iterator[None]:
     default="earliest",
     show_default=True,
     metavar="START",
-    help="Where to begin: earliest, latest, an offset, or a time (ISO 8601).",
+    help="Start position: earliest, latest, an offset, an ISO 8601 time, or a relative time"
+    " such as -1h.",
 )
 @click.option(
     "--partition",
     "partitions",
     type=click.IntRange(0),
     multiple=True,
-    help="Read only this partition. May be given several times.",
+    help="Read only this partition. Can be repeated.",
 )
 @click.option("--follow", is_flag=True, help="Wait for new records at the end.")
-@click.option("--count", type=click.IntRange(1), help="End after this many records.")
+@click.option("--count", type=click.IntRange(1), help="Exit after this many records.")
 @click.option(
-    "--by-created", is_flag=True, help="Compare a start time with the records' own timestamps."
+    "--by-created",
+    is_flag=True,
+    help="Compare the start time with producer timestamps instead of append times.",
 )
 @click.option("--value", "value_only", is_flag=True, help="Print only the values, one per line.")
 @click.pass_context
@@ -89,11 +102,10 @@ def command(
     by_created: bool,
     value_only: bool,
 ) -> None:
-    """Read records of TOPIC, by default all there are.
+    """Read records from TOPIC, by default from beginning to end.
 
-    The table form is a line a record: partition:offset, key, value, with tabs between them. A
-    record that cannot be read is told on standard error, and the rest is read all the same; the
-    exit code is then not 0.
+    The table format prints one line per record: partition:offset, key and value, separated by tabs.
+    Unreadable records are reported on standard error and skipped, and the exit code is nonzero.
     """
     settings = settings_of(ctx)
     printer = Printer(VALUE if value_only else settings.output)

@@ -8,6 +8,8 @@ from typing import Any
 import click
 
 from node.cli import failures
+from node.cli.completion import complete_topic
+from node.cli.groups import CommandGroup
 from node.cli.output import Output, as_dict, record_dict, shown_time
 from node.cli.session import parse_place, run, settings_of
 from node.cli.subscriptions import subscription_arguments
@@ -39,13 +41,13 @@ _CANCEL_COLUMNS = (
 )
 
 
-@click.group("record")
+@click.group("record", cls=CommandGroup)
 def command() -> None:
-    """Show records, or take them out of a queue subscription."""
+    """Inspect and cancel records."""
 
 
 @command.command("get")
-@click.argument("topic")
+@click.argument("topic", shell_complete=complete_topic)
 @click.argument("partition", type=click.IntRange(0))
 @click.argument("offset", type=click.IntRange(0))
 @click.option("--value", "value_only", is_flag=True, help="Print only the bytes of the value.")
@@ -73,7 +75,7 @@ def get(ctx: click.Context, topic: str, partition: int, offset: int, value_only:
     "states",
     type=click.Choice(list(_STATES)),
     multiple=True,
-    help="Show only records in this state. May be given several times.",
+    help="Show only records in this state. Can be repeated.",
 )
 @click.option("--key", help="Show only records with this key.")
 @click.option("--header", metavar="NAME[=VALUE]", help="Show only records with this header.")
@@ -96,10 +98,10 @@ def browse(
     header: str | None,
     count: int,
 ) -> None:
-    """Show records that a queue subscription has not settled; nothing is delivered by that.
+    """List a queue's unsettled records without consuming them.
 
-    waiting: for a consumer. leased: held by one. delayed: for a retry or its time. dead-lettering:
-    on the way to the dead-letter topic; what is there is shown by `quorumq read`.
+    A record is waiting (ready for a consumer), leased (held by a consumer), delayed (scheduled for
+    later delivery or a retry) or dead-lettering (being moved to the dead-letter topic).
     """
     name, equals, value = (header or "").partition("=")
     if header is not None and not name:
@@ -144,10 +146,10 @@ def cancel(
     places: tuple[str, ...],
     dedup_ids: tuple[str, ...],
 ) -> int:
-    """Take records out of a queue subscription: nobody gets them, or gets them again.
+    """Cancel delivery of records in a queue subscription.
 
-    They stay in the topic, for other subscriptions and readers. What a consumer does with one
-    meanwhile is not stopped. The exit code is 3 when one was not found.
+    The records remain in the topic for other subscriptions and readers. A consumer that is already
+    processing one is not interrupted. The exit code is 3 if a record was not found.
     """
     if not places and not dedup_ids:
         raise click.UsageError("give records as PARTITION:OFFSET, or --dedup-id")

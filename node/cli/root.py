@@ -7,6 +7,7 @@ none for gRPC.
 from __future__ import annotations
 
 import contextlib
+import difflib
 import importlib
 import os
 import sys
@@ -15,27 +16,32 @@ from typing import Any
 import click
 
 from node.cli import failures, standard_streams
-from node.cli.global_options import GlobalOptions
-from node.cli.numbers import FiniteRange
+from node.cli.global_options import add_global_options, global_options
+from node.cli.groups import CommandGroup
 
 COMMANDS = {
     "serve": ("node.cli.serve", "Run a node."),
+    "dev": ("node.cli.dev", "Run a local development cluster."),
     "topic": ("node.cli.topics", "Create, list, describe, alter and delete topics."),
     "produce": ("node.cli.produce", "Produce the lines of a file or of standard input."),
-    "read": ("node.cli.read", "Read records of a topic."),
-    "consume": ("node.cli.consume", "Consume records of a subscription."),
-    "record": ("node.cli.record", "Show records, or cancel them."),
-    "subscription": ("node.cli.subscriptions", "Create, list, move and delete subscriptions."),
-    "dlq": ("node.cli.dlq", "Show dead letters, give them back, or delete them."),
-    "top": ("node.cli.top", "Show what goes in and out, as it happens."),
-    "lag": ("node.cli.lag", "Show what subscriptions have not settled."),
-    "lease": ("node.cli.leases", "Show what consumers hold, and release it."),
-    "session": ("node.cli.consumer_sessions", "Show consumers, and end their sessions."),
-    "cluster": ("node.cli.cluster", "Show and change the cluster."),
+    "read": ("node.cli.read", "Read records from a topic."),
+    "consume": ("node.cli.consume", "Consume records from a subscription."),
+    "record": ("node.cli.record", "Inspect and cancel records."),
+    "subscription": ("node.cli.subscriptions", "Create, inspect and manage subscriptions."),
+    "dlq": ("node.cli.dlq", "List, redrive and purge dead letters."),
+    "top": ("node.cli.top", "Show live throughput and backlog."),
+    "lag": ("node.cli.lag", "Show the backlog of subscriptions."),
+    "lease": ("node.cli.leases", "List and release leases."),
+    "session": ("node.cli.consumer_sessions", "List and terminate consumer sessions."),
+    "cluster": ("node.cli.cluster", "Inspect and administer the cluster."),
+    "bench": ("node.cli.bench", "Measure the throughput and latency of a cluster."),
+    "completion": ("node.cli.completion", "Print a shell completion script."),
 }
+# These commands connect to no cluster, so they would silently ignore the global options.
+_LOCAL_COMMANDS = ("serve", "dev", "migrate", "completion")
 
 
-class LazyCommands(click.Group):
+class LazyCommands(CommandGroup):
     """Each module has its command as `command`."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -46,60 +52,41 @@ class LazyCommands(click.Group):
             return None
         command = importlib.import_module(COMMANDS[cmd_name][0]).command
         assert isinstance(command, click.Command)
+        if cmd_name not in _LOCAL_COMMANDS:
+            add_global_options(command)
         return command
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        try:
-            return super().resolve_command(ctx, args)
-        except click.NoSuchCommand as error:  # click knows no names to suggest
-            raise click.NoSuchCommand(error.command_name, possibilities=COMMANDS, ctx=ctx) from None
+        name = args[0]
+        if name not in COMMANDS and not name.startswith("-") and not ctx.resilient_parsing:
+            # click cannot suggest commands that are not loaded yet.
+            similar = " or ".join(map(repr, sorted(difflib.get_close_matches(name, COMMANDS))))
+            suggestion = f" Did you mean {similar}?" if similar else ""
+            ctx.fail(f"No such command {name!r}.{suggestion}")
+        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
             formatter.write_dl([(name, text) for name, (_, text) in COMMANDS.items()])
 
 
-@click.group(cls=LazyCommands, context_settings={"help_option_names": ["-h", "--help"]})
-@click.option(
-    "--server",
-    "servers",
-    metavar="HOST:PORT,...",
-    envvar="QUORUMQ_SERVERS",
-    default="127.0.0.1:9400",
-    show_default=True,
-    show_envvar=True,
-    help="Nodes to connect to. One that answers is enough.",
-)
-@click.option(
-    "-o",
-    "--output",
-    type=click.Choice(["table", "json", "jsonl"]),
-    default="table",
-    show_default=True,
-    help="table for people, json for one document, jsonl for one line per item.",
-)
-@click.option(
-    "--timeout",
-    "timeout_s",
-    type=FiniteRange(min=0, min_open=True),
-    default=30.0,
-    show_default=True,
-    metavar="SECONDS",
-    help="Longest time that a request may take.",
+@click.group(
+    cls=LazyCommands,
+    params=global_options(),
+    context_settings={"help_option_names": ["-h", "--help"]},
 )
 @click.version_option(package_name="quorumq-server", prog_name="quorumq")
-@click.pass_context
-def cli(ctx: click.Context, servers: str, output: str, timeout_s: float) -> None:
+def cli() -> None:
     """quorumq, a replicated message broker.
 
-    The options below stand before the command: quorumq -o json topic list.
+    --server, --output and --timeout are accepted before or after the command name. Durations and
+    sizes accept units, such as 30s, 7d, 64KiB and 1GB.
 
-    Errors are one line on standard error, `error: REASON: message`. Exit codes: 0 done, 2 usage, 3
-    not found, 4 refused, 5 unavailable or timed out, 6 outcome unknown, 1 any other failure.
+    Errors are written to standard error as `error: REASON: message`. Exit codes: 0 success, 2 usage
+    error, 3 not found, 4 rejected, 5 unavailable or timed out, 6 outcome unknown, 1 other failure.
     """
-    ctx.obj = GlobalOptions(servers=servers, output=output, timeout_s=timeout_s)
 
 
 def run(arguments: list[str] | None = None) -> int:
@@ -121,9 +108,6 @@ def run(arguments: list[str] | None = None) -> int:
         return failures.INTERRUPTED
     except click.exceptions.Exit as error:
         return error.exit_code
-    except click.exceptions.NoArgsIsHelpError as error:  # `quorumq topic`: which one is there?
-        error.show()
-        return failures.USAGE
     except click.ClickException as error:
         failures.tell("USAGE", _usage_error(error))
         return failures.USAGE
@@ -138,13 +122,7 @@ def _usage_error(error: click.ClickException) -> str:
     context = error.ctx if isinstance(error, click.UsageError) else None
     if context is None:
         return error.format_message()
-    path = context.command_path
-    if isinstance(error, click.NoSuchOption) and context.parent:
-        name = error.option_name
-        if any(name in option.opts for option in cli.params):
-            _, _, command = path.partition(" ")
-            return f"{name} stands before the command, as in quorumq {name} ... {command}"
-    return f"{error.format_message()} (see {path} --help)"
+    return f"{error.format_message()} (see {context.command_path} --help)"
 
 
 def main() -> None:

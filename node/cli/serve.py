@@ -20,6 +20,18 @@ from node.observability import logs
 # Set by node/local_cluster.py to its own process id: the node then dies with it.
 PARENT_VARIABLE = "QUORUMQ_LAUNCHER_PID"
 _PR_SET_PDEATHSIG = 1
+_METAVARS = {
+    "ms": "DURATION",
+    "bytes": "SIZE",
+    "listen": "HOST:PORT",
+    "advertise": "HOST:PORT",
+    "max": "INTEGER",
+}
+
+
+def _metavar(name: str) -> str:
+    words = name.split("_")
+    return next((_METAVARS[word] for word in words if word in _METAVARS), words[-1].upper())
 
 
 def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -28,7 +40,7 @@ def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
         command = click.option(
             config.flag_of(setting.name),
             setting.name,
-            metavar=setting.name.rpartition("_")[2].upper(),
+            metavar=_metavar(setting.name),
             help=f"{setting.metadata['meaning']} [{config.shown_default(setting)}]".replace(
                 "`", ""
             ),
@@ -43,17 +55,18 @@ def _with_settings(command: Callable[..., Any]) -> Callable[..., Any]:
     type=click.Path(dir_okay=False, path_type=Path),
     envvar="QUORUMQ_CONFIG",
     show_envvar=True,
-    help="TOML file of settings; flags and QUORUMQ_* variables win over it.",
+    help="TOML configuration file. Flags and QUORUMQ_* variables take precedence.",
 )
 @_with_settings
 def command(config_file: Path | None, **flags: str | None) -> int:
     """Run a node until SIGTERM or SIGINT.
 
-    It then hands its leaderships over, ends its calls and stops; a second signal stops it at once.
+    On the first signal, the node transfers leadership, finishes its requests and exits. A second
+    signal stops it immediately.
 
-    Exit codes: 0 stopped by a signal, 2 contradictory settings, 10 port in use, 11 data folder of
-    another node or cluster or of one that is gone, 12 of a newer version, 13 no disk room, 14 data
-    folder in use, 15 data folder unusable, 16 storage failed while running, 1 anything else.
+    Exit codes: 0 stopped by a signal, 2 invalid configuration, 10 port in use, 11 data directory of
+    another or removed node or of another cluster, 12 unsupported data format, 13 disk full, 14 data
+    directory in use, 15 data directory unusable, 16 storage failure while running, 1 other failure.
     """
     try:
         settings = config.load(flags, os.environ, config_file)

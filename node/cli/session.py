@@ -42,7 +42,9 @@ def run(ctx: click.Context, work: Callable[[Client], Awaitable[T]], *, changes: 
             client = await connect(settings.servers, timeout_ms=timeout_ms)
         except Unavailable as error:
             where = "--server or QUORUMQ_SERVERS names the nodes to connect to"
-            raise failures.CommandFailed(error.reason, f"{error.message}. {where}") from error
+            has_hint = "QUORUMQ_SERVERS" in error.message
+            message = error.message if has_hint else f"{error.message}. {where}"
+            raise failures.CommandFailed(error.reason, message) from error
         async with client:
             client.admin.timeout_ms = int(settings.timeout_s * 1000)
             with _ended_by_sigterm():

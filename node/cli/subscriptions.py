@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from typing import Any, Literal
 
 import click
 
 from node.cli import failures
+from node.cli.completion import complete_subscription, complete_topic
 from node.cli.configs import changes_given, config_option, settings_given
+from node.cli.groups import CommandGroup
+from node.cli.numbers import Milliseconds
 from node.cli.output import Output, as_dict, shown_time
 from node.cli.read import one_start_for_all, parse_start
 from node.cli.session import confirm, options, run, settings_of, yes_option
@@ -35,18 +39,33 @@ PARTITION_COLUMNS = (
     ("error", "error"),
 )
 
-subscription_arguments = options(click.argument("topic"), click.argument("subscription"))
+subscription_arguments = options(
+    click.argument("topic", shell_complete=complete_topic),
+    click.argument("subscription", shell_complete=complete_subscription),
+)
 _with_settings = options(
-    click.option("--lease-ms", type=int, help="Length of a lease. 0 = as long as the session."),
+    click.option(
+        "--lease-ms",
+        "--lease",
+        type=Milliseconds(0),
+        help="Lease duration, in milliseconds or with a unit (30s). 0 means until the session"
+        " ends.",
+    ),
     click.option(
         "--failed-attempts-max",
         type=int,
-        help="A record that failed this often is given up. It goes to the dead-letter topic, and is"
-        " dropped if there is none. 0 = never. Default: 20 with a dead-letter topic, else 0.",
+        help="Failed attempts after which a record is dead-lettered, or discarded if there is no"
+        " dead-letter topic. 0 means unlimited. Default: 20 with a dead-letter topic,"
+        " otherwise 0.",
     ),
-    click.option("--dead-letter-topic", help="Topic that gets the records given up."),
     click.option(
-        "--filter", help='Only records of which it is true, such as: headers.type == "order"'
+        "--dead-letter-topic",
+        shell_complete=complete_topic,
+        help="Topic that receives dead letters.",
+    ),
+    click.option(
+        "--filter",
+        help='Deliver only records that match this expression, such as headers.type == "order".',
     ),
     config_option(pb.SubscriptionConfig),
 )
@@ -55,11 +74,11 @@ _only_partitions = click.option(
     "partitions",
     type=click.IntRange(0),
     multiple=True,
-    help="Change only this partition. May be given several times.",
+    help="Change only this partition. Can be repeated.",
 )
 
 
-@click.group("subscription")
+@click.group("subscription", cls=CommandGroup)
 def command() -> None:
     """Create, list, describe, alter, seek, purge and delete subscriptions."""
 
@@ -70,7 +89,8 @@ def command() -> None:
     "--kind",
     type=click.Choice(["queue", "stream"]),
     required=True,
-    help="queue: each record is leased and settled on its own. stream: in order, by position.",
+    help="queue: records are leased and settled individually. stream: records are consumed in"
+    " order and positions are committed.",
 )
 @click.option(
     "--from",
@@ -79,7 +99,8 @@ def command() -> None:
     default="latest",
     show_default=True,
     metavar="START",
-    help="Where to begin: earliest, latest, an offset, or a time (ISO 8601).",
+    help="Start position: earliest, latest, an offset, an ISO 8601 time, or a relative time"
+    " such as -1h.",
 )
 @_with_settings
 @click.pass_context
@@ -93,7 +114,7 @@ def create(
     more: tuple[str, ...],
     **given: Any,
 ) -> None:
-    """Create a subscription. If it exists with equal settings, nothing changes."""
+    """Create a subscription. Succeeds if an identical subscription already exists."""
     wanted = settings_given(pb.SubscriptionConfig, more, {"kind": kind, **given})
     del wanted["kind"]  # the client has its own names for it
 
@@ -108,10 +129,10 @@ def create(
 
 
 @command.command("list")
-@click.argument("topic", default="")
+@click.argument("topic", shell_complete=complete_topic, default="")
 @click.pass_context
 def list_subscriptions(ctx: click.Context, topic: str) -> None:
-    """List the subscriptions of TOPIC, or all."""
+    """List the subscriptions of TOPIC, or of all topics."""
 
     found = run(ctx, lambda client: client.admin.list_subscriptions(topic))
     rows = [_subscription_dict(row) for row in found]
@@ -137,7 +158,10 @@ def describe(ctx: click.Context, topic: str, subscription: str) -> None:
 @subscription_arguments
 @_with_settings
 @click.option(
-    "--reset", multiple=True, metavar="NAME", help="Set this setting back to its default."
+    "--reset",
+    multiple=True,
+    metavar="NAME",
+    help="Reset a setting to its default. Can be repeated.",
 )
 @click.pass_context
 def alter(
@@ -160,7 +184,16 @@ def alter(
     Output(settings_of(ctx).output).one(_subscription_dict(run(ctx, work, changes=True)))
 
 
-@command.command("seek")
+class _SeekCommand(click.Command):
+    """Accepts a relative time such as -1h, which click would parse as the options -1 and -h."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args else len(args)
+        rewritten = [f"now{arg}" if re.match(r"-[0-9.]+ ?[A-Za-z]", arg) else arg for arg in args]
+        return super().parse_args(ctx, rewritten[:end] + args[end:])
+
+
+@command.command("seek", cls=_SeekCommand)
 @subscription_arguments
 @click.argument("start", callback=parse_start)
 @_only_partitions
@@ -168,10 +201,11 @@ def alter(
 def seek(
     ctx: click.Context, topic: str, subscription: str, start: Start, partitions: tuple[int, ...]
 ) -> None:
-    """Go on from START: earliest, latest, an offset, or a time (ISO 8601).
+    """Move a subscription to a new position.
 
-    Records from there on are delivered again, those before it not any more. Consumers lose their
-    sessions and what they hold.
+    START is earliest, latest, an offset, an ISO 8601 time, or a relative time such as -1h. Records
+    from that position on are delivered again, and earlier ones are skipped. Consumers lose their
+    sessions and leases.
     """
 
     async def work(client: Client) -> dict[int, int]:
@@ -193,10 +227,10 @@ def seek(
 def purge(
     ctx: click.Context, topic: str, subscription: str, partitions: tuple[int, ...], yes: bool
 ) -> None:
-    """Take everything that is stored now as settled.
+    """Mark all stored records as settled.
 
-    The records stay in the topic, for other subscriptions and readers. Consumers lose their
-    sessions and what they hold.
+    The records remain in the topic for other subscriptions and readers. Consumers lose their
+    sessions and leases.
     """
     confirm(
         yes, "purging a subscription", f"Skip all that {subscription} has not settled of {topic}?"
@@ -213,7 +247,7 @@ def purge(
 @yes_option
 @click.pass_context
 def delete(ctx: click.Context, topic: str, subscription: str, yes: bool) -> None:
-    """Delete a subscription; the records stay."""
+    """Delete a subscription. Its records remain in the topic."""
     confirm(yes, "deleting a subscription", f"Delete subscription {subscription} of {topic}?")
 
     run(ctx, lambda client: client.admin.delete_subscription(topic, subscription), changes=True)

@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 
 import click
 
+from node.cli.completion import complete_topic
 from node.cli.lag import summed
-from node.cli.numbers import FiniteRange
+from node.cli.numbers import Seconds
 from node.cli.output import ItemPrinter, Output, json_line, shown_bytes
 from node.cli.session import run, settings_of
 from quorumq import Client
@@ -51,24 +52,23 @@ Looks = dict[tuple[str, str], Look]
 
 
 @click.command("top")
-@click.argument("topics", nargs=-1)
+@click.argument("topics", shell_complete=complete_topic, nargs=-1)
 @click.option(
     "--interval",
     "interval_s",
-    type=FiniteRange(min=_PAUSE_S_MIN),
+    type=Seconds(min=_PAUSE_S_MIN),
     default=2.0,
     show_default=True,
-    metavar="SECONDS",
-    help="Time between two looks.",
+    help="Refresh interval, in seconds or with a unit.",
 )
-@click.option("--count", "times", type=click.IntRange(1), help="End after so many looks.")
+@click.option("--count", "times", type=click.IntRange(1), help="Exit after this many refreshes.")
 @click.pass_context
 def command(
     ctx: click.Context, topics: tuple[str, ...], interval_s: float, times: int | None
 ) -> None:
-    """Show what goes in and out, busiest topics first, until Ctrl-C.
+    """Show live throughput and backlog, busiest topics first, until interrupted.
 
-    Without TOPICS, the first 100 by name. A subscription has a line of its own below its topic.
+    Without TOPICS, the first 100 topics by name are shown. Subscriptions appear below their topic.
     """
     output = Output(settings_of(ctx).output)
     printer = ItemPrinter[dict[str, Any]](output.form, lambda row: json_line(row).encode())

@@ -7,7 +7,10 @@ from typing import Any
 import click
 
 from node.cli import failures
+from node.cli.completion import complete_topic
 from node.cli.configs import changes_given, config_option, settings_given
+from node.cli.groups import CommandGroup
+from node.cli.numbers import Milliseconds
 from node.cli.output import Output, as_dict, shown_time, table
 from node.cli.session import confirm, options, run, settings_of, yes_option
 from node.metadata.model import REPLICATION_FACTOR
@@ -38,27 +41,38 @@ _PARTITION_COLUMNS = (
 _KNOWN_WITHOUT_LEADER = ("partition", "leader", "replicas", "recovered_at_ms", "error")
 
 _with_settings = options(
-    click.option("--replication-factor", type=int, help="Replicas of each partition."),
+    click.option("--replication-factor", type=int, help="Number of replicas per partition."),
     click.option(
-        "--retention-bytes", metavar="SIZE", help="Largest size of each partition. 0 = no limit."
+        "--retention-bytes",
+        metavar="SIZE",
+        help="Maximum size of each partition, such as 1GB. 0 means unlimited.",
     ),
-    click.option("--retention-ms", type=int, help="Greatest age of records. 0 = no limit."),
+    click.option(
+        "--retention-ms",
+        "--retention",
+        type=Milliseconds(0),
+        help="Maximum age of records, in milliseconds or with a unit (7d). 0 means unlimited.",
+    ),
     config_option(pb.TopicConfig),
 )
 
 
-@click.group("topic")
+@click.group("topic", cls=CommandGroup)
 def command() -> None:
     """Create, list, describe, alter and delete topics."""
 
 
 @command.command("create")
 @click.argument("name")
-@click.option("--partitions", type=int, help="Number of partitions, fixed for good. Default: 1.")
+@click.option(
+    "--partitions",
+    type=int,
+    help="Number of partitions, which cannot be changed later. Default: 1.",
+)
 @_with_settings
 @click.pass_context
 def create(ctx: click.Context, /, name: str, more: tuple[str, ...], **given: Any) -> None:
-    """Create a topic. If it exists with equal settings, nothing changes."""
+    """Create a topic. Succeeds if an identical topic already exists."""
     wanted = settings_given(pb.TopicConfig, more, given)
 
     async def work(client: Client) -> pb.TopicInfo:
@@ -75,7 +89,7 @@ def create(ctx: click.Context, /, name: str, more: tuple[str, ...], **given: Any
 
 
 @command.command("list")
-@click.option("--prefix", default="", help="List only names that begin with this.")
+@click.option("--prefix", default="", help="List only names with this prefix.")
 @click.option("--namespace", help="List only this namespace.")
 @click.pass_context
 def list_topics(ctx: click.Context, prefix: str, namespace: str | None) -> None:
@@ -87,7 +101,7 @@ def list_topics(ctx: click.Context, prefix: str, namespace: str | None) -> None:
 
 
 @command.command("describe")
-@click.argument("name")
+@click.argument("name", shell_complete=complete_topic)
 @click.pass_context
 def describe(ctx: click.Context, name: str) -> None:
     """Show a topic's settings, partitions and replicas."""
@@ -110,10 +124,13 @@ def describe(ctx: click.Context, name: str) -> None:
 
 
 @command.command("alter")
-@click.argument("name")
+@click.argument("name", shell_complete=complete_topic)
 @_with_settings
 @click.option(
-    "--reset", multiple=True, metavar="NAME", help="Set this setting back to its default."
+    "--reset",
+    multiple=True,
+    metavar="NAME",
+    help="Reset a setting to its default. Can be repeated.",
 )
 @click.pass_context
 def alter(
@@ -133,7 +150,7 @@ def alter(
 
 
 @command.command("delete")
-@click.argument("name")
+@click.argument("name", shell_complete=complete_topic)
 @yes_option
 @click.pass_context
 def delete(ctx: click.Context, name: str, yes: bool) -> None:
@@ -144,22 +161,23 @@ def delete(ctx: click.Context, name: str, yes: bool) -> None:
 
 
 @command.command("purge")
-@click.argument("name")
+@click.argument("name", shell_complete=complete_topic)
 @click.option("--partition", type=click.IntRange(0), help="Delete only records of this partition.")
 @click.option(
     "--before",
     type=click.IntRange(0),
     metavar="OFFSET",
-    help="Delete only records below this offset of the partition. Default: all that is stored now.",
+    help="Delete only records below this offset. Requires --partition. Default: all records.",
 )
 @yes_option
 @click.pass_context
 def purge(
     ctx: click.Context, name: str, partition: int | None, before: int | None, yes: bool
 ) -> None:
-    """Delete records of a topic, for all readers and subscriptions. The topic stays.
+    """Delete a topic's records but keep the topic.
 
-    `quorumq subscription purge` only takes them from one subscription.
+    This affects all readers and subscriptions. To skip records in one subscription only, use
+    `quorumq subscription purge`.
     """
     if before is not None and partition is None:
         raise click.UsageError("--before needs --partition: each partition has offsets of its own")

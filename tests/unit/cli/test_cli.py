@@ -54,7 +54,8 @@ def test_the_exit_codes_are_documented_where_a_person_looks(capsys: Output) -> N
     code, out, _ = run(capsys, "--help")
     assert code == failures.OK
     text = " ".join(out.split())
-    assert "0 done, 2 usage, 3 not found, 4 refused, 5 unavailable or timed out, 6 outcome" in text
+    assert "0 success, 2 usage error, 3 not found, 4 rejected, 5 unavailable or timed out" in text
+    assert "6 outcome unknown" in text
     for name in root.COMMANDS:
         assert f"\n  {name} " in out
 
@@ -96,9 +97,10 @@ def test_what_is_wrong_is_said_once() -> None:
     ("arguments", "said"),
     [
         (["nothing"], "No such command 'nothing'"),
-        (["topics"], "Did you mean one of: 'top', 'topic'?"),
-        (["topic", "list", "-o", "json"], "as in quorumq -o ... topic list"),
-        (["topic", "list", "--nothing"], "No such option '--nothing'. (see quorumq topic list"),
+        (["topics"], "Did you mean 'top' or 'topic'?"),
+        (["topic", "list", "-o", "xml"], "'xml' is not one of"),
+        (["topic", "list", "--nothing"], "No such option"),
+        (["topic", "list", "--nothing"], "(see quorumq topic list --help)"),
         (["--output", "xml", "topic", "list"], "'xml' is not one of"),
         (["--timeout", "0", "topic", "list"], "0.0 is not in the range"),
         (["--timeout", "inf", "topic", "list"], "'inf' is not a finite number"),
@@ -108,7 +110,7 @@ def test_what_is_wrong_is_said_once() -> None:
         (["topic", "create", "t", "--config", "retention_ms"], "is not NAME=VALUE"),
         (["topic", "create", "t", "--config", "dedup_overflow=ask"], "EVICT_OLDEST, REFUSE"),
         (["topic", "create", "t", "--retention-bytes", "many"], "retention_bytes: 'many'"),
-        (["topic", "create", "t", "--config", "retention_ms=1d"], "'1d' is not a whole number"),
+        (["topic", "create", "t", "--config", "retention_ms=1x"], "'1x' is not a duration"),
         (["topic", "create", "t", "--partitions", "2", "--config", "partitions=3"], "given twice"),
         (["topic", "alter", "t"], "nothing to change"),
         (["topic", "alter", "t", "--retention-ms", "5", "--reset", "retention_ms"], "to be reset"),
@@ -122,7 +124,7 @@ def test_what_is_wrong_is_said_once() -> None:
         (["record", "browse", "t", "s", "--header", "=1"], "'=1' is not NAME or NAME=VALUE"),
         (["subscription", "create", "t", "s"], "Missing option '--kind'"),
         (["subscription", "create", "t", "s", "--kind", "heap"], "'heap' is not one of"),
-        (["subscription", "create", "t", "s", "--kind", "queue", "--lease-ms", "-1"], "-1 is be"),
+        (["subscription", "create", "t", "s", "--kind", "queue", "--lease-ms", "-1"], "-1 is no"),
         (
             ["subscription", "create", "t", "s", "--kind", "queue", "--config", "kind=queue"],
             "kind is",

@@ -24,7 +24,7 @@ from node.cli.output import (
     shown_time,
     table,
 )
-from node.cli.produce import Wanted
+from node.cli.produce_input import ProduceSettings
 from node.cli.read import Printer, parse_start
 from node.cli.topics import partition_dicts, partition_row
 from quorumq import Header, Record, Time
@@ -76,8 +76,8 @@ async def test_a_file_that_cannot_be_read_any_further() -> None:
 
 
 def test_keys_of_lines() -> None:
-    def wanted(key: bytes | None, separator: bytes | None) -> Wanted:
-        return Wanted(
+    def wanted(key: bytes | None, separator: bytes | None) -> ProduceSettings:
+        return ProduceSettings(
             key=key,
             key_separator=separator,
             headers=[],

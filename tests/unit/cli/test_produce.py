@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from node.cli import failures
-from node.cli.produce import Wanted, produce_lines
+from node.cli.produce import produce_lines
+from node.cli.produce_input import ProduceSettings
 from tests.client_harness.backends import Harness, in_process
 
 
-def wanted(**fields: object) -> Wanted:
+def wanted(**fields: object) -> ProduceSettings:
     values = {
         "key": None,
         "key_separator": None,
@@ -24,7 +25,7 @@ def wanted(**fields: object) -> Wanted:
         "shows_progress": False,
         **fields,
     }
-    return Wanted(**values)  # type: ignore[arg-type]
+    return ProduceSettings(**values)  # type: ignore[arg-type]
 
 
 async def ended(harness: Harness, file: Path, **fields: object) -> failures.CommandFailed:

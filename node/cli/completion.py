@@ -1,0 +1,65 @@
+"""`quorumq completion`, and shell completion of names that are looked up in the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import click
+import uvloop
+from click.shell_completion import get_completion_class
+
+from node.cli.session import settings_of
+from quorumq import Client, QuorumqError, connect
+
+_LOOKUP_TIMEOUT_S = 2.0
+
+
+@click.command("completion")
+@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
+@click.pass_context
+def command(ctx: click.Context, shell: str) -> None:
+    """Print a shell completion script.
+
+    It completes commands, options, topic names and subscription names. To enable it, add one of
+    these lines to the shell's startup file:
+
+    \b
+      eval "$(quorumq completion bash)"
+      eval "$(quorumq completion zsh)"
+      quorumq completion fish | source
+    """
+    completion = get_completion_class(shell)
+    assert completion is not None
+    print(completion(ctx.find_root().command, {}, "quorumq", "_QUORUMQ_COMPLETE").source())
+
+
+def complete_topic(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    async def names(client: Client) -> list[str]:
+        prefix = "" if "/" in incomplete else "default/"
+        return [topic.name.removeprefix(prefix) for topic in await client.admin.list_topics()]
+
+    return _matching(ctx, names, incomplete)
+
+
+def complete_subscription(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    async def names(client: Client) -> list[str]:
+        topic = ctx.params.get("topic")
+        found = await client.admin.list_subscriptions(topic if isinstance(topic, str) else "")
+        return [subscription.name for subscription in found]
+
+    return _matching(ctx, names, incomplete)
+
+
+def _matching(
+    ctx: click.Context, names: Callable[[Client], Awaitable[list[str]]], incomplete: str
+) -> list[str]:
+    async def look_up() -> list[str]:
+        servers = settings_of(ctx).servers
+        async with asyncio.timeout(_LOOKUP_TIMEOUT_S), await connect(servers) as client:
+            return await names(client)
+
+    try:
+        return sorted({name for name in uvloop.run(look_up()) if name.startswith(incomplete)})
+    except (QuorumqError, TimeoutError, ValueError):
+        return []  # An error message would be printed into the line that is being edited.

@@ -1,0 +1,233 @@
+"""`quorumq dev` runs a development cluster on fixed loopback ports."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import sys
+from pathlib import Path
+
+import click
+import uvloop
+
+from cluster.tasks import TaskGroup
+from node import config, startup
+from node.cli import dev_directory, failures
+from node.cli.dev_directory import DEFAULT_PORT, NODES_MAX, PORT_MAX, DevLayout
+from node.cli.session import parse_pairs
+from node.cli.standard_streams import OutputClosed
+from node.local_cluster import STOP_TIMEOUT_S
+from node.local_node import LocalNode, NodeEnded, is_free
+
+_READY_TIMEOUT_S = 120.0
+_POLL_INTERVAL_S = 0.2
+_NODE_ENVIRONMENT = {
+    "QUORUMQ_CONFIG": "",
+    # Otherwise a node.py or cluster.py in the working directory would shadow the server's packages.
+    "PYTHONSAFEPATH": "1",
+}
+
+
+@click.command("dev")
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, NODES_MAX),
+    help="Number of nodes. Default: 1, or the number saved in --data-dir.",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="Directory for data and logs. Default: a temporary directory, deleted on exit.",
+)
+@click.option(
+    "--port",
+    type=click.IntRange(1024, PORT_MAX),
+    help="First client port. Peer ports are 100 higher and metrics ports 200 higher."
+    f" Default: {DEFAULT_PORT}, or the port saved in --data-dir.",
+)
+@click.option(
+    "--set",
+    "settings",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Override a setting on all nodes. Can be repeated.",
+)
+def command(
+    nodes: int | None, data_dir: Path | None, port: int | None, settings: tuple[str, ...]
+) -> None:
+    """Run a development cluster on 127.0.0.1 until interrupted.
+
+    On the default ports, other commands and quorumq.connect() need no address.
+
+    To test failover, kill a node by its process id. The other nodes keep running, and sending
+    SIGUSR1 to this command restarts the node.
+    """
+    overrides = dict(parse_pairs(settings, option="--set"))
+    try:
+        with dev_directory.locked_directory(data_dir) as directory:
+            layout = dev_directory.resolve_layout(directory, nodes, port)
+            members = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
+            _check_ports(layout)
+            dev_directory.save_layout(directory, layout)
+            uvloop.run(DevSupervisor(members, is_temporary=data_dir is None).run())
+    except OSError as error:
+        raise _cluster_failure(f"cannot run the cluster: {error}", []) from error
+
+
+def _define_node(
+    directory: Path, layout: DevLayout, node_id: int, overrides: dict[str, str]
+) -> LocalNode:
+    addresses = {name: f"127.0.0.1:{port}" for name, port in layout.ports(node_id).items()}
+    peers = (f"{i}=127.0.0.1:{layout.ports(i)['peer_listen']}" for i in layout.node_ids)
+    managed = {
+        **addresses,
+        "advertise": addresses["listen"],
+        "peer_advertise": addresses["peer_listen"],
+        "peers": ",".join(peers),
+        "node_id": node_id,
+        "data_dir": directory / f"node-{node_id}",
+    }
+    for name in overrides:
+        if name in managed:
+            raise click.UsageError(f"--set cannot change {name}; use `quorumq serve` for that")
+        if all(setting.name != name for setting in config.SETTINGS):
+            raise click.UsageError(f"there is no setting {name!r}")
+    settings = {**overrides, **managed}
+    try:
+        config.load(settings)
+    except config.ConfigError as error:
+        raise failures.CommandFailed("CONFIG", str(error), exit_code=failures.USAGE) from None
+    return LocalNode(
+        node_id=node_id, base_dir=directory, settings=settings, environment=_NODE_ENVIRONMENT
+    )
+
+
+def _check_ports(layout: DevLayout) -> None:
+    for node_id in layout.node_ids:
+        for port in layout.ports(node_id).values():
+            if not is_free(port):
+                raise failures.CommandFailed(
+                    startup.PortInUse.reason,
+                    f"127.0.0.1:{port} is in use, possibly by another `quorumq dev`; stop that"
+                    " process, or start a new cluster on other ports with --port",
+                    exit_code=startup.PortInUse.exit_code,
+                )
+
+
+class DevSupervisor:
+    """Starts the nodes, reports their exits, and stops them on a signal.
+
+    If this process is killed, the kernel kills the nodes (see `serve.PARENT_VARIABLE`).
+    """
+
+    def __init__(self, nodes: list[LocalNode], *, is_temporary: bool) -> None:
+        self._nodes = nodes
+        self._is_temporary = is_temporary
+        self._exited: list[LocalNode] = []
+        self._stopping = asyncio.Event()
+
+    async def run(self) -> None:
+        """Raises CommandFailed if a node fails to start or all nodes exit."""
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGINT, self._request_stop)
+        loop.add_signal_handler(signal.SIGTERM, self._request_stop)
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup ignores it on purpose.
+            loop.add_signal_handler(signal.SIGHUP, self._request_stop)
+        loop.add_signal_handler(signal.SIGUSR1, self._restart_exited)
+        try:
+            for node in self._nodes:
+                node.start()
+            async with TaskGroup("dev") as tasks:
+                tasks.start(self._monitor(), name="monitor")
+                await self._stopping.wait()
+                tasks.cancel()
+            _report("Stopping.")
+            for node in self._nodes:
+                node.terminate()
+            with contextlib.suppress(TimeoutError):
+                for node in self._nodes:
+                    await node.wait_ended(timeout_s=STOP_TIMEOUT_S)
+        finally:
+            self._kill_all()
+
+    def _request_stop(self) -> None:
+        if self._stopping.is_set():
+            self._kill_all()
+        self._stopping.set()
+
+    def _kill_all(self) -> None:
+        for node in self._nodes:
+            node.kill()
+
+    def _restart_exited(self) -> None:
+        for node in self._nodes:
+            if not node.is_running and not self._stopping.is_set():
+                node.start()
+                _report(f"Node {node.node_id} restarted with pid {node.pid}.")
+        self._exited.clear()
+
+    async def _monitor(self) -> None:
+        await self._wait_ready()
+        _report(self._banner())
+        while any(node.is_running for node in self._nodes):
+            for node in self._nodes:
+                if not node.is_running and node not in self._exited:
+                    self._exited.append(node)
+                    _report(
+                        f"Node {node.node_id} exited; see {node.log_path}."
+                        f" To restart it: kill -USR1 {os.getpid()}"
+                    )
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        raise _cluster_failure("all nodes have exited", self._nodes)
+
+    async def _wait_ready(self) -> None:
+        try:
+            # Waiting concurrently detects a failed node while the others still wait for a quorum.
+            async with asyncio.timeout(_READY_TIMEOUT_S), TaskGroup("startup") as tasks:
+                await asyncio.wait(
+                    [tasks.start(node.wait_ready(), name=str(node.node_id)) for node in self._nodes]
+                )
+        except NodeEnded as error:
+            exited = [node for node in self._nodes if not node.is_running]
+            raise _cluster_failure(str(error), exited) from error
+        except TimeoutError as error:
+            message = f"the cluster was not ready after {_READY_TIMEOUT_S:.0f} s"
+            raise _cluster_failure(message, self._nodes) from error
+
+    def _banner(self) -> str:
+        first = self._nodes[0]
+        lifetime = " (deleted on exit; use --data-dir to keep data)" if self._is_temporary else ""
+        lines = [
+            f"quorumq is ready. Data and logs: {first.data_dir.parent}{lifetime}\n",
+            *(
+                f"  node {node.node_id}  clients {node.client_endpoint}  metrics"
+                f" http://{node.metrics_endpoint}/metrics  pid {node.pid}"
+                for node in self._nodes
+            ),
+            "\nIn another terminal:\n",
+        ]
+        if first.client_endpoint != f"127.0.0.1:{DEFAULT_PORT}" or os.getenv("QUORUMQ_SERVERS"):
+            servers = ",".join(node.client_endpoint for node in self._nodes)
+            lines.append(f"  export QUORUMQ_SERVERS={servers}")
+        lines += [
+            "  quorumq topic create hello",
+            "  echo world | quorumq produce hello",
+            "  quorumq read hello",
+            "\nPress Ctrl-C to stop.",
+        ]
+        return "\n".join(lines)
+
+
+def _report(text: str) -> None:
+    # A script may read the banner and close the pipe, which must not stop the cluster.
+    with contextlib.suppress(OutputClosed):
+        print(text, flush=True)
+
+
+def _cluster_failure(message: str, nodes: list[LocalNode]) -> failures.CommandFailed:
+    """Prints the last log lines of `nodes`, which may be deleted next, and returns the error."""
+    for node in nodes:
+        print(node.last_words(), file=sys.stderr)
+    return failures.CommandFailed("CLUSTER", message, exit_code=failures.OTHER)

@@ -1,0 +1,90 @@
+"""The data directory of `quorumq dev`, which records the node count and ports of its cluster."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from node.cli import failures
+
+DEFAULT_PORT = 9400
+NODES_MAX = 15
+_PORT_OFFSETS = {"listen": 0, "peer_listen": 100, "metrics_listen": 200}
+PORT_MAX = 65_535 - max(_PORT_OFFSETS.values()) - NODES_MAX
+_LAYOUT_FILE = "dev.json"
+
+
+@dataclass(frozen=True, slots=True)
+class DevLayout:
+    """The node count and first client port, from which all addresses are derived."""
+
+    nodes: int
+    port: int
+
+    @property
+    def node_ids(self) -> range:
+        return range(1, self.nodes + 1)
+
+    def ports(self, node_id: int) -> dict[str, int]:
+        """Returns the ports of a node by setting name."""
+        return {name: self.port + offset + node_id - 1 for name, offset in _PORT_OFFSETS.items()}
+
+
+@contextmanager
+def locked_directory(path: Path | None) -> Iterator[Path]:
+    """Creates and locks `path`, or a temporary directory that is deleted on exit."""
+    with ExitStack() as stack:
+        if path is None:
+            path = Path(stack.enter_context(TemporaryDirectory(prefix="quorumq-dev-")))
+        path = path.expanduser().absolute()
+        path.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(path, os.O_RDONLY)
+        stack.callback(os.close, descriptor)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise _rejected(f"{path} is in use by another `quorumq dev`") from None
+        yield path
+
+
+def resolve_layout(directory: Path, nodes: int | None, port: int | None) -> DevLayout:
+    """Returns the saved layout, or a new one. Raises CommandFailed if the options contradict it.
+
+    Membership and peer addresses are replicated state, so a restart cannot change them.
+    """
+    path = directory / _LAYOUT_FILE
+    if not path.exists():
+        if (directory / "node-1").exists():
+            raise _rejected(f"{directory} contains node data that `quorumq dev` did not create")
+        return DevLayout(nodes or 1, port or DEFAULT_PORT)
+    try:
+        fields = json.loads(path.read_bytes())
+        saved = DevLayout(int(fields["nodes"]), int(fields["port"]))
+    except (ValueError, KeyError, TypeError):
+        raise _rejected(f'{path} is not of the form {{"nodes": 3, "port": 9400}}') from None
+    for option, given, stored in (("--nodes", nodes, saved.nodes), ("--port", port, saved.port)):
+        if given not in (None, stored):
+            raise _rejected(
+                f"the cluster in {directory} was created with {option} {stored}, not {given};"
+                f" omit {option}, or use another --data-dir"
+            )
+    return saved
+
+
+def save_layout(directory: Path, layout: DevLayout) -> None:
+    """Writes the layout atomically."""
+    temporary = directory / f"{_LAYOUT_FILE}.tmp"
+    with temporary.open("w") as file:
+        print(json.dumps(asdict(layout)), file=file, flush=True)
+        os.fsync(file)
+    temporary.replace(directory / _LAYOUT_FILE)
+
+
+def _rejected(message: str) -> failures.CommandFailed:
+    return failures.CommandFailed("CONFIG", message, exit_code=failures.USAGE)

@@ -1,0 +1,107 @@
+"""`quorumq dev`: startup, node failures, restarts and shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import select
+import signal
+import socket
+import sys
+from asyncio.subprocess import PIPE, Process
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from node.cli import root
+from node.cli.dev_directory import DEFAULT_PORT, PORT_MAX, DevLayout
+from node.local_node import free_ports, is_free
+from quorumq import DEFAULT_SERVERS, connect
+
+
+@pytest.fixture
+def port() -> int:
+    return next(
+        first
+        for first in free_ports(20)
+        if first <= PORT_MAX
+        and all(is_free(p) for i in (1, 2, 3) for p in DevLayout(3, first).ports(i).values())
+    )
+
+
+async def output_until(process: Process, text: str) -> str:
+    assert process.stdout is not None
+    return (await process.stdout.readuntil(text.encode())).decode()
+
+
+@asynccontextmanager
+async def dev(*arguments: str, cwd: Path | None = None) -> AsyncIterator[tuple[Process, str]]:
+    command = (sys.executable, "-P", "-m", "node", "dev", *arguments)
+    process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, cwd=cwd)
+    try:
+        yield process, await output_until(process, "Ctrl-C")
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.wait()
+
+
+async def test_default_ports_match_the_client_library() -> None:
+    ports = [DevLayout(3, DEFAULT_PORT).ports(i)["listen"] for i in (1, 2, 3)]
+    assert tuple(f"127.0.0.1:{port}" for port in ports) == DEFAULT_SERVERS
+
+
+async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
+    (tmp_path / "cluster.py").write_text("raise SystemExit('imported from the working directory')")
+    async with dev(f"--port={port}", cwd=tmp_path) as (process, banner):
+        directory = Path(re.findall(r"logs: (\S+)", banner)[0])
+        async with await connect(f"127.0.0.1:{port}") as client:
+            await client.admin.create_topic("t")
+            assert (await client.send("t", b"v")).offset == 0
+        assert directory.exists()
+        process.send_signal(signal.SIGINT)
+        assert await process.wait() == 0
+    assert not directory.exists()
+    assert is_free(port)
+
+
+@pytest.mark.longer
+async def test_failover_and_restart(
+    port: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    data_dir = f"--data-dir={tmp_path}"
+    async with dev("--nodes=3", f"--port={port}", data_dir) as (process, banner):
+        servers = re.findall(r"clients (\S+)", banner)
+        pids = [int(pid) for pid in re.findall(r"pid (\d+)", banner)]
+        assert root.run(["dev", data_dir]) == 2
+        assert "in use by another" in capsys.readouterr().err
+        async with await connect(servers) as client:
+            await client.admin.create_topic("t")
+            leader = (await client.admin.describe_topic("t")).partitions[0].leader.node_id
+            os.kill(pids.pop(leader - 1), signal.SIGKILL)
+            await output_until(process, f"Node {leader} exited")
+            async with client.producer("t") as producer:
+                await producer.send(b"kept")
+        process.send_signal(signal.SIGUSR1)
+        await output_until(process, "restarted with pid ")
+        pids.append(int((await output_until(process, ".")).rstrip(".")))
+        descriptors = [os.pidfd_open(pid) for pid in pids]
+    for descriptor in descriptors:
+        assert select.select([descriptor], [], [], 60)[0], "a node outlived the killed command"
+        os.close(descriptor)
+    assert root.run(["dev", data_dir, "--nodes=1"]) == 2
+    assert "was created with --nodes 3, not 1" in capsys.readouterr().err
+    async with dev(data_dir), await connect(servers) as client:
+        assert (await client.admin.get_record("t", 0, 0)).value == b"kept"
+
+
+async def test_a_port_in_use_leaves_the_directory_reusable(
+    port: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with socket.create_server(("127.0.0.1", port + 101)):
+        assert root.run(["dev", "--nodes=3", f"--port={port}", f"--data-dir={tmp_path}"]) == 10
+    assert f"PORT_IN_USE: 127.0.0.1:{port + 101} is in use" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []

@@ -1,0 +1,43 @@
+"""Records that exceed the limits of a process environment do not block `consume --exec`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from node.cli.consume import Commands, Ending
+from quorumq.testing import MemoryBroker
+
+
+async def consume(command: str, records: list[tuple[bytes | None, bytes]]) -> None:
+    async with MemoryBroker() as broker, await broker.connect() as client:
+        await client.admin.create_topic("t")
+        await client.admin.create_subscription("t", "q", kind="queue", retry_delay_ms=30_000)
+        for key, value in records:
+            await client.send("t", value, key=key, headers=[("a=b", b"\0" * 140_000)])
+        async with client.consumer("t", "q") as consumer:
+            ending = Ending(client, consumer, idle_s=None, timeout_s=10.0)
+            await Commands(client, consumer, command, len(records), ending=ending).run(1)
+
+
+async def test_every_key_reaches_the_command(tmp_path: Path) -> None:
+    fitting = [b"", b"\xff$(x)\n", b"k" * 131_059]
+    keys = [b"k" * 140_000, b"k" * 131_060, b"a\0b", *fitting]
+    await consume(
+        f'cd "{tmp_path}"; mv "$QUORUMQ_KEY_FILE" file$QUORUMQ_OFFSET;'
+        ' printf %s "${QUORUMQ_KEY-unset}" > variable$QUORUMQ_OFFSET',
+        [(key, b"") for key in keys],
+    )
+    for offset, key in enumerate(keys):
+        assert (tmp_path / f"file{offset}").read_bytes() == key
+        expected = key if key in fitting else b"unset"
+        assert (tmp_path / f"variable{offset}").read_bytes() == expected
+
+
+async def test_oversized_records_are_reported(capfd: pytest.CaptureFixture[str]) -> None:
+    await consume('env echo "$(cat)"', [(None, b"v" * 140_000), (b"k" * 140_000, b"next")])
+    out, err = capfd.readouterr()
+    assert out == "next\n"
+    assert "0:0, which may be too large to pass as an argument" in err
+    assert "0:1 has 140000 bytes, so QUORUMQ_KEY is not set" in err

@@ -1,0 +1,103 @@
+"""Encodings, line endings, separators and JSON records accepted by `quorumq produce`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from node.cli.failures import CommandFailed
+from node.cli.lines import LINE_BYTES_MAX, lines
+from node.cli.produce_input import parse_separator
+from node.cli.record_json import parse_record
+from node.cli.text_encoding import as_utf8
+
+WIDE = ["utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]
+TEXT = ["key\tcafé", "", "key\t上😀\u2028end"]
+EXPECTED = [line.encode() for line in TEXT]
+
+
+async def read(directory: Path, content: bytes, *options: str) -> list[bytes]:
+    (directory / "input").write_bytes(content)
+    return [line async for line in lines(str(directory / "input"), *options)]
+
+
+@pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", *WIDE])
+async def test_concatenated_marked_files(tmp_path: Path, encoding: str, ending: str) -> None:
+    content = ("\ufeff" + ending.join(TEXT) + ending).encode(encoding)
+    assert await read(tmp_path, content * 3_000) == EXPECTED * 3_000
+
+
+@pytest.mark.parametrize("encoding", WIDE)
+async def test_wide_text_without_a_mark_needs_an_encoding(tmp_path: Path, encoding: str) -> None:
+    content = "\n".join(TEXT).encode(encoding)
+    with pytest.raises(CommandFailed, match=f"--encoding {encoding}"):
+        await read(tmp_path, content)
+    assert await read(tmp_path, content, "text", encoding) == EXPECTED
+
+
+@pytest.mark.parametrize("size", [1, 3, 100])
+async def test_text_before_an_invalid_character_is_delivered(size: int) -> None:
+    content, received = "\ufeffa😀\n\udc00b".encode("utf-16-le", "surrogatepass"), bytearray()
+
+    async def chunks() -> AsyncIterator[bytes]:
+        for start in range(0, len(content), size):
+            yield content[start : start + size]
+
+    async def convert() -> None:
+        async for chunk in as_utf8(chunks(), None):
+            received.extend(chunk)
+
+    with pytest.raises(CommandFailed, match="not valid utf-16-le"):
+        await convert()
+    assert received.decode("utf-8-sig") == "a😀\n"
+
+
+async def test_a_cr_file_may_exceed_the_line_limit(tmp_path: Path) -> None:
+    expected = [b"x" * (LINE_BYTES_MAX // 4)] * 6
+    assert await read(tmp_path, b"\r".join(expected)) == expected
+
+
+async def test_data_bytes_are_preserved(tmp_path: Path) -> None:
+    assert await read(tmp_path, b"a\rb\nk\0v\n\xe9") == [b"a\rb", b"k\0v", b"\xe9"]
+    assert await read(tmp_path, b"k\0v\nl\0w\n") == [b"k\0v", b"l\0w"]
+    raw = [b"\xff\xfea\r", b"\xef\xbb\xbfb\r"]
+    assert await read(tmp_path, b"\n".join(raw), "raw") == raw
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (r"\t", b"\t"),
+        (r"\0", b"\0"),
+        (r"\001\xfe", b"\x01\xfe"),
+        (r"→\u00a7", "→§".encode()),
+        (r"\\t", b"\\t"),
+        ("\\", b"\\"),
+    ],
+)
+def test_separator_escapes(text: str, expected: bytes) -> None:
+    assert parse_separator(text) == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        (b"[", "one JSON object per line"),
+        (b"[]", "one JSON object per line"),
+        (b'{"value": "\xe9"}', "--encoding"),
+        (b'{"order": 1}', "unknown field 'order'"),
+        (b'{"key": "k"}', "'value' is missing"),
+        (b'{"value": {}}', "'value' must be a string"),
+        (b'{"value_base64": "!"}', "not valid base64"),
+        (b'{"value": "", "value_base64": ""}', "cannot both be set"),
+        (b'{"value": "", "priority": true}', "'priority' must be an integer"),
+        (b'{"value": "", "headers": [1]}', "each header must be an object"),
+        (b'{"value": "", "headers": {"h": []}}', "cannot be an array"),
+    ],
+)
+def test_invalid_json_records_name_the_cause(line: bytes, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        parse_record(line)
