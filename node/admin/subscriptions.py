@@ -61,11 +61,13 @@ class AdminSubscriptions:
         if request.HasField("start"):
             check_start("start", request.start)
         topic = await self._access.topic(request.topic, None, deadline)
-        reply = await self._create(topic, request, deadline)
+        row = self._access.catalog.subscription_by_name(topic.number, request.name)
+        config = settings.with_stored_filter(request.config, row.settings if row else b"")
+        reply = await self._create(topic, request, config, deadline)
         row = self._access.catalog.subscription_by_name(topic.number, request.name)
         if row is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{request.name} was deleted meanwhile")
-        _refuse_other_settings(row, request.config)
+        _refuse_other_settings(row, config)
         # As the catalog has it: a repeat does not begin elsewhere.
         start = StartPosition.FromString(row.start)
         kind = pb.SubscriptionConfig(kind=pb.SubscriptionKind.Name(row.kind))
@@ -83,7 +85,11 @@ class AdminSubscriptions:
         )
 
     async def _create(
-        self, topic: Topic, request: pb.CreateSubscriptionRequest, deadline: Deadline
+        self,
+        topic: Topic,
+        request: pb.CreateSubscriptionRequest,
+        config: pb.SubscriptionConfig,
+        deadline: Deadline,
     ) -> t.SubscriptionCreated | None:
         """None if it is there already, with whichever settings."""
         if self._access.catalog.subscription_by_name(topic.number, request.name) is not None:
@@ -93,7 +99,7 @@ class AdminSubscriptions:
             topic_id=topic.topic_id,
             name=request.name,
             kind=SubscriptionKind(request.config.kind),
-            settings=settings.stored(request.config),
+            settings=settings.stored(config),
             start=request.start.SerializeToString(),
         )
         try:
@@ -153,7 +159,7 @@ class AdminSubscriptions:
         return t.AlterSubscription(
             subscription_id=subscription_id,
             settings_version=row.settings_version,
-            settings=settings.stored(new),
+            settings=settings.stored(settings.with_stored_filter(new, row.settings)),
         )
 
     async def _named(

@@ -2,9 +2,16 @@
 
     headers.type == "order" && (key.startsWith("eu-") || headers["retry-count"] > 3)
 
-It is a small part of CEL, the Common Expression Language, and means what it means there. So what is
-said of a header that the record lacks is neither true nor false, and no more is its opposite. Where
-that leaves the answer open, the record is not wanted.
+The language is a subset of CEL, the Common Expression Language. A test of a missing header is
+neither true nor false, and neither is its negation. A record matches only if the result is true.
+
+Filters are stored as text and evaluated by partition leaders of any release, so the meaning of a
+stored text must never change. It differs from CEL in two ways:
+
+  * In a stored filter, `!a == b` means `!(a == b)`, whereas CEL reads `(!a) == b`. New filters pass
+    through `stored_form`, which spells the CEL meaning in a way that every release understands.
+  * There are a few extensions, such as `has(headers["x"])` and an order between booleans and
+    numbers. The manual lists them all.
 """
 
 from __future__ import annotations
@@ -13,6 +20,8 @@ import operator
 import re
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
+from itertools import takewhile
+from string import whitespace
 from struct import Struct
 from typing import Any, NamedTuple, NoReturn
 
@@ -73,6 +82,48 @@ def record_filter(expression: str) -> Callable[[pb.Record], bool]:
     return lambda record: test(record) is True
 
 
+def stored_form(expression: str) -> str:
+    """Returns the text to store for a new filter, so that `!` binds as tightly as in CEL.
+
+    Only comparisons with a negated left side change: `!headers.a == false` becomes `headers.a`.
+    Raises FilterError, also if such a comparison is with anything but booleans.
+    """
+    parser = _Parser(expression)
+    parser.parse()
+    for found in reversed(parser.negated_comparisons):
+        expression = expression[: found.start] + _respelled(found) + expression[found.end :]
+    return expression
+
+
+class _NegatedComparison(NamedTuple):
+    """`!operand sign constants` at expression[start:end]. `text` is that part without the `!`."""
+
+    start: int
+    end: int
+    text: str
+    operand: str
+    sign: str
+    constants: list[Value]
+
+
+def _respelled(found: _NegatedComparison) -> str:
+    """Returns an equivalent of the CEL meaning, which has a value only for a boolean operand."""
+    operand = found.operand
+    if operand == "key" or not all(isinstance(one, bool) for one in found.constants):
+        raise FilterError(
+            found.start + 1,
+            f"! binds tighter than {found.sign} and applies only to booleans;"
+            f" to negate the comparison, write !({found.text})",
+        )
+    sign = "==" if found.sign == "in" else found.sign
+    if_true, if_false = (
+        any(_compared(sign, not value, one) for one in found.constants) for value in (True, False)
+    )
+    if if_true != if_false:
+        return operand if if_true else f"!{operand}"
+    return f"({operand} {'||' if if_true else '&&'} !{operand})"
+
+
 # --- what is found out of a record ---------------------------------------------------------------
 
 
@@ -104,7 +155,7 @@ def _is_equal(left: Value, right: Value) -> bool:
 
 
 def _compared(sign: str, left: Value, right: Value) -> bool | None:
-    """Only two texts or two numbers have an order."""
+    """Only two texts or two numbers have an order. Booleans count as 0 and 1."""
     if sign in ("==", "!="):
         return _is_equal(left, right) == (sign == "==")
     are_texts = isinstance(left, bytes) and isinstance(right, bytes)
@@ -157,6 +208,8 @@ class _Parser:
     """By descent, one method a level. Each raises FilterError."""
 
     def __init__(self, expression: str) -> None:
+        self.negated_comparisons: list[_NegatedComparison] = []
+        self._expression = expression
         self._tokens: list[_Token] = []
         self._at = 0
         self._depth = 0
@@ -164,7 +217,7 @@ class _Parser:
         while not self._tokens or self._tokens[-1].kind != "end":
             found = _TOKEN.match(expression, end)
             if found is None:
-                start = end + len(expression[end:]) - len(expression[end:].lstrip())
+                start = end + len(expression[end:]) - len(expression[end:].lstrip(whitespace))
                 what = "a text that does not end" if expression[start] in "\"'" else "no part of it"
                 raise FilterError(start + 1, f"{expression[start]!r} is {what}")
             kind, end = found.lastgroup or "", found.end()
@@ -210,18 +263,39 @@ class _Parser:
             look = self._header()
             self._take(")")
             return lambda record: look(record) is not _ABSENT
+        first = self._at
         look = self._look()
         sign = self._next
         if sign.text == ".":
             return self._method(look)
         if self._takes("in"):
             values = self._values()
+            self._note_negation(first, sign, values)
             return _of(look, lambda value: any(_is_equal(value, one) for one in values))
         if sign.text in ("==", "!=", *_ORDERS):
             self._at += 1
             constant = self._constant()
+            self._note_negation(first, sign, [constant])
             return _of(look, lambda value: _compared(sign.text, value, constant))
         return _of(look, lambda value: value if isinstance(value, bool) else None)
+
+    def _note_negation(self, first: int, sign: _Token, constants: list[Value]) -> None:
+        """Records the comparison that began at token `first` if `!` precedes it."""
+        negations = list(takewhile(lambda token: token.text == "!", self._tokens[:first][::-1]))
+        if len(negations) % 2 == 0:
+            return  # CEL's parser drops pairs of them
+        last = self._tokens[self._at - 1]
+        begin, end = self._tokens[first].position - 1, last.position - 1 + len(last.text)
+        self.negated_comparisons.append(
+            _NegatedComparison(
+                start=negations[0].position - 1,
+                end=end,
+                text=self._expression[begin:end],
+                operand=self._expression[begin : sign.position - 1].rstrip(),
+                sign=sign.text,
+                constants=constants,
+            )
+        )
 
     def _method(self, look: Look) -> Test:
         self._take(".")

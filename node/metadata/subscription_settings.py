@@ -10,7 +10,7 @@ from dataclasses import dataclass, fields
 from functools import lru_cache
 
 from node.metadata.partition_router import full_name
-from node.metadata.record_filter import FILTER_BYTES_MAX, FilterError, record_filter
+from node.metadata.record_filter import FILTER_BYTES_MAX, FilterError, record_filter, stored_form
 from node.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
 from node.rpc.errors import RequestRefused, check_within, not_enabled
 from node.rpc.field_masks import refuse_unknown_fields
@@ -120,12 +120,34 @@ def check(config: pb.SubscriptionConfig, *, topic: str) -> None:
     elif config.dead_letter_expired:
         raise bad_config("config.dead_letter_expired", "needs a dead_letter_topic")
     if config.filter:
-        if len(config.filter.encode()) > FILTER_BYTES_MAX:
-            raise bad_config("config.filter", f"is longer than {FILTER_BYTES_MAX} bytes")
-        try:
-            record_filter(config.filter)
-        except FilterError as error:
-            raise bad_config("config.filter", str(error)) from error
+        _check_filter(config.filter)
+
+
+def _check_filter(expression: str) -> None:
+    if len(expression.encode()) > FILTER_BYTES_MAX:
+        raise bad_config("config.filter", f"is longer than {FILTER_BYTES_MAX} bytes")
+    try:
+        record_filter(expression)
+    except FilterError as error:
+        raise bad_config("config.filter", str(error)) from error
+
+
+def with_stored_filter(config: pb.SubscriptionConfig, current: bytes) -> pb.SubscriptionConfig:
+    """Returns a checked `config` with its filter in stored form. Raises RequestRefused BAD_CONFIG.
+
+    `current` holds the subscription's stored settings, if it exists. A filter that is stored there
+    keeps its text and meaning, so programs can declare their subscriptions again after an upgrade.
+    """
+    if config.filter in ("", pb.SubscriptionConfig.FromString(current).filter):
+        return config
+    result = pb.SubscriptionConfig()
+    result.CopyFrom(config)
+    try:
+        result.filter = stored_form(config.filter)
+    except FilterError as error:
+        raise bad_config("config.filter", str(error)) from error
+    _check_filter(result.filter)  # it may have become longer or more deeply nested
+    return result
 
 
 def check_lease(field: str, lease_ms: int) -> None:

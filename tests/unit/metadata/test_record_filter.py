@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from node.metadata.record_filter import FilterError, record_filter
+from node.metadata.record_filter import FilterError, record_filter, stored_form
 from quorumq.records import HeaderValue, encoded_header
 from quorumq.v1 import records_pb2 as pb
 
@@ -100,6 +100,7 @@ def test_a_record_without_key() -> None:
         (r'key == "a\x"', 10, r"\x"),
         ("(" * 500 + 'key == ""' + ")" * 500, 21, "more than 20"),
         ("!" * 900 + "headers.a", 21, "more than 20"),
+        ('key == "a"\u00a0', 11, "xa0"),
         ("key in []", 9, "found ]"),
     ],
 )
@@ -108,3 +109,48 @@ def test_an_error_tells_where(expression: str, position: int, told: str) -> None
         record_filter(expression)
     assert caught.value.position == position
     assert told in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("expression", "stored"),
+    [
+        ("!headers.a == true", "!headers.a"),
+        ('! headers["é"] != true && key == "!key == 1"', 'headers["é"] && key == "!key == 1"'),
+        ("!headers.a < true || !headers.b > false", "headers.a || !headers.b"),
+        ("!headers.a in [true, false]", "(headers.a || !headers.a)"),
+        ("!!!headers.a > true", "!!(headers.a && !headers.a)"),
+        ('!!key == "a"', '!!key == "a"'),
+        ('!(key == "a") && !key.contains("b")', '!(key == "a") && !key.contains("b")'),
+    ],
+)
+def test_negation_binds_tighter_than_comparison_in_new_filters(
+    expression: str, stored: str
+) -> None:
+    assert stored_form(expression) == stored
+    assert stored_form(stored) == stored
+
+
+@pytest.mark.parametrize(
+    "comparison", ['headers.a == "x"', "headers.a > 3", 'headers.a in ["x"]', "key != null"]
+)
+def test_a_new_filter_cannot_compare_a_negation_with_another_type(comparison: str) -> None:
+    with pytest.raises(FilterError) as caught:
+        stored_form(f"headers.b && !{comparison}")
+    assert caught.value.position == 14
+    assert str(caught.value).endswith(f"write !({comparison})")
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        '!headers.type == "invoice"',
+        "!headers.type == true",
+        "headers.urgent > 0 && headers.price > true",
+        'has(headers["retry-count"])',
+        "!has(headers.in)",
+        "headers.price < 9223372036854775808",
+        "headers.quote == 'a\"b\n'",
+    ],
+)
+def test_stored_filters_keep_their_meaning_where_cel_differs(expression: str) -> None:
+    assert record_filter(expression)(record())
