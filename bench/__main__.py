@@ -37,19 +37,35 @@ _PROFILED = [name for name in SCENARIOS if name != "failover"]  # its leaders do
 _REPORT_LINES = 16
 _DECORATORS = (
     click.option("--json", "as_json", is_flag=True, help="One JSON line instead of a table."),
-    click.option("--seconds", type=click.FloatRange(min=1), default=30.0, show_default=True),
-    click.option("--warmup", type=click.FloatRange(min=0), default=5.0, show_default=True),
     click.option(
-        "--kills", type=click.IntRange(1), help="Times a node is killed. [failover 30, restart 5]"
+        "--seconds",
+        type=click.FloatRange(min=1),
+        default=30.0,
+        show_default=True,
+        help="Duration of the measurement.",
+    ),
+    click.option(
+        "--warmup",
+        type=click.FloatRange(min=0),
+        default=5.0,
+        show_default=True,
+        help="Seconds of load before the measurement.",
+    ),
+    click.option(
+        "--kills",
+        type=click.IntRange(1),
+        help="Number of node kills. [failover 30, restart 5, soak 10]",
     ),
     click.option(
         "--scale",
         type=click.FloatRange(min=0.001, max=1),
         default=1.0,
         show_default=True,
-        help="Share of what is there first: records, partitions (read, idle, restart, scale, ...).",
+        help="Fraction of the scenario's full size, in records, partitions or rounds.",
     ),
-    click.option("--nodes", type=click.IntRange(1, 15), default=3, show_default=True),
+    click.option(
+        "--nodes", type=click.IntRange(1, 15), default=3, show_default=True, help="Cluster size."
+    ),
     click.option("--set", "settings", multiple=True, metavar="NAME=VALUE", help="A node setting."),
     click.option(
         "--nodes-external",
@@ -68,13 +84,13 @@ def _with_options(function: Callable[..., None]) -> Callable[..., None]:
 
 @click.group(context_settings=_HELP)
 def main() -> None:
-    """Measure a cluster of its own on this machine, and print what was measured."""
+    """Start a local cluster and measure its throughput, latency and resource use."""
 
 
 @main.command("all", context_settings=_HELP)
 @_with_options
 def all_scenarios(as_json: bool, **given: Any) -> None:
-    """Every scenario, a line each."""
+    """Run every scenario and print one line for each."""
     options = _options(**given)
     codes = [_report(name, options, json.dumps if as_json else short) for name in SCENARIOS]
     sys.exit(max(codes))
@@ -91,8 +107,8 @@ def all_scenarios(as_json: bool, **given: Any) -> None:
 )
 @_with_options
 def profile(scenario: str, output: Path, as_json: bool, **given: Any) -> None:
-    """Where the busiest leader and the client spend their time. The figures of such a run are not
-    to be compared with others."""
+    """Profile the busiest leader and the client. Profiling slows them down, so do not compare the
+    results with those of other runs."""
     try:
         profiler = Profiler(output, scenario)
     except NoProfiler as error:

@@ -50,60 +50,64 @@ class Scenario:
 
 SCENARIOS: Mapping[str, Scenario] = {
     "latency": Scenario(
-        "one durable produce at a time, 100 B",
+        "p50 and p99 latency of one durable produce at a time, 100 B",
         (Target("p50_echoes", "<=", 2.8), Target("p99_ms", "<=", 6)),
     ),
     "produce": Scenario(
-        "one producer, 100 B records, 6 partitions",
+        "throughput of one producer, 100 B records, 6 partitions",
         (Target("records_per_s", ">=", 100_000),),
     ),
-    "produce-1k": Scenario("the same, 1 KiB", (Target("mb_per_s", ">=", 40),)),
+    "produce-1k": Scenario(
+        "throughput of one producer, 1 KiB records", (Target("mb_per_s", ">=", 40),)
+    ),
     "read": Scenario(
-        "one reader from the start, 100 B records, as records and by batches",
+        "throughput of one reader, 100 B records, as records and as batches",
         (
             Target("as_records_per_s", ">=", 1_000_000),
             Target("by_batches_per_s", ">=", 2_000_000),
         ),
     ),
     "unary": Scenario(
-        "64 plain stubs, one record a call, through any node",
+        "throughput of 64 plain gRPC stubs, one record per call, through any node",
         (Target("echo_share", ">=", 0.5),),
     ),
     "failover": Scenario(
-        "leader killed: time to the partition's next acknowledgement",
+        "p50 and p99 time from a leader's kill to the next acknowledgement",
         (Target("p50_ms", "<=", 1_000), Target("p99_ms", "<=", 2_500)),
     ),
-    "transfer": Scenario("leaderships handed over under load", (Target("p99_ms", "<=", 150),)),
+    "transfer": Scenario(
+        "p99 latency during leadership transfers under load", (Target("p99_ms", "<=", 150),)
+    ),
     "queue": Scenario(
-        "a producer and three consumers of a queue, acknowledged one by one",
+        "queue throughput with one producer, three consumers and individual acks",
         (Target("ratio", ">=", 0.12),),
     ),
     "queue-drain": Scenario(
-        "a backlog taken from a queue by one consumer, acknowledged one by one",
+        "throughput of one consumer draining a queue with individual acks",
         (Target("ratio", ">=", 0.2),),
     ),
     "queue-random": Scenario(
-        "the same in random order, one in twenty fails",
+        "queue-drain with acks in random order and 5% failures",
         (Target("ratio", ">=", 0.06),),
     ),
     "queue-keys": Scenario(
-        "queue with 10,000 keys, each in order",
+        "queue throughput with per-key ordering over 10,000 keys",
         (Target("ratio", ">=", 0.05),),
     ),
     "delayed": Scenario(
-        "1,000,000 records that are due spread over a minute",
+        "p99 lateness of 1,000,000 delayed records due within a minute",
         (Target("p99_ms", "<=", 1_000), Target("rss_mb", "<=", 500)),
     ),
     "queue-latency": Scenario(
-        "from send to a consumer that waits, 1,000 records/s",
+        "p50 and p99 end-to-end queue latency at 1,000 records/s",
         (Target("ratio", "<=", 2), Target("p99_ms", "<=", 10)),
     ),
     "queue-failover": Scenario(
-        "leader killed: time to the next delivery; nothing delivered twice",
+        "p50 and p99 time from a leader's kill to the next delivery, without duplicates",
         (Target("p50_ms", "<=", 500), Target("p99_ms", "<=", 2_500)),
     ),
     "stuck": Scenario(
-        "1 GB taken from a queue behind a record that is never acknowledged",
+        "disk use and throughput with 1 GB consumed behind an unacknowledged record",
         (
             Target("disk_mb", "<=", 256),
             Target("ratio", ">=", 0.2),
@@ -111,15 +115,15 @@ SCENARIOS: Mapping[str, Scenario] = {
         ),
     ),
     "stream": Scenario(
-        "a backlog read by three stream subscriptions, each of them",
+        "throughput of the slowest of three stream subscriptions reading a backlog",
         (Target("ratio", ">=", 0.3),),
     ),
     "idle": Scenario(
-        "300 partitions, no traffic",
+        "CPU and memory with 300 idle partitions",
         (Target("cpu_percent", "<=", 10), Target("rss_mb", "<=", 250)),
     ),
     "scale": Scenario(
-        "many partitions: topics come and go, a node is killed and comes back",
+        "topic creation, deletion and node restart with many partitions",
         (
             Target("create_p50_ms", "<=", 30),
             Target("create_many_ms", "<=", 3_000),
@@ -136,19 +140,19 @@ SCENARIOS: Mapping[str, Scenario] = {
         sizes=(0.1, 1.0),
     ),
     "restart": Scenario(
-        "a node with 1,000,000 records is killed and started",
+        "restart time of a killed node with 1,000,000 records",
         (Target("max_ms", "<=", 3_000),),
     ),
     "restart-queues": Scenario(
-        "a node with 100 busy queues is killed and started",
+        "restart time of a killed node with 100 busy queues",
         (Target("max_ms", "<=", 3_000),),
     ),
     "catch-up": Scenario(
-        "a node without data is filled by the others",
+        "event loop stalls while an empty node catches up",
         (Target("loop_busy_max_ms", "<=", 50),),
     ),
     "backlog": Scenario(
-        "1 GB stored, read slowly from the start while producing",
+        "memory with a 1 GB backlog, a slow reader and a producer",
         (Target("rss_mb", "<=", 400),),
     ),
     "soak": Scenario(

@@ -5,8 +5,6 @@ on the disk of a node, and how long a node takes to start again."""
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
-from pathlib import Path
 from time import perf_counter
 
 from bench.consuming import SUBSCRIPTION, acknowledge, compared, taken_per_s
@@ -14,6 +12,7 @@ from bench.filling import fill
 from bench.scenarios.produce import produce_per_s
 from bench.scenarios.restart import restart_node
 from bench.setup import Result, Setup
+from bench.usage import disk_bytes
 
 TOPIC = "bench-stuck"
 RECORDS = 5_000_000
@@ -76,12 +75,4 @@ async def _disk_mb(setup: Setup) -> dict[str, float]:
 
 
 def _largest_mb(folders: list[str]) -> float:
-    return max(map(_used_mb, folders))
-
-
-def _used_mb(folder: str) -> float:
-    used = 0
-    for path in Path(folder).rglob("*"):
-        with suppress(FileNotFoundError):  # a compaction was faster
-            used += path.stat().st_blocks * 512
-    return used / 1e6
+    return max(map(disk_bytes, folders)) / 1e6
