@@ -98,135 +98,149 @@ class NodeConfig:
     node_id: int = _setting(
         0,
         parse_number(1),
-        "this node's number, 1 to 2147483647, never that of another node",
+        "Unique node id, from 1 to 2147483647.",
         shown="required",
     )
     data_dir: Path = _setting(  # noqa: RUF009
-        _NO_PATH, parse_path, "folder of the node's data", shown="required"
+        _NO_PATH, parse_path, "Directory for the node's data.", shown="required"
     )
     zone: str = _text(
-        "", "name of what fails together: replicas go to different zones", shown="none"
+        "", "Failure domain, such as a rack. Replicas are spread across zones.", shown="none"
     )
 
     # --- network
-    listen: str = _endpoint("127.0.0.1:9400", "address for clients")
+    listen: str = _endpoint("127.0.0.1:9400", "Listen address for client connections.")
     advertise: str = _endpoint(
-        "", "`host:port` by which clients reach the node", shown="`listen`, if it names a host"
+        "", "Address that clients use to reach this node.", shown="`listen`, if it names a host"
     )
-    peer_listen: str = _endpoint("127.0.0.1:9500", "address for other nodes")
+    peer_listen: str = _endpoint(
+        "127.0.0.1:9500", "Listen address for connections from other nodes."
+    )
     peer_advertise: str = _endpoint(
         "",
-        "`host:port` by which other nodes reach the node",
+        "Address that other nodes use to reach this node.",
         shown="its entry in `peers`, else `peer_listen`, if it names a host",
     )
     peers: Mapping[int, str] = _setting(
         {},
         parse_peers,
-        "the initial members' peer endpoints, this node included: `1=a:9500,2=b:9500,3=c:9500`",
+        "Peer addresses of the initial members, including this node: `1=a:9500,2=b:9500,3=c:9500`.",
         shown="this node alone",
     )
     metrics_listen: str = _endpoint(
-        "", "address of `/metrics`, `/healthz` and `/readyz`", shown="not served"
+        "", "Listen address for `/metrics`, `/healthz` and `/readyz`.", shown="disabled"
     )
 
     # --- logs
-    log_format: str = _setting("json", _parse_keyword, "`json` or `console`")
-    log_level: str = _setting("info", _parse_log_level, "`debug`, `info`, `warning` or `error`")
+    log_format: str = _setting("json", _parse_keyword, "Log format: `json` or `console`.")
+    log_level: str = _setting(
+        "info", _parse_log_level, "Minimum log level: `debug`, `info`, `warning` or `error`."
+    )
 
     # --- time
-    tick_ms: int = _duration(50, "length of a tick, the unit of the next three settings", least=5)
+    tick_ms: int = _duration(50, "Raft tick interval, the unit of the `*_ticks` settings.", least=5)
     election_ticks: int = _number(
-        10, "a leader that is silent for this long, or up to twice as long, is replaced", least=4
+        10,
+        "Election timeout. The actual timeout is random, between this value and twice this value.",
+        least=4,
     )
-    heartbeat_ticks: int = _number(2, "time between two heartbeats of a leader")
+    heartbeat_ticks: int = _number(2, "Interval between leader heartbeats.")
     quiesce_ticks: int = _number(
-        4, "a partition that is idle for this long stops its clocks; 0 = never", least=0
+        4, "Idle time after which a partition suspends its Raft timers. 0 disables this.", least=0
     )
     dead_after_ms: int = _duration(
         30_000,
-        "a node that is silent for this long may be removed, or replaced by an empty one with its"
-        " id; the same on all nodes",
+        "Time without contact after which a node can be removed, or replaced by an empty node"
+        " with the same id. Must be equal on all nodes.",
         least=1_000,
     )
     clock_skew_ms_max: int = _duration(
-        500, "a leader whose clock is further from the nodes' median does not use its own clock"
+        500,
+        "Maximum deviation from the cluster's median time at which a leader still uses its own"
+        " clock.",
     )
     grace_ms: int = _duration(
         10_000,
-        "longest time that a node that stops takes to hand leaderships over and to end calls",
+        "Time allowed at shutdown to transfer leadership and finish requests.",
     )
-    retention_interval_ms: int = _duration(
-        5_000, "time between two checks for records to trim", least=10
-    )
+    retention_interval_ms: int = _duration(5_000, "Interval between retention checks.", least=10)
     flush_slow_ms: int = _duration(
-        1_500, "a leader whose disk takes longer to flush hands its leaderships over"
+        1_500, "Disk flush time above which the node transfers leadership to other nodes."
     )
 
     # --- disk
     disk_free_bytes_min: int = _bytes(
         512 << 20,
-        "with less free disk room the node refuses records and hands its leaderships over; with"
-        " less than half of it, it also stops following",
+        "Free disk space below which the node rejects records and transfers leadership. Below"
+        " half of this value, it also stops replicating as a follower.",
     )
     disk_ballast_bytes: int = _bytes(
-        16 << 20, "disk room kept aside so that a node with a full disk can start"
+        16 << 20, "Disk space reserved so that the node can start on a full disk."
     )
     checkpoint_entries_max: int = _number(
-        10_000, "entries applied until a partition's next checkpoint"
+        10_000, "Maximum log entries applied between checkpoints of a partition."
     )
     checkpoint_bytes_max: int = _bytes(
-        64 << 20, "bytes applied until a partition's next checkpoint", least=1
+        64 << 20, "Maximum bytes applied between checkpoints of a partition.", least=1
     )
     replay_entries_max: int = _number(
         25_000,
-        "entries of all partitions that a restart would apply again, until those with most have"
-        " their next checkpoint; each 10 KiB count as one more",
+        "Limit on log entries to replay after a restart, across all partitions. Above it, the"
+        " partitions with the most entries are checkpointed. Every 10 KiB counts as an additional"
+        " entry.",
     )
     tail_bytes_max: int = _bytes(
         32 << 20,
-        "a partition's newest entries, kept though trimmed for replicas that are behind",
+        "Size of the recent log that each partition keeps after trimming, for lagging replicas.",
     )
     tail_budget_bytes: int = _bytes(
         32 << 20,
-        "newest entries of all logs, kept in memory for replicas and readers",
+        "Total memory for caching recent log entries for replicas and readers.",
         least=1 << 20,
     )
-    write_buffer_bytes: int = _bytes(16 << 20, "RocksDB write buffer", least=1 << 20)
-    block_cache_bytes: int = _bytes(32 << 20, "RocksDB block cache", least=1 << 20)
+    write_buffer_bytes: int = _bytes(16 << 20, "Size of the RocksDB write buffer.", least=1 << 20)
+    block_cache_bytes: int = _bytes(32 << 20, "Size of the RocksDB block cache.", least=1 << 20)
 
     # --- limits: what is above them is refused with the reason named. Those of topics and of the
     # catalog are not here: every node must decide alike, so they are the topic's or constants.
     inflight_bytes_max: int = _bytes(
         128 << 20,
-        "bytes produced through this node and not answered; more is THROTTLED",
+        "Maximum unacknowledged produce bytes per node. Excess requests fail with THROTTLED.",
         least=32 << 20,
     )
     connection_inflight_bytes_max: int = _bytes(
-        32 << 20, "bytes produced on one stream and not answered; more is THROTTLED", least=16 << 20
+        32 << 20,
+        "Maximum unacknowledged produce bytes per stream. Excess requests fail with THROTTLED.",
+        least=16 << 20,
     )
     connection_inflight_requests_max: int = _number(
-        1_024, "requests produced on one stream and not answered; more is THROTTLED"
+        1_024,
+        "Maximum unacknowledged produce requests per stream. Excess requests fail with THROTTLED.",
     )
     uncommitted_bytes_max: int = _bytes(
         32 << 20,
-        "bytes proposed in one partition and not committed; more is THROTTLED",
+        "Maximum uncommitted bytes per partition. Excess requests fail with THROTTLED.",
         least=16 << 20,
     )
     connections_max: int = _number(
         0,
-        "client connections open at a time; further ones are closed; 0 = as many as the limit on"
-        " open files allows",
+        "Maximum client connections. Excess connections are closed. 0 derives the limit from the"
+        " open file limit.",
         least=0,
     )
-    calls_max: int = _number(10_000, "calls and streams open at a time; more is THROTTLED")
-    read_streams_max: int = _number(2_000, "Read streams open at a time; more is THROTTLED")
+    calls_max: int = _number(
+        10_000, "Maximum concurrent calls and streams. Excess calls fail with THROTTLED."
+    )
+    read_streams_max: int = _number(
+        2_000, "Maximum concurrent Read streams. Excess streams fail with THROTTLED."
+    )
     read_inflight_bytes_max: int = _bytes(
         64 << 20,
-        "bytes sent to readers that they have not taken yet; then others wait for their turn",
+        "Maximum bytes in flight to readers. Further reads wait.",
         least=1 << 20,
     )
     catch_ups_max: int = _number(
-        2, "replicas that fetch a checkpoint at a time, to this node and from it; the others wait"
+        2, "Maximum concurrent checkpoint transfers to and from this node. Further transfers wait."
     )
 
     def __post_init__(self) -> None:
