@@ -222,7 +222,12 @@ ROOMS = (
         (*SERVING, "click", "rich", "uvloop"),
     ),
     # From outside.
-    Room("client", ("quorumq",), ("quorumq",), (*GRPC, "google.rpc", "grpc_status", "zstandard")),
+    Room(
+        "client",
+        ("quorumq",),
+        ("quorumq",),
+        (*GRPC, "google.rpc", "grpc_status", "h2", "zstandard"),
+    ),
     Room("bench", ("bench",), ("bench", "quorumq"), (*GRPC, "click", "rich", "uvloop")),
     Room("checkers", ("jepsen.checkers",), ("jepsen.checkers", "jepsen.history"), pure=True),
     Room("jepsen", ("jepsen",), ("jepsen", "quorumq"), (*GRPC, "click", "rich", "uvloop")),

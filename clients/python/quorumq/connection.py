@@ -214,6 +214,8 @@ class Connection:
         self.rng = rng
         self.tasks = Tasks(report)
         self.closed = False
+        self.inherited: Closed | None = None  # the error to raise in a forked child
+        self.guard: object = None  # keeps the ClientGuard alive
         self._channels = channels
         self._pin = ClusterPin()
         self._seeds = frozenset(servers)
@@ -290,7 +292,7 @@ class Connection:
         answered = ""  # the last error that came from a node
         while True:
             if self.closed:
-                raise Closed("the client is closed")
+                raise self.inherited or Closed("the client is closed")
             node = self.pick()
             left_s = deadline - loop.time()
             try:
@@ -385,6 +387,11 @@ class Connection:
         if route.name not in self._refreshing and not self.closed:
             task = self.tasks.start(self._try_refresh(route), name=f"metadata of {route.name}")
             self._refreshing[route.name] = task
+
+    def reconnect(self, why: str) -> None:
+        """Replaces all channels and produce links. Outstanding batches are retried."""
+        for node in list(self._nodes.values()):
+            node.abandon(why)
 
     async def close(self) -> None:
         self.closed = True
