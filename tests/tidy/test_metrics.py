@@ -111,7 +111,7 @@ def test_whoever_reads_a_metric_knows_its_name() -> None:
     names = [f.name + suffix for f in families() for suffix in SAMPLES[f.type]]
     readers = ("*.md", "bench", "tests/integration", "tests/stress")
     places = subprocess.run(
-        ["git", "grep", "-hoE", "quorumq_[a-z0-9_]+", "--", *readers],
+        ["git", "grep", "-howE", "quorumq_[a-z0-9_]+", "--", *readers],
         cwd=ROOT,
         capture_output=True,
         text=True,
