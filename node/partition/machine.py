@@ -302,6 +302,7 @@ class PartitionMachine:
             next_offset=self.next_offset,
             log_time_ms=self.log_time_ms,
             wall_time_ms=self.wall_time_ms,
+            machine_version=self.machine_version,
         )
 
     def _seek(self, command: SeekQueue) -> Reply:

@@ -98,7 +98,7 @@ class Queue:
         self.changed_blocks: dict[int, None] = {}
         self.has_changed = self.sessions_changed = True
         self._now_ms = 0  # wall time of the turn under way
-        self._failed_attempts_max = 0
+        self._failed_attempts_max = self._machine_version = 0
         self._keeps_attempts = False
         # Before, when and why; after. No checkpoint has it, so nothing may depend on it.
         self._last_failure: tuple[tuple[History, int, str | None] | None, History]
@@ -117,6 +117,14 @@ class Queue:
         return len(self.leases) + len(self.waiting) + len(self.dead_letters)
 
     @property
+    def is_backpressured(self) -> bool:
+        """Whether the leader must stop leasing until the dead-letter topic catches up.
+
+        Expiry pauses earlier, at DEAD_LETTERS_MAX, so that it does not block live records.
+        """
+        return self.dead_letter_records >= 2 * DEAD_LETTERS_MAX
+
+    @property
     def done_below(self) -> int:
         """No record below it is needed: all are settled, and no dead letter is on its way."""
         return min(self.settled.floor, self.dead_letters_from)
@@ -127,12 +135,18 @@ class Queue:
         return min((row.base_offset for row in self.dead_letters.values()), default=self.cursor)
 
     def apply(
-        self, turn: QueueTurn, *, next_offset: int, log_time_ms: int, wall_time_ms: int
+        self,
+        turn: QueueTurn,
+        *,
+        next_offset: int,
+        log_time_ms: int,
+        wall_time_ms: int,
+        machine_version: int,
     ) -> bytes:
         """The outcomes, see Delivered."""
         self.has_changed = True
         self._now_ms, self._failed_attempts_max = wall_time_ms, turn.failed_attempts_max
-        self._keeps_attempts = turn.keeps_attempts
+        self._keeps_attempts, self._machine_version = turn.keeps_attempts, machine_version
         self._retry_rows = RetryRows(self.waiting, self.changed_blocks, turn.retry_rows_max)
         for opening in turn.opened:
             self._open_session(opening)

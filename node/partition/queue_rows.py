@@ -47,7 +47,11 @@ class History:
     """What the records of a row have in common besides their place. `failed_at_ms`: wall time of
     the first failed attempt, 0 = none. Higher priorities are leased first. `expires_at_ms`: wall
     time from which nobody wants them, 0 = never. `tenant`: see RecordGroup. `attempts`: the failed
-    ones, the last ATTEMPTS_KEPT. Rows share it; it never changes in place."""
+    ones, the last ATTEMPTS_KEPT. Rows share it; it never changes in place.
+
+    `was_lost` marks records that a lost consumer held. `is_suspect` marks those that the leader
+    must lease in isolation; see suspects.py.
+    """
 
     delivery_count: int = 0
     failed_attempts: int = 0
@@ -56,6 +60,8 @@ class History:
     expires_at_ms: int = 0
     tenant: int = 0
     attempts: tuple[FailedAttempt, ...] = ()
+    was_lost: bool = False
+    is_suspect: bool = False
 
     def failed(self, at_ms: int, reason: str | None) -> History:
         """After one more failed attempt, of which nothing more is kept without a reason."""

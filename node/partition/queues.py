@@ -97,7 +97,13 @@ class Queues:
         return True
 
     def deliver(
-        self, command: Deliver, *, next_offset: int, log_time_ms: int, wall_time_ms: int
+        self,
+        command: Deliver,
+        *,
+        next_offset: int,
+        log_time_ms: int,
+        wall_time_ms: int,
+        machine_version: int,
     ) -> Delivered:
         """A queue that is gone has no outcomes."""
         outcomes = []
@@ -109,6 +115,7 @@ class Queues:
                     next_offset=next_offset,
                     log_time_ms=log_time_ms,
                     wall_time_ms=wall_time_ms,
+                    machine_version=machine_version,
                 )
                 if queue is not None
                 else b""
