@@ -175,7 +175,10 @@ class Queue:
         for row_id in turn.dropped:
             self._drop_expired(row_id, turn.dropped_reason)
         for sorting in turn.sorted:
-            self._sort(sorting, next_offset)
+            if sorting.source:
+                self._promote(sorting)
+            else:
+                self._sort(sorting, next_offset)
         if turn.dead_lettered_below:
             self._dead_lettered(turn.dead_lettered_below)
         self._grant(turn, next_offset, log_time_ms)
@@ -316,6 +319,20 @@ class Queue:
             elif bits:
                 self._wait_first(first, bits, group)
 
+    def _promote(self, sorting: Sorting) -> None:
+        """Moves delayed records that have become due into rows with their own attributes."""
+        row = self.waiting.get(sorting.source)
+        if row is None:
+            return
+        assert row.base_offset == sorting.first, f"row {sorting.source} begins elsewhere"
+        rest = row.bits
+        for group in sorting.groups:
+            if bits := group.bits & rest:
+                rest ^= bits
+                self._wait_first(row.base_offset, bits, group)
+        row = replace(row, due_at_ms=max(row.due_at_ms, sorting.source_due_at_ms))
+        self._drop_waiting(sorting.source, row, row.bits ^ rest)
+
     def _wait_first(self, first: int, bits: int, group: RecordGroup) -> None:
         """Records that were never leased."""
         self.waiting_records += bits.bit_count()
@@ -323,8 +340,11 @@ class Queue:
         history = History(
             priority=group.priority, expires_at_ms=group.expires_at_ms, tenant=group.tenant
         )
-        row = self.waiting.get(group.joins)
-        if row is None or (row.history, row.due_at_ms) != (history, group.due_at_ms):
+        row, due_at_ms = self.waiting.get(group.joins), group.due_at_ms
+        if group.is_deferred and row is not None and row.due_at_ms:
+            due_at_ms = min(due_at_ms, row.due_at_ms)
+            row = replace(row, due_at_ms=due_at_ms)
+        if row is None or (row.history, row.due_at_ms) != (history, due_at_ms):
             self.waiting[self._new_id()] = Waiting(first, bits, history, group.due_at_ms)
             return
         joined = row.bits | bits << (first - row.base_offset)

@@ -41,7 +41,10 @@ class RecordGroup:
     """Some of a run of records: bit i stands for the i-th. `due_at_ms`: wall time from which they
     may be leased, 0 = at once. `is_unwanted`: the subscription's filter leaves them out. `tenant`:
     a number by which the leader tells whose they are. `joins`: a waiting row that they become a
-    part of, if it is still there and all this is the same."""
+    part of, if it is still there and all this is the same.
+
+    From machine version 5 on, `is_deferred` means that `due_at_ms` is only the earliest due time of
+    the records. They may join a row with another due time, which keeps the earlier one."""
 
     bits: int
     priority: int = 0
@@ -50,15 +53,22 @@ class RecordGroup:
     is_unwanted: bool = False
     tenant: int = 0
     joins: int = 0
+    is_deferred: bool = False
 
 
 @dataclass(slots=True)
 class Sorting:
-    """The next records that were never leased, each in one of the groups."""
+    """The next records that were never leased, each in one of the groups.
+
+    From machine version 5 on, the groups may instead take delayed records that have become due from
+    the waiting row `source`, which begins at `first`. The rest of that row is then due at
+    `source_due_at_ms`."""
 
     first: int
     count: int
     groups: tuple[RecordGroup, ...]
+    source: int = 0
+    source_due_at_ms: int = 0
 
 
 @dataclass(slots=True)

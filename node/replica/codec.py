@@ -449,10 +449,17 @@ def _sorting_message(sorting: Sorting) -> pb.Sorting:
             is_unwanted=group.is_unwanted,
             tenant=group.tenant,
             joins=group.joins,
+            is_deferred=group.is_deferred,
         )
         for group in sorting.groups
     ]
-    return pb.Sorting(first=sorting.first, count=sorting.count, groups=groups)
+    return pb.Sorting(
+        first=sorting.first,
+        count=sorting.count,
+        groups=groups,
+        source=sorting.source,
+        source_due_at_ms=sorting.source_due_at_ms,
+    )
 
 
 def _sorting(sorting: pb.Sorting) -> Sorting:
@@ -465,7 +472,10 @@ def _sorting(sorting: pb.Sorting) -> Sorting:
             group.is_unwanted,
             group.tenant,
             group.joins,
+            group.is_deferred,
         )
         for group in sorting.groups
     )
-    return Sorting(sorting.first, sorting.count, tuple(groups))
+    return Sorting(
+        sorting.first, sorting.count, tuple(groups), sorting.source, sorting.source_due_at_ms
+    )
