@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.consume.queue.scheduling.deadlines import Deadlines
 from node.consume.queue.scheduling.due_rows import DueRows
 from node.consume.queue.scheduling.granting import Granting
@@ -124,7 +125,7 @@ def test_a_lease_is_of_one_batch_though_the_consumer_before_left(tmp_path: Path)
     )
     granting = Granting(queue, node.store)
     granting.add(*queue.waiting)
-    consumers = []
+    consumers = ConsumerSelector()
     for number in queue.sessions:
         consumer = AttachedConsumer(
             pb.OpenConsumer(message_bytes_max=1_000_000),
@@ -135,7 +136,7 @@ def test_a_lease_is_of_one_batch_though_the_consumer_before_left(tmp_path: Path)
         )
         consumer.number = number
         consumer.allow(pb.Allow(records=3, bytes=1_000_000))
-        consumers.append(consumer)
+        consumers.update(consumer)
     granted = granting.decide(
         consumers, now.wall_time_ms, queue_settings(b""), index=node.log.last_index + 1
     )

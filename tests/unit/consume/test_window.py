@@ -37,14 +37,14 @@ class Leader:
         if count > 0:
             self.waiting -= count
             self.held += count
-            self.consumer.give(1, count, 10 * count)
-            self.consumer.unsent.clear()
-        self.consumer.tell_backlog(bool(self.waiting))
+            self.consumer.propose(1, count, 10 * count)
+            self.consumer.sync(1, self.held)
+        self.consumer.set_backlog(bool(self.waiting))
         self.tell()
 
     def settle(self, count: int) -> None:
         self.held -= count
-        self.consumer.holds(self.held)
+        self.consumer.sync(1, self.held)
         self.tell()
 
     def tell(self) -> None:

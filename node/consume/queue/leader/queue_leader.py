@@ -10,16 +10,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from cluster.api import RandomSource
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.consume.queue.leader.consumer_table import ConsumerTable
 from node.consume.queue.leader.retry_times import with_due_times
 from node.consume.queue.leader.settle_calls import SettleCall, SettleCalls
+from node.consume.queue.leader.supply import SupplyReporter
 from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.consume.queue.scheduling.consumers import Supply
 from node.consume.queue.scheduling.deadlines import Deadlines
 from node.consume.queue.scheduling.granting import Granting
 from node.consume.queue.scheduling.key_order import KeyOrderedGranting
@@ -69,7 +72,11 @@ class QueueLeader:
         self._damage: StorageError | None = None  # what the last turn came upon
         by_key = settings().ordered_by_key  # fixed at creation
         self._granting = KeyOrderedGranting(queue, store) if by_key else Granting(queue, store)
-        self._consumers: dict[str, AttachedConsumer] = {}  # by session id
+        self._consumers = ConsumerTable(queue)
+        self.supply = SupplyReporter(self._consumers)
+        self._renewing: dict[SettleCall, AttachedConsumer] = {}
+        self._affected: list[str] = []  # sessions that may lose records in the turn under way
+        self._withdrawals = queue.withdrawals
         self._calls = SettleCalls()
         self._closing: dict[int, bool] = {}  # session numbers; whether the consumer was lost
         self._closed_calls: list[tuple[int, asyncio.Future[bool]]] = []
@@ -94,6 +101,7 @@ class QueueLeader:
         """Nobody consumes or waits for an answer: nothing is urgent."""
         return not (
             self._consumers
+            or self.supply.watchers
             or self.queue.sessions
             or self._calls.waiting
             or self._calls.under_way
@@ -117,14 +125,16 @@ class QueueLeader:
             )
             if is_older:
                 return
-        self._consumers[consumer.session.session_id] = consumer
+            self._consumers.remove(former)
+        self._consumers.add(consumer)
         self._find_session(consumer)
         self.wake()
 
     def detach(self, consumer: AttachedConsumer) -> None:
         """Its session goes on, and keeps what it holds."""
-        if self._consumers.get(consumer.session.session_id) is consumer:
-            del self._consumers[consumer.session.session_id]
+        self._consumers.remove(consumer)
+        if consumer.has_spare_credit:
+            self.wake()  # consumers of a lower priority may have waited for it
 
     def heard(self, session_id: str) -> None:
         """The consumer gave a sign of life."""
@@ -144,6 +154,11 @@ class QueueLeader:
             if 0 < timeout_ms < self._silent_ms[number] and number not in self._closing:
                 self._closing[number] = session.timeout_ms > 0
                 self.wake()
+        selector = self._consumers.selector
+        is_holding_back = selector.priority_min > 0 and self.has_records
+        if self.supply.is_stalled(elapsed_ms, is_holding_back=is_holding_back):
+            selector.lower_priority_min()
+            self.wake()
 
     def close_session(self, session_id: str) -> asyncio.Future[bool]:
         """Give back what it holds, which is no failed attempt. Whether there was such a session,
@@ -162,11 +177,12 @@ class QueueLeader:
 
     def serves(self, session_id: str) -> bool:
         """It has a stream here, perhaps before it has a session."""
-        return session_id in self._consumers
+        return self._consumers.get(session_id) is not None
 
     def kick(self, session_id: str, message: str) -> asyncio.Future[bool]:
         """The same by an operator, which its consumer is told."""
-        if (consumer := self._consumers.pop(session_id, None)) is not None:
+        if (consumer := self._consumers.get(session_id)) is not None:
+            self.detach(consumer)
             consumer.detach(RequestRefused("SESSION_EXPIRED", message))
         return self.close_session(session_id)
 
@@ -176,7 +192,7 @@ class QueueLeader:
         self._granting.look_again()
         sessions = self.queue.sessions
         self._silent_ms = {n: ms for n, ms in self._silent_ms.items() if n in sessions}
-        for consumer in list(self._consumers.values()):
+        for consumer in self._consumers:
             if consumer.number:
                 self._check_session(consumer)
         self.wake()
@@ -197,7 +213,8 @@ class QueueLeader:
         self._silent_ms[number] = 0
         for lease_id in self.queue.leases_of[number]:
             if lease_id > consumer.last_lease_id:
-                self._give(consumer, lease_id, self.queue.leases[lease_id])
+                consumer.give(lease_id)
+        self._consumers.opening.pop(consumer, None)
         consumer.attached(number, self.queue.held_by[number], self._held_bytes(consumer, number))
         self._granting.look_again()
 
@@ -212,11 +229,22 @@ class QueueLeader:
 
     # --- settling --------------------------------------------------------------------------------
 
-    def settle(self, request: pb.SettleRequest) -> asyncio.Future[bytes]:
-        """The outcomes, when they are durable."""
+    def settle(
+        self,
+        request: pb.SettleRequest,
+        consumer: AttachedConsumer | None = None,
+        *,
+        renews_credit: bool = False,
+    ) -> asyncio.Future[bytes]:
+        """Returns the outcomes once they are durable. With `renews_credit`, the same entry may
+        lease `consumer` as many records as it acknowledges."""
         answer: asyncio.Future[bytes] = self._new_answer()
-        self._calls.waiting.append(SettleCall(request, answer))
-        if self.is_caught_up:
+        call = SettleCall(request, answer)
+        self._calls.waiting.append(call)
+        if consumer is not None and renews_credit:
+            self._renewing[call] = consumer
+        is_credit_needed = consumer is not None and not (renews_credit and consumer.records_left)
+        if self.is_caught_up and not is_credit_needed:
             self._wake_later()
         else:
             self.wake()
@@ -242,8 +270,11 @@ class QueueLeader:
     def look(self) -> None:
         """Take note of what is new in the machine."""
         applied_index = self._store.machine.applied_index
-        for consumer in self._consumers.values():
-            consumer.applied(applied_index)
+        self._consumers.sync_in_flight(applied_index)
+        if self._withdrawals != self.queue.withdrawals:
+            self._withdrawals = self.queue.withdrawals
+            for consumer in self._consumers:
+                consumer.sync(applied_index, self.queue.held_by.get(consumer.number, 0))
         for row_id in range(self._looked_below, self.queue.next_id):
             self._look_at(row_id)
         self._looked_below = self.queue.next_id
@@ -255,14 +286,12 @@ class QueueLeader:
             self._lease_ends.watch(row_id)
             consumer = self._consumers.get(queue.sessions[lease.session].session_id)
             if consumer is not None and consumer.number:
-                self._give(consumer, row_id, lease)
+                consumer.give(row_id)
+                consumer.sync(self._store.machine.applied_index, queue.held_by[lease.session])
         elif row_id in queue.waiting:
             self._record_ends.watch(row_id)
         elif row_id in queue.dead_letters:
             self._gave_up()
-
-    def _give(self, consumer: AttachedConsumer, lease_id: int, lease: Lease) -> None:
-        consumer.give(lease_id, lease.bits.bit_count(), self._size(consumer, lease))
 
     def _size(self, consumer: AttachedConsumer, lease: Lease) -> int:
         with contextlib.suppress(CorruptRow, CorruptEntry):  # repaired when the records are read
@@ -286,9 +315,10 @@ class QueueLeader:
         """Leases that are to ride on an Append of this queue's partition, see its `grants`."""
         if not self._consumers:
             return []
-        # Who pulls has its answer by then.
         settings = self.settings()
-        consumers = [c for c in self._active(settings) if c.session.session_timeout_ms]
+        consumers = self._consumers.begin_entry(
+            index, single_active=settings.single_active_consumer
+        )
         return self._granting.grant_appended(consumers, append, settings, index=index)
 
     def next_turn(self, now: Stamp, *, index: int) -> QueueTurn | None:
@@ -307,6 +337,7 @@ class QueueLeader:
             self.wake()
         dropped = self._granting.expiring = self._expired_records(now, settings)
         expired = self._lease_ends.over(now.log_time_ms)
+        self._note_affected(expired)
         keeps_attempts = self._store.machine.machine_version >= _ATTEMPTS_VERSION and bool(
             said.returned or said.given_up or expired or self._closing
         )
@@ -358,13 +389,15 @@ class QueueLeader:
         self._closed_calls = [call for call in self._closed_calls if not call[1].done()]
         self._granting.turn_ended()
         self.look()
-        for consumer in list(self._consumers.values()):
+        affected = filter(None, map(self._consumers.get, self._affected))
+        for consumer in dict.fromkeys((*affected, *self._consumers.opening)):
             self._check_session(consumer)
+        if self.supply.current.is_partial:
+            self.wake()
 
     def turn_failed(self, index: int) -> None:
         """Nothing was proposed as that entry: the same is due again."""
-        for consumer in self._consumers.values():
-            consumer.not_proposed(index)
+        self._consumers.selector.begin(index)
         self._calls.turn_failed()
         self._granting.turn_ended()
 
@@ -378,8 +411,9 @@ class QueueLeader:
                 answer.set_exception(error)
         self._closed_calls = []
         self._tell_recorded()
-        while self._consumers:
-            _, consumer = self._consumers.popitem()
+        self.supply.end(why)
+        for consumer in self._consumers:
+            self._consumers.remove(consumer)
             consumer.detach(why)
 
     def next_due_ms(self, now: Stamp) -> int | None:
@@ -399,30 +433,39 @@ class QueueLeader:
                 recorded.set_result(None)
         self._recorded = []
 
-    def _active(self, settings: QueueSettings) -> list[AttachedConsumer]:
-        """Those that may be given records now."""
-        consumers = [consumer for consumer in self._consumers.values() if consumer.number]
-        if not settings.single_active_consumer:
-            return consumers
-        oldest = min(self.queue.sessions, default=0)
-        for consumer in consumers:
-            if consumer.number != oldest:
-                consumer.tell_backlog(False)
-        return [consumer for consumer in consumers if consumer.number == oldest]
+    def _note_affected(self, expired: Iterable[int]) -> None:
+        """Finds the consumers that the turn takes records from, while their leases still exist."""
+        leases = self.queue.leases
+        named = chain(expired, *(call.leases() for call in self._calls.under_way))
+        sessions = {leases[lease_id].session for lease_id in named if lease_id in leases}
+        self._affected = [
+            self.queue.sessions[number].session_id
+            for number in (*sessions, *self._closing)
+            if number in self.queue.sessions
+        ]
 
     def _grants(self, now: Stamp, settings: QueueSettings, index: int) -> tuple[int, ...]:
-        consumers, self._damage = self._active(settings), None
+        consumers, self._damage = self._consumers, None
+        selector = consumers.begin_entry(index, single_active=settings.single_active_consumer)
+        calls = [call for call in self._calls.under_way if call in self._renewing]
+        consumers.renew_credit(index, [(self._renewing.pop(c), c.request.settled) for c in calls])
         try:
-            return self._granting.decide(consumers, now.wall_time_ms, settings, index=index)
+            granted = self._granting.decide(selector, now.wall_time_ms, settings, index=index)
         except (CorruptRow, CorruptEntry) as error:
             self._damage = error
             self._damaged(error)
+            self.supply.update(Supply())
             return ()
+        supply = self._granting.supply
+        self.supply.update(supply)
+        has_supply = supply.records > 0 or supply.is_partial
+        consumers.notify_backlog(has_supply, self._granting.has_oversized_for)
+        return granted
 
     def tell_damage(self) -> None:
         """No replica has it intact: consumers learn why nothing comes, and attach again."""
         if self._damage is not None:
-            for consumer in self._consumers.values():
+            for consumer in self._consumers:
                 consumer.detach(refused_of(self._damage))
 
     def _expired_records(self, now: Stamp, settings: QueueSettings) -> tuple[int, ...]:
@@ -436,15 +479,14 @@ class QueueLeader:
 
     def _openings(self) -> tuple[SessionOpening, ...]:
         openings = []
-        for consumer in self._consumers.values():
-            if not consumer.number:
-                consumer.is_opening = True
-                session = consumer.session
-                openings.append(
-                    SessionOpening(
-                        session.session_id, session.session_timeout_ms, session.consumer_name
-                    )
+        for consumer in self._consumers.opening:
+            consumer.is_opening = True
+            session = consumer.session
+            openings.append(
+                SessionOpening(
+                    session.session_id, session.session_timeout_ms, session.consumer_name
                 )
+            )
         return tuple(openings)
 
     def _check_session(self, consumer: AttachedConsumer) -> None:
@@ -452,7 +494,9 @@ class QueueLeader:
             if consumer.number not in self.queue.sessions:
                 self._session_ended(consumer)
             else:
-                consumer.holds(self.queue.held_by[consumer.number])
+                consumer.sync(
+                    self._store.machine.applied_index, self.queue.held_by[consumer.number]
+                )
         elif consumer.session.session_id in self.queue.session_numbers:
             self._find_session(consumer)
             self.wake()

@@ -1,5 +1,4 @@
-"""A consumer as the leader of one partition sees it: what it may still be given, and what is on its
-way to it."""
+"""Tracks a consumer's credit and outgoing leases on the leader of one partition."""
 
 from __future__ import annotations
 
@@ -20,9 +19,16 @@ _UNSENT_MAX = 64
 
 
 class AttachedConsumer:
-    """`number`: of the session in this partition, 0 until it is open there. `last_lease_id`: what
-    had arrived of a session that comes back. `comes_back`: on the stream that it had here before.
-    `changed(self)`: there is something to send. `wake`: it may be given more."""
+    """Represents a consumer on the leader of one partition.
+
+    The serving node counts `held + allowed - given` against the window, so only an Allow may raise
+    that sum. A grant moves credit to `given` and `held` when it is proposed. Credit renewed by an
+    acknowledgement replaces held records one for one, and therefore needs no report.
+
+    `number` identifies the session in this partition and is 0 until it is open. `last_lease_id` is
+    the last lease that a returning session received; `comes_back` means that it returns on the same
+    stream. `changed` is called when there is something to send, and `wake` to request a turn.
+    """
 
     def __init__(
         self,
@@ -43,154 +49,196 @@ class AttachedConsumer:
             session.message_bytes_max, session.accepts_zstd, RECEIPT_BYTES_MAX if pulls else 0
         )
         self.priority = session.priority
+        self.is_pooled = session.is_pooled
         self.number = 0
         self.is_opening = False
-        self.served_in_turn = 0
+        self.is_standby = False  # another session is the single active consumer
+        self.has_spare_credit = False  # in any partition
         self.unsent: deque[int] = deque()  # lease ids
         self.skipped: deque[int] = deque()  # offsets of records too large for it
         self.detached: RequestRefused | None = None
-        self._state = pb.ConsumerState(partition=partition)
-        self._is_state_told = True
-        self._held_before = 0, 0  # records and bytes, when it was attached
-        # Grants proposed and not applied: entry, records, bytes; and what they come to.
-        self._proposed: deque[tuple[int, int, int]] = deque()
-        self.proposed_records = self._proposed_bytes = 0
-        self._is_answer_due = False
+        self.credit_changed: Callable[[AttachedConsumer], None] = lambda _consumer: None
+        self.proposed_records = 0
+        self._proposed: deque[tuple[int, int]] = deque()  # entry, records
+        self._state = pb.ConsumerState(partition=partition, is_pooled=session.is_pooled)
+        self._is_state_due = False
+        # Renewed credit is valid from the entry that carries the acknowledgement until it applies.
+        self._renewal_index = self._renewed_records = self._renewed_bytes = 0
         self._changed = changed
         self._wake = wake
 
     @property
+    def is_active(self) -> bool:
+        return bool(self.number) and not self.is_standby and self.detached is None
+
+    @property
+    def is_congested(self) -> bool:
+        return len(self.unsent) >= _UNSENT_MAX
+
+    @property
+    def is_in_flight(self) -> bool:
+        return bool(self._proposed or self._renewal_index)
+
+    @property
+    def has_backlog(self) -> bool:
+        return self._state.backlog != _IDLE
+
+    @property
     def records_left(self) -> int:
-        """How many it may be given now. One record always fits into what is left of the bytes."""
-        if self.bytes_left <= 0 or len(self.unsent) >= _UNSENT_MAX:
+        """Returns how many records it may be granted. One always fits into the remaining bytes."""
+        if len(self.unsent) >= _UNSENT_MAX:
             return 0
-        return self._state.allowed_records - self._state.given_records - self.proposed_records
+        return self._unused()[0] + self._renewed_records
 
     @property
     def bytes_left(self) -> int:
-        return self._state.allowed_bytes - self._state.given_bytes - self._proposed_bytes
+        return self._unused()[1] + self._renewed_bytes
 
-    # --- what it is given ------------------------------------------------------------------------
+    def _unused(self) -> tuple[int, int]:
+        state = self._state
+        records = state.allowed_records - state.given_records
+        size = state.allowed_bytes - state.given_bytes
+        return (records, size) if records > 0 and size > 0 else (0, 0)
+
+    # --- credit ----------------------------------------------------------------------------------
 
     def allow(self, allow: pb.Allow) -> None:
-        """What was given can not be taken back."""
+        """Sets the credit totals. Credit that is already spent cannot be recalled."""
         state = self._state
-        is_less = allow.records < state.allowed_records or allow.bytes < state.allowed_bytes
+        is_recall = allow.records < state.allowed_records or allow.bytes < state.allowed_bytes
         state.allow_number = allow.number
-        state.allowed_records = max(allow.records, state.given_records + self.proposed_records)
-        state.allowed_bytes = max(allow.bytes, state.given_bytes + self._proposed_bytes)
-        if is_less and self._proposed and allow.records < state.allowed_records:
-            self._is_answer_due = True  # before these are given, it would be asked for again
-        elif is_less:
-            self._tell_state()
+        state.allowed_records = max(allow.records, state.given_records)
+        state.allowed_bytes = max(allow.bytes, state.given_bytes)
+        if is_recall or not self._unused()[0]:
+            self._report()
         elif state.backlog == _STARVED:
             state.backlog = _MORE_COMES  # if it is starved still, that is news
+        self.credit_changed(self)
         self._wake()
 
-    def propose(self, index: int, records: int, size: int) -> None:
-        """It is to be given them by the entry at `index`; they count until that is applied."""
-        self._proposed.append((index, records, size))
-        self.proposed_records += records
-        self._proposed_bytes += size
+    def set_spare_credit(self, has_spare_credit: bool) -> None:
+        self.has_spare_credit = has_spare_credit
+        self.credit_changed(self)
+        self._wake()
 
-    def applied(self, index: int) -> None:
-        """What came of entries up to there was given."""
-        while self._proposed and self._proposed[0][0] <= index:
-            _, records, size = self._proposed.popleft()
-            self.proposed_records -= records
-            self._proposed_bytes -= size
-        self._answer_if_due()
+    def renew(self, index: int, records: int) -> None:
+        """Makes the credit of records that the entry at `index` acknowledges available at once."""
+        state = self._state
+        self._renewal_index = index
+        self._renewed_records += records
+        self._renewed_bytes += records * (state.held_bytes // max(1, state.held_records) + 1)
+        self.credit_changed(self)
+
+    def propose(self, index: int, records: int, size: int) -> None:
+        """Spends credit, renewed credit first, on a grant in the entry at `index`."""
+        self._proposed.append((index, records))
+        self.proposed_records += records
+        renewed_records = min(records, self._renewed_records)
+        renewed_bytes = min(size, self._renewed_bytes)
+        self._renewed_records -= renewed_records
+        self._renewed_bytes -= renewed_bytes
+        if not self._renewed_records and self._renewed_bytes > size:
+            # Smaller records have replaced larger ones, so the window may have room for more.
+            self._state.held_bytes = max(size, self._state.held_bytes - self._renewed_bytes)
+            self._report()
+        if not (self._renewed_records and self._renewed_bytes):
+            self._renewed_records = self._renewed_bytes = 0
+        if records == renewed_records and size == renewed_bytes:
+            return
+        state = self._state
+        state.given_records += records - renewed_records
+        state.held_records += records - renewed_records
+        state.given_bytes += size - renewed_bytes
+        state.held_bytes += size - renewed_bytes
+        if self.is_pooled and not self._unused()[0]:
+            self._report()
 
     def not_proposed(self, index: int) -> None:
-        """The last entry that was prepared came to nothing."""
-        while self._proposed and self._proposed[-1][0] == index:
-            _, records, size = self._proposed.pop()
-            self.proposed_records -= records
-            self._proposed_bytes -= size
-        self._answer_if_due()
+        """Discards what was prepared for a rejected entry. The next `sync` frees its credit."""
+        while self._proposed and self._proposed[-1][0] >= index:
+            self.proposed_records -= self._proposed.pop()[1]
+            self._wake()
+        if self._renewal_index >= index:
+            self._end_renewal()
 
-    def _answer_if_due(self) -> None:
-        if self._is_answer_due and not self._proposed:
-            self._is_answer_due = False
-            self._tell_state()
+    def sync(self, applied_index: int, leased_records: int) -> None:
+        """Takes the number of records that the session holds from the state machine."""
+        while self._proposed and self._proposed[0][0] <= applied_index:
+            self.proposed_records -= self._proposed.popleft()[1]
+        if self._renewal_index > applied_index:
+            return  # reporting its records as free would let their credit be spent twice
+        if self._renewal_index:
+            self._end_renewal()
+        state, held_records = self._state, leased_records + self.proposed_records
+        if held_records != state.held_records:
+            # The sizes of single records are not known, so the average is used.
+            state.held_bytes = state.held_bytes * held_records // max(1, state.held_records)
+            state.held_records = held_records
+            self._report()
 
-    def give(self, lease_id: int, records: int, size: int) -> None:
-        """The lease holds."""
-        state = self._state
-        state.given_records += records
-        state.given_bytes += size
-        state.held_records += records
-        state.held_bytes += size
+    def _end_renewal(self) -> None:
+        is_unspent = self._renewed_records > 0
+        self._renewal_index = self._renewed_records = self._renewed_bytes = 0
+        if is_unspent:
+            self.credit_changed(self)
+
+    # --- outgoing messages -----------------------------------------------------------------------
+
+    def attached(self, number: int, held_records: int, held_bytes: int) -> None:
+        """Records that the session is open, and what it already holds."""
+        self.number = number
+        self._state.held_records, self._state.held_bytes = held_records, held_bytes
+        self._report()
+        self.credit_changed(self)
+
+    def give(self, lease_id: int) -> None:
+        """Queues a committed lease for sending."""
         self.unsent.append(lease_id)
+        if len(self.unsent) == _UNSENT_MAX:
+            self.credit_changed(self)
         self._changed(self)
 
     def skip(self, offset: int) -> None:
-        """It can not be given this record."""
+        """Queues the notice that a record is too large for this consumer."""
         self.skipped.append(offset)
         self._changed(self)
 
     def detach(self, why: RequestRefused) -> None:
-        """Nothing more comes of this partition."""
+        """Ends delivery from this partition."""
         self.detached = why
         self.unsent.clear()
+        self.credit_changed(self)
         self._changed(self)
 
-    # --- what it is told -------------------------------------------------------------------------
-
-    def attached(self, number: int, held_records: int, held_bytes: int) -> None:
-        """The session is open, and all that it has to be sent again was given."""
-        self.number = number
-        self._held_before = held_records, held_bytes
-        self._state.held_records, self._state.held_bytes = held_records, held_bytes
-        self._tell_state()
-
-    def holds(self, records: int) -> None:
-        """Its session holds so many now. Only that they become fewer is told: what was given was
-        allowed."""
-        state = self._state
-        if records < state.held_records:
-            self._tell_state()
-        state.held_records = records
-        records_before, bytes_before = self._held_before
-        known_records = records_before + state.given_records
-        if known_records:  # on the average: sizes of single records are not known
-            state.held_bytes = records * (bytes_before + state.given_bytes) // known_records
-
-    def tell_backlog(self, has_more: bool) -> None:
-        """`has_more`: there are records that it might be given if more were allowed."""
-        state = self._state
+    def set_backlog(self, has_more: bool) -> None:
+        """Records whether more credit would get this particular consumer more records."""
         backlog = _IDLE
         if has_more:
-            records_left = state.allowed_records - state.given_records - self.proposed_records
-            is_starved = records_left <= 0 or self.bytes_left <= 0
-            backlog = _STARVED if is_starved else _MORE_COMES
-        if backlog != state.backlog:
-            state.backlog = backlog
-            if backlog != _MORE_COMES:
-                self._tell_state()
+            backlog = _MORE_COMES if self._unused()[0] else _STARVED
+        if backlog != self._state.backlog:
+            was_starved, self._state.backlog = self._state.backlog == _STARVED, backlog
+            if backlog == _STARVED or (backlog == _IDLE and (was_starved or not self.is_pooled)):
+                self._report()
 
     def next_lease(self) -> int:
-        """To be sent."""
-        if len(self.unsent) == _UNSENT_MAX:
+        """Returns the next lease to send."""
+        lease_id = self.unsent.popleft()
+        if len(self.unsent) == _UNSENT_MAX - 1:
+            self.credit_changed(self)
             self._wake()
-        return self.unsent.popleft()
+        return lease_id
 
     def next_state(self) -> pb.ConsumerState | None:
-        """To be sent, None if all is told."""
-        if self._is_state_told:
+        """Returns the state to send, or None if the serving node is up to date."""
+        if not self._is_state_due:
             return None
-        self._is_state_told = True
+        self._is_state_due = False
         state = pb.ConsumerState()
         state.CopyFrom(self._state)
-        # What is about to be given can not be taken back: it counts as held.
-        state.given_records += self.proposed_records
-        state.given_bytes += self._proposed_bytes
-        state.held_records += self.proposed_records
-        state.held_bytes += self._proposed_bytes
         return state
 
-    def _tell_state(self) -> None:
-        """Once its session is open: who hears of it knows that it is."""
+    def _report(self) -> None:
+        # The serving node takes the first state as proof that the session is open.
         if self.number:
-            self._is_state_told = False
+            self._is_state_due = True
             self._changed(self)

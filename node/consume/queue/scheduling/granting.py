@@ -8,19 +8,18 @@ evenly. Those of a higher priority come before the others as long as they have r
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.batch_sizes import (
     LOOKED_BYTES_MAX,
     BatchSizes,
     decompressed_bytes,
 )
+from node.consume.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.consume.queue.scheduling.deadlines import OVER_AT_ONCE
 from node.consume.queue.scheduling.due_rows import SHARED_RECORDS_MAX, DueRows
-from node.consume.queue.scheduling.messages import ENVELOPE_BYTES
+from node.consume.queue.scheduling.messages import fits_whole
 from node.consume.queue.scheduling.ready_rows import TENANT_RECORDS, ReadyRows
 from node.consume.queue.scheduling.set_aside import SetAside
 from node.consume.queue.scheduling.sorting import must_be_sorted, sorted_batch, together
@@ -30,6 +29,7 @@ from node.partition.offset_bits import lowest, run_bits, runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting
 from node.partition.queue_turn import GrantsAhead, RecordGroup, Selection, Sorting
+from node.read.request import Taken
 from node.records.compression import COMPRESSED
 from node.records.ingest import FEATURES
 from node.replica.store import PartitionStore, row_features
@@ -89,10 +89,9 @@ class Granting:
         self.sorted: list[Sorting] = []
         self.selected: list[Selection] = []
         self._index = 0
-        self._takers: deque[AttachedConsumer] = deque()
-        self._has_ranks = False  # they have different priorities
+        self._takers = ConsumerSelector()
+        self.supply = Supply()
         self._room = self._share = self._lease_ms = 0
-        self._turns = 0
         self.sizes = BatchSizes(store)
 
     def add(self, row_id: int) -> None:
@@ -136,7 +135,7 @@ class Granting:
 
     def decide(
         self,
-        consumers: Sequence[AttachedConsumer],
+        consumers: ConsumerSelector,
         wall_time_ms: int,
         settings: QueueSettings,
         *,
@@ -161,17 +160,30 @@ class Granting:
         has_room = queue.row_count < QUEUE_ROWS_MAX  # else the machine leases nothing new
         if has_room and position < next_offset and self._goes_on():
             position = self._grant_new(position, next_offset, settings)
-        is_left = self._room > 0 and (bool(self._ready) or (has_room and position < next_offset))
+        self.supply = self._supply(position, next_offset if has_room else position, settings)
         granted = tuple(self._granted)
         self._is_caught_up, self.ahead = False, None
         if has_room and position == next_offset:
             self._grant_ahead(next_offset)
-        self._set_aside.tell_backlog(consumers, is_left, has_room=self._room > 0)
         return granted
+
+    def _supply(self, position: int, end: int, settings: QueueSettings) -> Supply:
+        priority, records = self._ready.top(self._left)
+        if position < end and not priority:
+            is_blocked = self._queue.row_count > _SORTED_ROWS_MAX and self._must_be_sorted(
+                next(iter(self._store.index.rows(position))), settings
+            )
+            if not (is_blocked or self.sorted):
+                records += end - position
+        return Supply(max(0, min(records, self._room)), priority, bool(self.sorted))
+
+    def has_oversized_for(self, taken: Taken) -> bool:
+        """Returns whether a record that was too large for others may fit these limits."""
+        return self._room > 0 and self._set_aside.has_any_for(taken)
 
     def grant_appended(
         self,
-        consumers: Sequence[AttachedConsumer],
+        consumers: ConsumerSelector,
         append: Append,
         settings: QueueSettings,
         *,
@@ -183,7 +195,7 @@ class Granting:
         self._forget_appends(index)
         size: int | None = len(append.batch)
         if append.features & COMPRESSED:
-            is_asked = not all(consumer.taken.accepts_zstd for consumer in consumers)
+            is_asked = not consumers.all_accept_zstd
             size = decompressed_bytes(append.batch) if is_asked else None
         is_plain = not must_be_sorted(append.features, settings)
         proposed = ProposedAppend(index, append.record_count, len(append.batch), is_plain, size)
@@ -212,9 +224,9 @@ class Granting:
         the next one is."""
         end = base_offset + append.record_count
         while position < end and self._goes_on():
-            taken = self._takers[0].taken
+            taken = self._takers.current.taken
             size = append.size if taken.accepts_zstd else append.decompressed_size
-            if size is None or size + ENVELOPE_BYTES > taken.message_bytes_max:
+            if size is None or not fits_whole(size, append.record_count, taken):
                 break
             count = min(end - position, self._count_at_most(size, append.record_count))
             self._give(0, position, run_bits(0, count), size, append.record_count)
@@ -248,26 +260,20 @@ class Granting:
 
     def _begin(
         self,
-        consumers: Sequence[AttachedConsumer],
+        consumers: ConsumerSelector,
         settings: QueueSettings,
         *,
         waiting: int,
         index: int,
     ) -> None:
         """`waiting`: how many records there are to be shared out."""
-        for consumer in consumers:
-            consumer.not_proposed(index)  # what was to ride on an Append that was refused
-        takers = [consumer for consumer in consumers if consumer.records_left > 0]
-        takers.sort(key=lambda consumer: (-consumer.priority, consumer.served_in_turn))
-        self._takers = deque(takers)
-        self._has_ranks = bool(takers) and takers[0].priority != takers[-1].priority
-        self._share = -(-waiting // max(1, len(takers)))
-        self._turns += 1
+        self._takers = consumers
+        self._share = -(-waiting // max(1, len(consumers)))
         self._index = index
         self._granted = []
         self.sizes.looked_bytes = 0
         self._lease_ms = settings.lease_ms
-        proposed = sum(consumer.proposed_records for consumer in consumers)
+        proposed = consumers.proposed_records
         self._room = settings.leased_records_max - self._queue.leased_records - proposed
 
     def turn_ended(self) -> None:
@@ -414,8 +420,8 @@ class Granting:
                     self._ready.add([row_id])
                     return
                 continue
-            self._takers[0].skip(first)
-            self._takers.rotate(-1)
+            self._takers.current.skip(first)
+            self._takers.skip()
             refusals += 1
             if refusals >= len(self._takers):
                 too_large = 1 << (first - row.base_offset)
@@ -423,6 +429,9 @@ class Granting:
                 self._set_aside.add(row_id, self._takers, offset=first)
                 bits ^= too_large
                 refusals = 0
+        if bits:
+            self._granted_from[row_id] = bits
+            self._ready.add([row_id])
 
     def _grant_new(self, position: int, next_offset: int, settings: QueueSettings) -> int:
         """Records that were never leased. Returns where the next one is."""
@@ -455,7 +464,7 @@ class Granting:
         """What the next consumer gets of these records, which lie in one stored batch: the lowest
         ones, as many as fit. 0: not even one does."""
         count = self._count_at_most(*self._size(stored))
-        taken = self._takers[0].taken
+        taken = self._takers.current.taken
         if self.sizes.fits_whole(stored, taken):
             return lowest(bits, count)
         first, last = next(runs(base_offset, bits))
@@ -464,30 +473,23 @@ class Granting:
 
     def _size(self, stored: RecordRow) -> tuple[int, int]:
         """Bytes of the batch as the next consumer takes it, and how many records that are."""
-        return self.sizes.whole(stored, self._takers[0].taken), stored.record_count
+        return self.sizes.whole(stored, self._takers.current.taken), stored.record_count
 
     def _count_at_most(self, size: int, record_count: int) -> int:
         """How many records the next consumer may get of a batch of `size` bytes."""
-        consumer = self._takers[0]
+        consumer = self._takers.current
         by_bytes = max(1, consumer.bytes_left * record_count // max(1, size))
         share = min(self._share, TENANT_RECORDS) if self._ready.has_others else self._share
         return min(consumer.records_left, self._room, max(1, share), by_bytes)
 
     def _give(self, source: int, first: int, bits: int, size: int, record_count: int) -> None:
         """To the next consumer, of a batch of `size` bytes and `record_count` records."""
-        consumer, count = self._takers[0], bits.bit_count()
+        consumer, count = self._takers.current, bits.bit_count()
         session = consumer.session
         lease_ms = session.lease_ms if session.HasField("lease_ms") else self._lease_ms
         self._note(consumer.number, lease_ms, source, first, bits)
         self._room -= count
-        consumer.propose(self._index, count, count * size // record_count)
-        consumer.served_in_turn = self._turns
-        if consumer.records_left > 0:
-            self._takers.rotate(-1)
-        else:
-            self._takers.popleft()
-        if self._has_ranks:
-            self._takers = deque(sorted(self._takers, key=lambda taker: -taker.priority))
+        self._takers.charge(self._index, count, count * size // record_count)
 
     def _note(self, session: int, lease_ms: int, source: int, first: int, bits: int) -> None:
         if source in self._too_large or self._due.not_due(source):  # a run would have these too

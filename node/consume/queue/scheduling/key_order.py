@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from heapq import heappop, heappush
 
-from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.consume.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.consume.queue.scheduling.granting import Granting
 from node.metadata.subscription_settings import QueueSettings
 from node.partition.offset_bits import runs
@@ -86,7 +86,7 @@ class KeyOrderedGranting(Granting):
 
     def decide(
         self,
-        consumers: Sequence[AttachedConsumer],
+        consumers: ConsumerSelector,
         wall_time_ms: int,
         settings: QueueSettings,
         *,
@@ -100,8 +100,9 @@ class KeyOrderedGranting(Granting):
             self._free_keys_of(list(self._retries))
         self._read_rows(wall_time_ms)
         if self._new:
+            self.supply = Supply(is_partial=True)
             return ()  # whether a key is held is not known yet
-        position = self._sort_next(settings, wall_time_ms, records_max=self._room_ahead)
+        self._sort_next(settings, wall_time_ms, records_max=self._room_ahead)
         changed, self._changed = self._changed, {}
         for key in changed:
             self._offer(key, wall_time_ms)
@@ -113,9 +114,8 @@ class KeyOrderedGranting(Granting):
                 self._grant_from(row_id, offset, wall_time_ms)
             elif not self._offer_refused(wall_time_ms):
                 break
-        next_offset = self._store.machine.next_offset
-        is_left = self._room > 0 and (bool(self._next) or position < next_offset)
-        self._set_aside.tell_backlog(consumers, is_left, has_room=self._room > 0)
+        records = len(self._next) if self._peek(wall_time_ms) else 0
+        self.supply = Supply(max(0, min(records, self._room)), 0, bool(self.sorted))
         return ()
 
     def turn_ended(self) -> None:
@@ -294,7 +294,7 @@ class KeyOrderedGranting(Granting):
             self._set_aside.add(key, self._takers, offset=offset)
             return
         size = self._size(stored)
-        is_part = self.sizes.fits_whole(stored, self._takers[0].taken)
+        is_part = self.sizes.fits_whole(stored, self._takers.current.taken)
         count_max = self._count_at_most(*size) if is_part else 1
         bits, found = 0, self._peek(wall_time_ms)
         while found and found[1] == row_id and bits.bit_count() < count_max:
@@ -308,13 +308,13 @@ class KeyOrderedGranting(Granting):
     def _finds_taker(self, stored: RecordRow, offset: int) -> bool:
         """Whether a consumer takes a record of this size: then it is that one's turn."""
         for _ in range(len(self._takers)):
-            taken = self._takers[0].taken
+            taken = self._takers.current.taken
             if self.sizes.fits_whole(stored, taken):
                 return True
             if self.sizes.fitting(stored, offset, 1, taken):
                 return True
-            self._takers[0].skip(offset)
-            self._takers.rotate(-1)
+            self._takers.current.skip(offset)
+            self._takers.skip()
         return False
 
     def _goes_on(self) -> bool:

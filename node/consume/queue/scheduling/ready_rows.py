@@ -97,6 +97,24 @@ class ReadyRows:
             self._given[number] = given
         return 0
 
+    def top(self, left: Callable[[int], int]) -> tuple[int, int]:
+        """Returns the next tenant's highest priority and a lower bound of its records."""
+        while self._turns:
+            given, number = self._turns[0]
+            tenant = self._tenants[number]
+            heap = tenant.by_priority
+            while heap and not left(heap[0][-1]):
+                heappop(heap)
+                self._entries -= 1
+            if heap:
+                rows = {row_id for rank, _, row_id in heap[:32] if rank == heap[0][0]}
+                return -heap[0][0], sum(left(row_id).bit_count() for row_id in rows)
+            heappop(self._turns)
+            del self._tenants[number]
+            self._entries -= len(tenant.by_age)
+            self._given[number] = given
+        return 0, 0
+
     def gave(self, records: int) -> None:
         """Of the row that was next last."""
         given, number = self._turns[0]

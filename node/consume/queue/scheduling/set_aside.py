@@ -36,13 +36,9 @@ class SetAside:
                     del self._refused_by[before]
         self._refused_by.setdefault(kinds, OrderedDict())[offset] = number
 
-    def tell_backlog(
-        self, consumers: Iterable[AttachedConsumer], is_left: bool, *, has_room: bool
-    ) -> None:
-        """`is_left`: others wait, too. `has_room`: the queue may lease more."""
-        for consumer in consumers:
-            waits = any(consumer.taken not in kinds for kinds in self._refused_by)
-            consumer.tell_backlog(is_left or (has_room and waits))
+    def has_any_for(self, taken: Taken) -> bool:
+        """Returns whether a record waits that no consumer with these limits has refused."""
+        return any(taken not in kinds for kinds in self._refused_by)
 
     def take_for(self, takers: Iterable[AttachedConsumer], there: Container[int]) -> list[int]:
         """Those that one of the takers has not refused. What is not `there` is forgotten."""

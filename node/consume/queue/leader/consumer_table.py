@@ -1,0 +1,137 @@
+"""Indexes the consumers of a queue leader, so that a turn visits only those that it affects."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.consume.queue.scheduling.consumers import ConsumerSelector
+from node.partition.queue import Queue
+from node.partition.queue_rows import within
+from node.read.request import Taken
+
+
+@dataclass(slots=True)
+class _BacklogGroup:
+    """Holds consumers that can receive the same records and are notified in the same way."""
+
+    members: dict[AttachedConsumer, None] = field(default_factory=dict)
+    has_backlog: bool = False
+
+
+class ConsumerTable:
+    """Holds the attached consumers of one queue by session id, and keeps `selector` current.
+
+    `opening` lists those whose session is not open yet. `active_session_id` names the single active
+    consumer, and is empty if all consumers are active.
+    """
+
+    def __init__(self, queue: Queue) -> None:
+        self.selector = ConsumerSelector()
+        self.opening: dict[AttachedConsumer, None] = {}
+        self.active_session_id = ""
+        self._active_number = 0
+        self._queue = queue
+        self._by_id: dict[str, AttachedConsumer] = {}
+        self._groups: dict[tuple[Taken, bool], _BacklogGroup] = {}
+        self._changed: dict[AttachedConsumer, None] = {}  # since the last `notify_backlog`
+
+    def __len__(self) -> int:
+        return len(self._by_id)
+
+    def __iter__(self) -> Iterator[AttachedConsumer]:
+        return iter(list(self._by_id.values()))
+
+    def get(self, session_id: str) -> AttachedConsumer | None:
+        return self._by_id.get(session_id)
+
+    def add(self, consumer: AttachedConsumer) -> None:
+        self._by_id[consumer.session.session_id] = consumer
+        self.opening[consumer] = None
+        key = consumer.taken, consumer.is_pooled
+        self._groups.setdefault(key, _BacklogGroup()).members[consumer] = None
+        consumer.is_standby = self.active_session_id not in ("", consumer.session.session_id)
+        consumer.credit_changed = self._credit_changed
+
+    def remove(self, consumer: AttachedConsumer) -> None:
+        """Removes the consumer, unless another one has already replaced it."""
+        if self._by_id.get(consumer.session.session_id) is not consumer:
+            return
+        del self._by_id[consumer.session.session_id]
+        consumer.credit_changed = lambda _consumer: None
+        self.opening.pop(consumer, None)
+        self._changed.pop(consumer, None)
+        self.selector.remove(consumer)
+        key = consumer.taken, consumer.is_pooled
+        del self._groups[key].members[consumer]
+        if not self._groups[key].members:
+            del self._groups[key]
+
+    def begin_entry(self, index: int, *, single_active: bool) -> ConsumerSelector:
+        """Returns the selector, prepared for the grants of the entry at `index`."""
+        self.selector.begin(index)
+        sessions, number = self._queue.sessions, self._active_number if single_active else 0
+        if single_active and number not in sessions:
+            number = min(sessions, default=0)
+        if number != self._active_number:
+            self._active_number = number
+            self.active_session_id = sessions[number].session_id if number else ""
+            for session_id, consumer in self._by_id.items():
+                consumer.is_standby = self.active_session_id not in ("", session_id)
+                self._credit_changed(consumer)
+        return self.selector
+
+    def renew_credit(
+        self, index: int, acks: Sequence[tuple[AttachedConsumer, Sequence[int]]]
+    ) -> None:
+        """Renews credit for the acknowledgements in the entry at `index`.
+
+        Each consumer comes with a `settled` column. Only records that are certain to leave its own
+        leases count, and each counts once however often it is named.
+        """
+        counted: dict[int, int] = {}  # bits by lease
+        for consumer, settled in acks:
+            records, numbers = 0, iter(settled)
+            for lease_id, first, count in zip(numbers, numbers, numbers, strict=True):
+                lease = self._queue.leases.get(lease_id)
+                if lease is None or lease.session != consumer.number:
+                    continue
+                bits = within(lease, first, count) if count else lease.bits
+                if count in (0, bits.bit_count()):
+                    before = counted.get(lease_id, 0)
+                    records += (bits & ~before).bit_count()
+                    counted[lease_id] = before | bits
+            if records:
+                consumer.renew(index, records)
+                self.selector.in_flight[consumer] = None
+
+    def sync_in_flight(self, applied_index: int) -> None:
+        in_flight, held_by = self.selector.in_flight, self._queue.held_by
+        for consumer in list(in_flight):
+            consumer.sync(applied_index, held_by.get(consumer.number, 0))
+            if not consumer.is_in_flight:
+                del in_flight[consumer]
+
+    def notify_backlog(self, has_supply: bool, has_oversized_for: Callable[[Taken], bool]) -> None:
+        """Notifies consumers of the records that no supply report announces to them.
+
+        Pulls and consumers on nodes of earlier releases do not follow supply reports, and a record
+        that was too large for some consumers concerns only the others.
+        """
+        changed, self._changed = self._changed, {}
+        for (taken, is_pooled), group in self._groups.items():
+            has_backlog = (has_supply and not is_pooled) or has_oversized_for(taken)
+            if has_backlog != group.has_backlog:
+                group.has_backlog = has_backlog
+                changed.update(group.members)
+            elif has_backlog:
+                changed.update((c, None) for c in self.selector.in_flight if c in group.members)
+        for consumer in changed:
+            if consumer.number:
+                group = self._groups[consumer.taken, consumer.is_pooled]
+                consumer.set_backlog(group.has_backlog and not consumer.is_standby)
+
+    def _credit_changed(self, consumer: AttachedConsumer) -> None:
+        self._changed[consumer] = None
+        self.selector.update(consumer)

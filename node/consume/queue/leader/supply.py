@@ -1,0 +1,76 @@
+"""Reports a queue's grantable records to the nodes that serve its consumers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from node.consume.queue.leader.consumer_table import ConsumerTable
+from node.consume.queue.scheduling.consumers import Supply
+from node.rpc.errors import RequestRefused
+from node.v1 import consume_pb2 as pb
+
+# Records wait this long for the credit of a higher-priority consumer, whose node may be cut off.
+PRIORITY_WAIT_MS = 500
+
+SupplyWatcher = Callable[[pb.SupplyReport | RequestRefused], None]
+
+
+class SupplyReporter:
+    """Notifies each watcher when the supply has changed enough to affect where credit goes.
+
+    A count is repeated when it has doubled or halved, or when half of it was granted. Draining a
+    backlog of n records therefore takes about log n reports. A watcher receives an error when the
+    leader ends.
+    """
+
+    def __init__(self, consumers: ConsumerTable) -> None:
+        self.current = Supply(is_partial=True)
+        self.watchers: dict[SupplyWatcher, None] = {}
+        self.reserved_records = 0  # by pulls whose sessions are being opened
+        self._consumers = consumers
+        self._report = pb.SupplyReport()
+        self._terms = 0, 0, ""
+        self._granted_at_report = self._granted_at_tick = 0
+        self._stalled_ms = 0
+        self._updated = asyncio.Event()
+
+    def watch(self, watcher: SupplyWatcher) -> None:
+        self.watchers[watcher] = None
+        watcher(self._report)
+
+    async def next_update(self) -> None:
+        self._updated.clear()
+        await self._updated.wait()
+
+    def update(self, supply: Supply) -> None:
+        """Takes the supply that is left after the grants of a turn."""
+        self.current = supply
+        self._updated.set()
+        records, reported = supply.records, self._report.records
+        if not records and not reported:
+            return
+        selector = self._consumers.selector
+        terms = supply.priority, selector.priority_min, self._consumers.active_session_id
+        granted = selector.granted_records - self._granted_at_report
+        if terms == self._terms and 2 * granted < reported < 2 * records < 4 * reported:
+            return
+        self._terms, self._granted_at_report = terms, selector.granted_records
+        self._report = pb.SupplyReport(
+            records=records, priority=terms[0], consumer_priority_min=terms[1], session_id=terms[2]
+        )
+        for watcher in self.watchers:
+            watcher(self._report)
+
+    def is_stalled(self, elapsed_ms: int, *, is_holding_back: bool) -> bool:
+        """Returns whether records have waited too long for a consumer of a higher priority."""
+        before = self._granted_at_tick
+        self._granted_at_tick = self._consumers.selector.granted_records
+        is_waiting = is_holding_back and before == self._granted_at_tick
+        self._stalled_ms = self._stalled_ms + elapsed_ms if is_waiting else 0
+        return self._stalled_ms >= PRIORITY_WAIT_MS
+
+    def end(self, why: RequestRefused) -> None:
+        self._updated.set()
+        while self.watchers:
+            self.watchers.popitem()[0](why)
