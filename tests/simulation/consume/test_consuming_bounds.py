@@ -10,13 +10,14 @@ from typing import cast
 import pytest
 
 from cluster.tasks import TaskGroup
-from node.consume.consumer_stream import WINDOW_RECORDS_MAX, ConsumerStream, ConsumeStreamCall
+from node.consume.consumer_stream import WINDOW_RECORDS_MAX, ConsumerStream
 from node.consume.queue.leader.dispatcher import Dispatcher
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.messages import record_sizes
 from node.partition.commands import UNSTAMPED, Append, DropPositions
 from node.replica import codec
+from node.rpc.call import Call
 from node.rpc.errors import RequestRefused
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
@@ -313,9 +314,10 @@ def test_a_consumer_that_asks_and_never_reads_is_heard_no_further() -> None:
             await asyncio.Event().wait()
 
     async def scenario() -> None:
-        call = cast(ConsumeStreamCall, StalledCall())
+        call = StalledCall()
         stream = ConsumerStream(
-            call,
+            cast(Call, call),
+            call.write,
             draining=asyncio.Event(),
             wall_ms=lambda: 0,
             count_error=lambda _: None,
