@@ -115,6 +115,21 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Subscriptions gave up {{ $value | humanize }} records within an hour: `quorumq dlq list` shows why, `quorumq dlq redrive` gives them back."
+      - alert: QuorumqRetentionDropsRecords
+        expr: round(increase(quorumq_retention_dropped_records_total[1h])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $value | humanize }} unsettled records were removed by retention within an hour. `quorumq lag` shows the subscription."
+      - alert: QuorumqRecordsExpire
+        expr: round(increase(quorumq_ttl_dropped_records_total[1h])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value | humanize }} records expired before they were processed within an hour. `quorumq lag` shows the subscription."
+      - alert: QuorumqAttemptLimitReached
+        expr: round(increase(quorumq_attempt_limit_dropped_records_total[1h])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value | humanize }} records reached their attempt limit within an hour. `quorumq lag` shows the subscription."
       - alert: QuorumqDeadLettersWait
         expr: sum by (topic, subscription) (quorumq_subscription_dead_lettering_records) > 0
         for: 15m

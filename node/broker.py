@@ -66,6 +66,7 @@ class Broker:
             controller_storage=self._controller_storage,
         )
         self.controller = cluster.controller
+        self._catalog = catalog
         self._tasks = TaskGroup(f"broker-{cluster.node_id}", on_failure=cluster.task_failed)
         self.reclaimer = Reclaimer(
             self.engine,
@@ -129,10 +130,12 @@ class Broker:
     def _new_store(
         self, row: CatalogGroup, log: RaftLog, consumed: dict[int, None]
     ) -> PartitionStore:
+        topic = self._catalog.topic(row.owner)
         return PartitionStore(
             group_id=row.group_id,
             machine_version=row.machine_version,
             consumed=consumed,
+            is_only_partition=topic is not None and topic.partitions == 1,
             reader=self.engine,
             log=log,
             clock=self.cluster.running_clock,

@@ -14,11 +14,13 @@ from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 
 _SUMS = ("backlog_records", "leased_records", "delayed_records", "dead_lettering_records")
+_DROPPED = ("retention_dropped_records", "ttl_dropped_records", "attempt_limit_dropped_records")
 _TOPIC_COLUMNS = (
     ("subscription", "subscription"),
     *((heading, key) for heading, key in PARTITION_COLUMNS if key in _SUMS),
     ("oldest ms", "oldest_unsettled_ms"),
     ("partitions unknown", "partitions_unknown"),
+    *((heading, key) for heading, key in PARTITION_COLUMNS if key in _DROPPED),
 )
 
 
@@ -31,6 +33,9 @@ def command(ctx: click.Context, topic: str, subscription: str) -> None:
 
     Without SUBSCRIPTION, show totals for each subscription of TOPIC. The backlog includes delayed
     records and excludes leased ones. `oldest ms` is the age of the oldest unsettled record.
+
+    `trimmed`, `expired` and `exhausted` count the unsettled records that retention, a TTL and the
+    attempt limit have removed from a queue, including those that became dead letters.
     """
 
     async def work(client: Client) -> list[pb.DescribeSubscriptionResponse]:
@@ -52,7 +57,10 @@ def summed(described: pb.DescribeSubscriptionResponse) -> dict[str, Any]:
     known = [row for row in described.partitions if not row.HasField("error")]
     return {
         "subscription": described.subscription.name,
-        **{name: sum(getattr(row, name) for row in known) if known else None for name in _SUMS},
+        **{
+            name: sum(getattr(row, name) for row in known) if known else None
+            for name in _SUMS + _DROPPED
+        },
         "oldest_unsettled_ms": max((row.oldest_unsettled_ms for row in known), default=None),
         "partitions_unknown": len(described.partitions) - len(known),
     }

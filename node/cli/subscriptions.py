@@ -35,6 +35,9 @@ PARTITION_COLUMNS = (
     ("to dead letters", "dead_lettering_records"),
     ("oldest ms", "oldest_unsettled_ms"),
     ("settled below", "ack_floor"),
+    ("trimmed", "retention_dropped_records"),
+    ("expired", "ttl_dropped_records"),
+    ("exhausted", "attempt_limit_dropped_records"),
     ("owner", "session_id"),
     ("error", "error"),
 )

@@ -95,6 +95,15 @@ class NodeCounters:
         "Records that were to be tried again, whose lease expired or whose consumer was lost."
     )
     dead_letters: int = _counter("Records that subscriptions gave up, where their leader is here.")
+    retention_dropped_records: int = _counter(
+        "Unsettled records that retention removed from queues led by this node."
+    )
+    ttl_dropped_records: int = _counter(
+        "Records whose TTL passed in queues led by this node, including dead letters."
+    )
+    attempt_limit_dropped_records: int = _counter(
+        "Records that reached the attempt limit in queues led by this node, including dead letters."
+    )
     redriven_records: int = _counter(
         "Dead letters that left their topic for the subscription that had given them up, where the"
         " topic's leader is here."

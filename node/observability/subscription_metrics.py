@@ -40,6 +40,19 @@ _SUMS = (
         "dead_lettering_records",
         "Records that were given up and are not in the dead-letter topic yet.",
     ),
+    # These totals are gauges because they move to another node with the partition's leadership.
+    (
+        "retention_dropped_records",
+        "Unsettled records that retention has removed, in partitions led by this node.",
+    ),
+    (
+        "ttl_dropped_records",
+        "Records whose TTL has passed, in partitions led by this node.",
+    ),
+    (
+        "attempt_limit_dropped_records",
+        "Records that have reached the attempt limit, in partitions led by this node.",
+    ),
 )
 _CONSUMERS = (
     "Consumers of the subscription, in the partition led by this node that has most of them; those"

@@ -7,7 +7,9 @@ dedup.py      ids of stateless callers
 positions.py  how far stream subscriptions are
 queues.py     queue subscriptions; queue.py implements one, with its input in queue_turn.py and its
               data structures in queue_rows.py and offset_bits.py
+suspects.py   which records a lost consumer is charged for
 redrives.py   dead letters that go back, where they leave and where they arrive
 state.py      a frozen copy of it all, in segments
-retention.py  what is due: which records are too old or too many
+retention.py  what is due: which records are too old or too many; delayed_batches.py finds the
+              exceptions
 """

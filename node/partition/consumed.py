@@ -7,7 +7,7 @@ are looked up in the record index, the longest first and a limited number at a t
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from heapq import nlargest
 from itertools import islice
 
@@ -38,10 +38,12 @@ class ConsumedBatches:
         *,
         first_offset: int,
         expired_end: int = 0,
+        delayed: Mapping[int, int] | None = None,
     ) -> tuple[Hole, ...]:
         """Of the records at `first_offset` and above it. The last batch always stays. Below
-        `expired_end` nothing is needed but dead letters on their way."""
-        needless = _Needless(machine, subscription_ids, expired_end)
+        `expired_end` nothing is needed but dead letters on their way and the `delayed` records,
+        which are given as bits by block number."""
+        needless = _Needless(machine, subscription_ids, expired_end, delayed or {})
         end = min(needless.end, machine.next_offset - 1)
         begin = max(first_offset, self._from)
         self._from = begin + _OFFSETS_AT_ONCE if end - begin > _OFFSETS_AT_ONCE else 0
@@ -66,7 +68,11 @@ class _Needless:
     redriven. None of it lies at `end` or above."""
 
     def __init__(
-        self, machine: PartitionMachine, subscription_ids: Sequence[str], expired_end: int
+        self,
+        machine: PartitionMachine,
+        subscription_ids: Sequence[str],
+        expired_end: int,
+        delayed: Mapping[int, int],
     ) -> None:
         found = {name: machine.queues.get(name) for name in subscription_ids}
         self._queues = [queue for queue in found.values() if queue is not None]
@@ -76,6 +82,7 @@ class _Needless:
         self._consumed_end = min(ends) if self._queues else 0
         self._departed = machine.redrives.departed if machine.redrives.is_used else None
         self._expired_end = expired_end
+        self._delayed = delayed
         self.end = max(self._consumed_end, expired_end)
         if self._departed is not None:
             self.end = machine.next_offset
@@ -88,7 +95,7 @@ class _Needless:
         consumed = _below(self._consumed_end, number)
         for queue in self._queues:
             consumed &= queue.settled.block(number)
-        consumed |= _below(self._expired_end, number)
+        consumed |= _below(self._expired_end, number) & ~self._delayed.get(number, 0)
         if self._departed is not None:
             consumed |= self._departed.block(number)
         return consumed & ~self._dead_letters.get(number, 0)

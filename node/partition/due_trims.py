@@ -6,15 +6,38 @@ from collections.abc import Sequence
 
 from node.partition.commands import Stamp, Trim
 from node.partition.consumed import ConsumedBatches
+from node.partition.delayed_batches import DelayedBatches, ScanBatches
 from node.partition.machine import PartitionMachine
+from node.partition.offset_bits import BLOCK_OFFSETS, runs
 from node.partition.retention import FindBatch, first_offset_by_bytes, first_offset_by_time
 
 
 class DueTrims:
     """Goes on at each look where the one before stopped."""
 
-    def __init__(self) -> None:
+    def __init__(self, scan: ScanBatches) -> None:
+        self.is_partial = False
+        self._scan = scan
         self._consumed = ConsumedBatches()
+        self._delayed = DelayedBatches()
+
+    def _scan_aged(
+        self, machine: PartitionMachine, stamp: Stamp, batch_at: FindBatch, retention_ms: int
+    ) -> int:
+        """Checks more of the batches that are too old by append time for delayed records.
+
+        Returns the end of those checked so far. Sets `is_partial` if more remain.
+        """
+        cutoff_ms = stamp.wall_time_ms - retention_ms
+        end = first_offset_by_time(
+            batch_at,
+            first_offset=machine.first_offset,
+            next_offset=machine.next_offset,
+            append_time_ms_min=cutoff_ms,
+        )
+        self._delayed.advance(self._scan, machine.first_offset, end, cutoff_ms)
+        self.is_partial = self._delayed.scanned_end < end
+        return _batch_start(batch_at, self._delayed.scanned_end) if self.is_partial else end
 
     def next(
         self,
@@ -28,14 +51,7 @@ class DueTrims:
     ) -> Trim | None:
         """0 = no limit. What all subscriptions of `consumed_by` are done with goes too, as dead
         letters do that were redriven."""
-        first_offset = machine.first_offset
-        if retention_ms > 0:
-            first_offset = first_offset_by_time(
-                batch_at,
-                first_offset=first_offset,
-                next_offset=machine.next_offset,
-                append_time_ms_min=stamp.wall_time_ms - retention_ms,
-            )
+        first_offset, self.is_partial = machine.first_offset, False
         if retention_bytes > 0:
             first_offset = first_offset_by_bytes(
                 batch_at,
@@ -47,12 +63,31 @@ class DueTrims:
         if consumed_by:
             first_offset = max(first_offset, min(map(machine.done_below, consumed_by)))
         expired_end = first_offset = max(first_offset, machine.redrives.departed.floor)
+        delayed: dict[int, int] = {}
+        if retention_ms > 0:
+            aged_end = self._scan_aged(machine, stamp, batch_at, retention_ms)
+            expired_end = kept_from = max(expired_end, aged_end)
+            if delayed := self._delayed.needed(machine, first_offset):
+                number = min(delayed)
+                offset, _ = next(runs(number * BLOCK_OFFSETS, delayed[number]))
+                kept_from = min(kept_from, _batch_start(batch_at, offset))
+            first_offset = max(first_offset, kept_from)
         for queue in machine.queues:
             if queue.dead_letters:  # their records are still to be read
                 first_offset = min(first_offset, queue.dead_letters_from)
         first_offset = max(first_offset, machine.first_offset)
         holes = self._consumed.find(
-            machine, consumed_by, batch_at, first_offset=first_offset, expired_end=expired_end
+            machine,
+            consumed_by,
+            batch_at,
+            first_offset=first_offset,
+            expired_end=expired_end,
+            delayed=delayed,
         )
         is_due = holes or first_offset > machine.first_offset
         return Trim(stamp, first_offset, holes) if is_due else None
+
+
+def _batch_start(batch_at: FindBatch, offset: int) -> int:
+    batch = batch_at(offset)
+    return offset if batch is None else min(offset, batch.base_offset)

@@ -19,10 +19,12 @@ from dataclasses import replace
 
 from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, SESSIONS_MAX
 from node.partition.holes import Hole, Holes
+from node.partition.lease_deadlines import overdue, reduced_to, with_deadline
 from node.partition.offset_bits import SettledOffsets, lowest, run_bits
 from node.partition.queue_rows import (
     ROWS_PER_BLOCK,
     DeadLetters,
+    DroppedRecords,
     History,
     Lease,
     QueueCounts,
@@ -41,11 +43,14 @@ from node.partition.queue_turn import (
     Sorting,
 )
 from node.partition.retry_rows import RetryRows
+from node.partition.suspects import after_loss
 
 # Leases that were settled to their end lately: a repeat that names no offsets is told so.
 SETTLED_LEASES_KEPT = 1_024
 DEAD_LETTER_RETRY_MS = 60_000
 
+_LEASE_EXPIRED = "the lease expired"
+_CONSUMER_LOST = "the consumer was lost"
 _FIRST_DELIVERY = History(delivery_count=1)
 
 _SETTLED = SettlementOutcome.SETTLED
@@ -95,6 +100,7 @@ class Queue:
         self.cancelled: dict[int, None] = {}
         self.leased_records = self.waiting_records = self.dead_letter_records = 0
         self.delayed_records = 0
+        self.dropped = DroppedRecords()
         self.changed_blocks: dict[int, None] = {}
         self.has_changed = self.sessions_changed = True
         self._now_ms = 0  # wall time of the turn under way
@@ -103,6 +109,7 @@ class Queue:
         # Before, when and why; after. No checkpoint has it, so nothing may depend on it.
         self._last_failure: tuple[tuple[History, int, str | None] | None, History]
         self._last_failure = None, History()
+        self._last_loss: tuple[object, tuple[History, bool]] | None = None  # a similar cache
         self._counts = counts
         self._holes = holes
 
@@ -111,6 +118,10 @@ class Queue:
         gone, _ = self._holes.above(self.cursor)
         ahead = next_offset - self.cursor - gone - len(self.cancelled)
         return ahead + self.waiting_records
+
+    def pending_records(self, next_offset: int) -> int:
+        """Returns the number of records that are neither settled nor given up."""
+        return self.backlog_records(next_offset) + self.leased_records
 
     @property
     def row_count(self) -> int:
@@ -164,14 +175,15 @@ class Queue:
             if lease is not None:
                 self._give_up(lease, bits, give_up.reason, give_up.headers)
             outcomes.append(outcome)
-        numbers = iter(turn.extended)
-        for lease_id, lease_ms in zip(numbers, numbers, strict=True):
-            outcomes.append(self._extend(lease_id, log_time_ms + lease_ms if lease_ms else 0))
+        if turn.extended:
+            outcomes += self._extend_all(turn, log_time_ms)
         numbers = iter(turn.closed)
         for session, is_lost in zip(numbers, numbers, strict=True):
-            self._close_session(session, is_lost=bool(is_lost))
-        for lease_id in turn.expired:
-            self._expire(lease_id, log_time_ms)
+            self._close_session(
+                session, is_lost=bool(is_lost), is_only_partition=turn.is_only_partition
+            )
+        if turn.expired:
+            self._expire_all(turn, log_time_ms)
         for row_id in turn.dropped:
             self._drop_expired(row_id, turn.dropped_reason)
         for sorting in turn.sorted:
@@ -198,13 +210,7 @@ class Queue:
         self.held_by[lease.session] -= count
         rest = lease.bits ^ bits
         if rest:
-            self.leases[lease_id] = Lease(
-                lease.base_offset,
-                rest,
-                lease.history,
-                lease.session,
-                lease.expires_at_ms,
-            )
+            self.leases[lease_id] = reduced_to(lease, rest)
         else:
             del self.leases[lease_id]
             del self.leases_of[lease.session][lease_id]
@@ -357,6 +363,9 @@ class Queue:
         if row is None or not 0 < row.history.expires_at_ms <= self._now_ms:
             return
         self._drop_waiting(row_id, row, row.bits)
+        if self._machine_version >= 5:
+            self.dropped.ttl += row.bits.bit_count()
+            self._counts.ttl_dropped_records += row.bits.bit_count()
         if reason:
             self._give_up(row, row.bits, reason, b"", has_failed=False)
         else:
@@ -387,11 +396,32 @@ class Queue:
         if lease.history.delivery_count > 1:
             self._counts.redelivered_records += count
 
-    def _extend(self, lease_id: int, expires_at_ms: int) -> SettlementOutcome:
+    def _extend_all(self, turn: QueueTurn, log_time_ms: int) -> bytes:
+        ranges: dict[int, list[tuple[int, int]]] = {}
+        numbers = iter(turn.extended_ranges if self._machine_version >= 5 else ())
+        for entry, first, count in zip(numbers, numbers, numbers, strict=True):
+            ranges.setdefault(entry, []).append((first, count))
+        numbers = iter(turn.extended)
+        return bytes(
+            self._extend(lease_id, log_time_ms + lease_ms if lease_ms else 0, ranges.get(entry, ()))
+            for entry, (lease_id, lease_ms) in enumerate(zip(numbers, numbers, strict=True))
+        )
+
+    def _extend(
+        self, lease_id: int, expires_at_ms: int, ranges: Sequence[tuple[int, int]]
+    ) -> SettlementOutcome:
+        """Extends the held records within the (first, count) ranges, or all without ranges."""
         lease = self.leases.get(lease_id)
+        if ranges and all(self.settled.holds_run(first, first + count) for first, count in ranges):
+            return _ALREADY_SETTLED
         if lease is None:
-            return self._outcome_of_ended(lease_id)
-        self.leases[lease_id] = replace(lease, expires_at_ms=expires_at_ms)
+            return self._outcome_of_lost(lease_id) if ranges else self._outcome_of_ended(lease_id)
+        bits = 0 if ranges else lease.bits
+        for first, count in ranges:
+            bits |= within(lease, first, count)
+        if not bits:
+            return _outcome_of_missing(lease, ranges)
+        self.leases[lease_id] = with_deadline(lease, bits, expires_at_ms)
         self.changed_blocks[lease_id // ROWS_PER_BLOCK] = None
         return _SETTLED
 
@@ -417,6 +447,9 @@ class Queue:
             if reason is None:
                 self._wait(lease, bits, due_at_ms)
             else:
+                if lease.history.was_lost:  # the consumer has processed these records and survived
+                    cleared = replace(lease.history, was_lost=False, is_suspect=False)
+                    lease = replace(lease, history=cleared)
                 self._fail(lease, bits, due_at_ms, reason)
         return outcome
 
@@ -439,7 +472,7 @@ class Queue:
                 shift = lease.base_offset - first
                 taken = bits << shift if shift >= 0 else bits >> -shift
                 if not self.settled.holds_all(first, run_bits(0, count) ^ taken):
-                    return _NOT_FOUND, None, 0
+                    return _outcome_of_missing(lease, [(first, count)]), None, 0
                 if not bits:
                     return _ALREADY_SETTLED, None, 0
         self._end_lease(lease_id, lease, bits)
@@ -455,18 +488,55 @@ class Queue:
 
     # --- leases that end otherwise ---------------------------------------------------------------
 
-    def _expire(self, lease_id: int, log_time_ms: int) -> None:
-        """Unless it was settled or extended since the leader looked."""
-        lease = self.leases.get(lease_id)
-        if lease is not None and 0 < lease.expires_at_ms <= log_time_ms:
-            self._end_lease(lease_id, lease, lease.bits)
+    def _expire_all(self, turn: QueueTurn, log_time_ms: int) -> None:
+        """Takes back the records that were not settled or extended since the leader checked."""
+        held_by_lost = {session: self.held_by.get(session, 0) for session in turn.disconnected}
+        for lease_id in turn.expired:
+            lease = self.leases.get(lease_id)
+            if lease is None or not (bits := overdue(lease, log_time_ms)):
+                continue
+            if bits != lease.bits:
+                lease = replace(lease, expired=lease.expired | bits)
+            self._end_lease(lease_id, lease, bits)
             self._counts.expired_leases += 1
-            self._fail(lease, lease.bits, 0, "the lease expired")
+            if held_records := held_by_lost.get(lease.session):
+                self._take_from_lost(lease, bits, _LEASE_EXPIRED, held_records, is_alone=False)
+            else:
+                self._fail(lease, bits, 0, _LEASE_EXPIRED)
 
-    def _fail(self, lease: Lease, bits: int, due_at_ms: int, reason: str) -> None:
+    def _take_from_lost(
+        self, lease: Lease, bits: int, reason: str, held_records: int, *, is_alone: bool
+    ) -> None:
+        """Requeues or gives up records of a lost consumer that held `held_records` in all."""
+        history, has_failed = lease.history, True
+        if self._machine_version >= 5:
+            has_limit = self._failed_attempts_max > 0
+            # A consumer may be lost with 100,000 leases, most of which share one history.
+            loss = history, held_records, is_alone, has_limit
+            if self._last_loss is None or self._last_loss[0] != loss:
+                self._last_loss = (
+                    loss,
+                    after_loss(
+                        history,
+                        held_records=held_records,
+                        is_alone=is_alone,
+                        has_attempt_limit=has_limit,
+                    ),
+                )
+            history, has_failed = self._last_loss[1]
+        row = Waiting(lease.base_offset, bits, history, 0)
+        if has_failed:
+            self._fail(row, bits, 0, reason)
+        else:
+            self._wait(row, bits, 0)
+
+    def _fail(self, lease: Lease | Waiting, bits: int, due_at_ms: int, reason: str) -> None:
         self._counts.failed_records += bits.bit_count()
         attempts_max = self._failed_attempts_max
         if attempts_max and lease.history.failed_attempts + 1 >= attempts_max:
+            if self._machine_version >= 5:
+                self.dropped.attempt_limit += bits.bit_count()
+                self._counts.attempt_limit_dropped_records += bits.bit_count()
             self._give_up(lease, bits, reason, b"")
         else:
             self._wait(lease, bits, due_at_ms, reason)
@@ -504,9 +574,11 @@ class Queue:
         *,
         has_failed: bool = True,
     ) -> None:
-        """Once DEAD_LETTERS_MAX wait for their topic, others stay in the queue, come again after a
-        while and are given up then: a topic that is missing or full loses none."""
-        if self.dead_letter_records >= DEAD_LETTERS_MAX:
+        """Turns records into dead letters. The leader bounds their number; see `is_backpressured`.
+
+        Before machine version 5, records beyond DEAD_LETTERS_MAX were delivered again instead.
+        """
+        if self._machine_version < 5 and self.dead_letter_records >= DEAD_LETTERS_MAX:
             due_at_ms = self._now_ms + DEAD_LETTER_RETRY_MS
             self._wait(row, bits, due_at_ms, reason if has_failed else None)
             return
@@ -551,20 +623,26 @@ class Queue:
         )
         self.sessions_changed = True
 
-    def _close_session(self, number: int, *, is_lost: bool) -> None:
-        """What it holds may be leased again at once. It counts as failed if the consumer was lost:
-        a record that kills its consumers must come to an end."""
+    def _close_session(
+        self, number: int, *, is_lost: bool, is_only_partition: bool = False
+    ) -> None:
+        """Ends a session. Its records may be leased again at once."""
         session = self.sessions.pop(number, None)
         if session is None:
             return
         del self.session_numbers[session.session_id]
         self.sessions_changed = True
         self._counts.lost_sessions += is_lost
+        held_records = self.held_by[number]
         for lease_id in list(self.leases_of[number]):
             lease = self.leases[lease_id]
             self._end_lease(lease_id, lease, lease.bits)
             if is_lost:
-                self._fail(lease, lease.bits, 0, "the consumer was lost")
+                # With deadlines, the consumer's other leases may have expired since it died.
+                is_alone = is_only_partition and held_records == 1 and not lease.expires_at_ms
+                self._take_from_lost(
+                    lease, lease.bits, _CONSUMER_LOST, held_records, is_alone=is_alone
+                )
             else:
                 self._wait(lease, lease.bits, 0)
         del self.leases_of[number]
@@ -663,6 +741,13 @@ class Queue:
                     self.cursor = end = self._holes.skip(end)
                 self.settled.add_run(first, end)
 
+    def count_trimmed(self, records: int) -> None:
+        """Counts pending records that retention has removed."""
+        if records:
+            self.has_changed = True
+            self.dropped.retention += records
+            self._counts.retention_dropped_records += records
+
     def _lose(self, gone: Sequence[tuple[int, int]]) -> None:
         """What any row has of these runs, first <= offset < end, which are in order. There may be
         200,000 rows: they are looked at once."""
@@ -681,3 +766,9 @@ class Queue:
         for row_id, waiting in list(self.waiting.items()):
             if bits := lost(waiting):
                 self._drop_waiting(row_id, waiting, bits)
+
+
+def _outcome_of_missing(lease: Lease, ranges: Sequence[tuple[int, int]]) -> SettlementOutcome:
+    """Returns the outcome for (first, count) ranges that a live lease does not hold."""
+    expired = replace(lease, bits=lease.expired)
+    return _LEASE_LOST if any(within(expired, *run) for run in ranges) else _NOT_FOUND

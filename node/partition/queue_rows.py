@@ -80,13 +80,19 @@ class History:
 @dataclass(slots=True)
 class Lease:
     """Held by a session until log time `expires_at_ms`; 0 = as long as the session lasts. Its
-    delivery_count counts this lease too."""
+    delivery_count counts this lease too.
+
+    If the records have different deadlines, `deadlines` lists (log time, bits) in order and
+    `expires_at_ms` is the earliest. `expired` has the bits of those that have already expired.
+    """
 
     base_offset: int
     bits: int
     history: History
     session: int
     expires_at_ms: int
+    expired: int = 0
+    deadlines: tuple[tuple[int, int], ...] = ()
 
 
 @dataclass(slots=True)
@@ -123,7 +129,7 @@ def within(row: Row, first: int, count: int) -> int:
         count, shift = count + shift, 0
     if count <= 0 or shift >= row.bits.bit_length():
         return 0
-    return row.bits & run_bits(shift, count)
+    return row.bits & run_bits(shift, min(count, row.bits.bit_length()))
 
 
 def among(row: Lease | Waiting, offsets: tuple[int, ...], found: dict[int, None]) -> int:
@@ -158,6 +164,21 @@ class QueueCounts:
     dead_letters: int = 0
     expired_leases: int = 0
     lost_sessions: int = 0
+    retention_dropped_records: int = 0
+    ttl_dropped_records: int = 0
+    attempt_limit_dropped_records: int = 0
+
+
+@dataclass(slots=True)
+class DroppedRecords:
+    """Counts the unsettled records that the broker removed from one queue, by cause.
+
+    The counts are replicated state from machine version 5 on. They include dead letters.
+    """
+
+    retention: int = 0
+    ttl: int = 0
+    attempt_limit: int = 0
 
 
 # Kind, id, base offset, bytes of bits, the history; then two numbers by kind.
@@ -167,6 +188,9 @@ _ATTEMPT = struct.Struct("<QH")  # wall time, length of the reason
 _SESSION = struct.Struct("<QQHH")  # number, timeout, lengths of the id and the name
 _LEASE, _WAITING, _DEAD_LETTERS = 1, 2, 3
 _HAS_ATTEMPTS = 0x80  # a bit of the kind: their number and they themselves follow the bits
+_WAS_LOST, _IS_SUSPECT, _HAS_DEADLINES = 0x40, 0x20, 0x10  # more such bits, from version 5 on
+_KIND_MASK = 0x0F
+_DEADLINE = struct.Struct("<QI")  # log time, bytes of bits
 
 
 def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
@@ -182,6 +206,9 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
                 kind, first, second = _DEAD_LETTERS, row.first_number, row.given_up_at_ms
         history = row.history
         kind |= _HAS_ATTEMPTS if history.attempts else 0
+        kind |= _WAS_LOST * history.was_lost | _IS_SUSPECT * history.is_suspect
+        deadlines = _encode_deadlines(row) if type(row) is Lease else b""
+        kind |= _HAS_DEADLINES if deadlines else 0
         size = (row.bits.bit_length() + 7) // 8
         parts.append(
             _HEAD.pack(
@@ -202,6 +229,7 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
         parts.append(row.bits.to_bytes(size, "little"))
         if history.attempts:
             parts += _encoded_attempts(history.attempts)
+        parts.append(deadlines)
         if type(row) is DeadLetters:
             reason = row.reason.encode()
             parts += (_LENGTHS.pack(len(reason), len(row.headers)), reason, row.headers)
@@ -212,15 +240,17 @@ def decode_rows(name: bytes, data: bytes) -> list[tuple[int, Row]]:
     """Raises UnknownFormat."""
     reader = SegmentReader(name, data)
     rows: list[tuple[int, Row]] = []
-    for kind, row_id, base_offset, size, *numbers, first, second in reader.rows(_HEAD):
+    for flags, row_id, base_offset, size, *numbers, first, second in reader.rows(_HEAD):
         bits = int.from_bytes(reader.take(size), "little")
         history = History(*numbers)
-        if kind & _HAS_ATTEMPTS:
-            kind ^= _HAS_ATTEMPTS
+        history.was_lost, history.is_suspect = bool(flags & _WAS_LOST), bool(flags & _IS_SUSPECT)
+        kind = flags & _KIND_MASK
+        if flags & _HAS_ATTEMPTS:
             history.attempts = _decode_attempts(reader)
         common = base_offset, bits, history
         if kind == _LEASE:
-            rows.append((row_id, Lease(*common, first, second)))
+            expired, deadlines = _decode_deadlines(reader) if flags & _HAS_DEADLINES else (0, ())
+            rows.append((row_id, Lease(*common, first, second, expired, deadlines)))
         elif kind == _WAITING:
             rows.append((row_id, Waiting(*common, first)))
         elif kind == _DEAD_LETTERS:
@@ -230,6 +260,25 @@ def decode_rows(name: bytes, data: bytes) -> list[tuple[int, Row]]:
         else:
             raise UnknownFormat(f"segment {name!r} has a row of unknown kind {kind}")
     return rows
+
+
+def _encode_deadlines(lease: Lease) -> bytes:
+    """Encodes a count, the expired records and each deadline; nothing for a uniform lease."""
+    if not (lease.expired or lease.deadlines):
+        return b""
+    parts = [bytes((len(lease.deadlines),))]
+    for at_ms, bits in ((0, lease.expired), *lease.deadlines):
+        size = (bits.bit_length() + 7) // 8
+        parts += (_DEADLINE.pack(at_ms, size), bits.to_bytes(size, "little"))
+    return b"".join(parts)
+
+
+def _decode_deadlines(reader: SegmentReader) -> tuple[int, tuple[tuple[int, int], ...]]:
+    groups = []
+    for _ in range(1 + reader.take(1)[0]):
+        at_ms, size = reader.numbers(_DEADLINE)
+        groups.append((at_ms, int.from_bytes(reader.take(size), "little")))
+    return groups[0][1], tuple(groups[1:])
 
 
 def _encoded_attempts(attempts: Sequence[FailedAttempt]) -> Iterator[bytes]:

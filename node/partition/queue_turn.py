@@ -108,7 +108,13 @@ class QueueTurn:
     `dropped_reason`: for which those in `dropped` are given up; empty = they count as settled.
     `keeps_attempts`: of each failed attempt is kept when and why it was. `reasons`: why, by the
     number of the entry in `returned`. `retry_rows_max`: where more rows wait, records that failed
-    share them; 0 = never."""
+    share them; 0 = never.
+
+    The remaining fields are ignored before machine version 5. `extended_ranges` restricts entries
+    of `extended` to some records: entry number, first, count. `disconnected` lists sessions without
+    a stream; if their leases expire, the consumer counts as lost. `is_only_partition` means that a
+    lost consumer cannot have held records elsewhere.
+    """
 
     queue: int
     failed_attempts_max: int = 0
@@ -129,3 +135,6 @@ class QueueTurn:
     keeps_attempts: bool = False
     reasons: tuple[tuple[int, str], ...] = ()
     retry_rows_max: int = 0
+    extended_ranges: tuple[int, ...] = ()
+    disconnected: tuple[int, ...] = ()
+    is_only_partition: bool = False

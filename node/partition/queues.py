@@ -1,13 +1,14 @@
 """The queue subscriptions of a partition: by number, as commands name them, and in checkpoints.
 
-Segments: `queues/<number>/core`, `/rows/<block>`, `/sessions`, `/settled/<block>`. A checkpoint
-writes what changed: a record that is held for hours costs nothing more.
+Segments: `queues/<number>/core`, `/dropped`, `/rows/<block>`, `/sessions`, `/settled/<block>`.
+A checkpoint writes what changed: a record that is held for hours costs nothing more.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import astuple
 from functools import partial
 from itertools import chain
 
@@ -25,6 +26,7 @@ from node.partition.queue import Queue
 from node.partition.queue_rows import (
     ROWS_PER_BLOCK,
     DeadLetters,
+    DroppedRecords,
     Lease,
     QueueCounts,
     Row,
@@ -34,13 +36,20 @@ from node.partition.queue_rows import (
     encode_rows,
     encode_sessions,
 )
-from node.partition.state import FORMAT_VERSION, FrozenSegment, UnknownFormat, check_version
+from node.partition.state import (
+    FORMAT_VERSION,
+    FrozenSegment,
+    SegmentReader,
+    UnknownFormat,
+    check_version,
+)
 
 _PREFIX = b"queues/"
 # Format; ack floor, cursor, seeks; next id, dead letter and session; length of the subscription's
 # id; how many records are cancelled. Then the id, the offsets of these, and the ids of the leases
 # settled lately.
 _CORE = struct.Struct("<BQQQQQQHI")
+_DROPPED = struct.Struct("<QQQ")  # the fields of DroppedRecords
 
 
 class Queues:
@@ -199,6 +208,8 @@ class Queues:
                 known.session_numbers[session.session_id] = session_number
                 known.leases_of.setdefault(session_number, {})
                 known.held_by.setdefault(session_number, 0)
+        elif kind == b"dropped":
+            known.dropped = DroppedRecords(*SegmentReader(name, data).numbers(_DROPPED))
         elif kind == b"settled":
             known.settled.restore(name, int(block, 16), data)
         else:
@@ -211,6 +222,9 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
     prefix = _PREFIX + b"%016x/" % queue.number
     core = _encode_core(queue)
     frozen: list[FrozenSegment] = [(prefix + b"core", lambda: core)]
+    if queue.dropped != DroppedRecords():
+        dropped = bytes((FORMAT_VERSION,)) + _DROPPED.pack(*astuple(queue.dropped))
+        frozen.append((prefix + b"dropped", lambda: dropped))
     for block, rows in _changed_rows(queue).items():
         name = prefix + b"rows/%016x" % block
         if rows:

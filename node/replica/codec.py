@@ -153,6 +153,13 @@ def batch_of(data: bytes | memoryview) -> bytes:
     return bytes(data[at:])
 
 
+def latest_due_ms(columns: bytes, append_time_ms: int) -> int:
+    """Returns the wall time from which every record of a batch with these columns is due."""
+    parsed = pb.Columns.FromString(columns)
+    relative_ms: int = append_time_ms + max(parsed.delay_ms, default=0)
+    return max((relative_ms, *parsed.deliver_at_ms))
+
+
 def _header_bytes(data: bytes | memoryview) -> int:
     """Where the header ends. The rest is guarded by the entry's CRC, not checked again."""
     try:
@@ -378,6 +385,9 @@ def add_turn(deliver: pb.Deliver, turn: QueueTurn) -> None:
         keeps_attempts=turn.keeps_attempts,
         reasons=[pb.FailureReason(entry=entry, reason=text) for entry, text in turn.reasons],
         retry_rows_max=turn.retry_rows_max,
+        extended_ranges=turn.extended_ranges,
+        disconnected=turn.disconnected,
+        is_only_partition=turn.is_only_partition,
         sorted=map(_sorting_message, turn.sorted),
         selected=[
             pb.Selection(
@@ -428,6 +438,9 @@ def decode_turn(turn: pb.QueueTurn) -> QueueTurn:
         turn.keeps_attempts,
         tuple((told.entry, told.reason) for told in turn.reasons),
         turn.retry_rows_max,
+        tuple(turn.extended_ranges),
+        tuple(turn.disconnected),
+        turn.is_only_partition,
     )
 
 

@@ -21,6 +21,7 @@ from node.replica.local import LocalReplica, LocalReplicas
 logger = logging.getLogger(__name__)
 
 _SLICE = 32  # partitions looked at before the loop gets its turn
+_TRIM_STEPS_MAX, _TRIM_PAUSE_S = 100, 0.01  # per partition and interval
 
 
 class MaintenanceSettings(Protocol):
@@ -70,8 +71,20 @@ class LeaderMaintenance:
             for number, local in enumerate(self._replicas.led()):
                 if local.group.is_leader:
                     self.look_at(local)
+                    await self._finish_trim(local)
                 if number % _SLICE == _SLICE - 1:
                     await asyncio.sleep(0)
+
+    async def _finish_trim(self, local: LocalReplica) -> None:
+        """Continues a partial trim in steps, so that retention keeps up with small batches."""
+        for _ in range(_TRIM_STEPS_MAX):
+            if not local.store.is_trim_partial:
+                return
+            await asyncio.sleep(_TRIM_PAUSE_S)
+            settings = self._settings_of(local.topic)
+            if settings is None or not local.group.is_leader:
+                return
+            self._trim(local, settings)
 
     def look_at(self, local: LocalReplica) -> None:
         """Propose what is due of one partition led here."""

@@ -43,6 +43,9 @@ def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartiti
         leased_records=queue.leased_records,
         delayed_records=queue.delayed_records,
         dead_lettering_records=queue.dead_letter_records,
+        retention_dropped_records=queue.dropped.retention,
+        ttl_dropped_records=queue.dropped.ttl,
+        attempt_limit_dropped_records=queue.dropped.attempt_limit,
         oldest_unsettled_ms=max(0, now_ms - oldest.append_time_ms) if oldest is not None else 0,
         next_offset=machine.next_offset,
     )

@@ -42,10 +42,12 @@ from node.partition.commands import (
     Trim,
     Trimmed,
 )
+from node.partition.delayed_batches import BatchDue
 from node.partition.due_trims import DueTrims
 from node.partition.holes import Hole
 from node.partition.machine import PartitionMachine
 from node.partition.retention import BatchPlace
+from node.records.ingest import FEATURES
 from node.replica import codec
 from node.storage import keys
 from node.storage.finished_entries import FinishedEntries
@@ -100,8 +102,10 @@ class PartitionStore:
         counters: NodeCounters,
         machine_version: int,
         consumed: dict[int, None],
+        is_only_partition: bool = False,
     ) -> None:
         self.group_id = group_id
+        self.is_only_partition = is_only_partition  # of its topic
         self.machine = PartitionMachine(machine_version)
         self._first_machine_version = machine_version
         self.index = RecordIndex(reader, group_id)
@@ -123,7 +127,7 @@ class PartitionStore:
         self._stamped_wall_ms = 0
         self._expiry_round = _Round()
         self._drop_round = _Round()
-        self._due_trims = DueTrims()
+        self._due_trims = DueTrims(self._due_times)
 
     # --- cluster.interfaces.Machine --------------------------------------------------------------
 
@@ -271,8 +275,8 @@ class PartitionStore:
         self, *, retention_ms: int, retention_bytes: int, consumed_by: Sequence[str] = ()
     ) -> Trim | None:
         """What retention wants gone now; 0 = no limit. `consumed_by`: what all these subscriptions
-        are done with goes too, as dead letters do that were redriven. Some dozen reads of the index
-        mostly. Raises CorruptRow."""
+        are done with goes too, as dead letters do that were redriven. Reads a bounded part of the
+        index. Raises CorruptRow."""
         return self._due_trims.next(
             self.machine,
             self.stamp(),
@@ -281,6 +285,11 @@ class PartitionStore:
             retention_bytes=retention_bytes,
             consumed_by=consumed_by,
         )
+
+    @property
+    def is_trim_partial(self) -> bool:
+        """Whether the last `due_trim` ran out of budget, so that another call would find more."""
+        return self._due_trims.is_partial
 
     def due_expiry(self, is_nameless: Callable[[int], bool]) -> ExpireProducers | None:
         """Nameless producers to forget. Looks at a sixteenth each time: call it again and again."""
@@ -391,6 +400,13 @@ class PartitionStore:
             why = str(error)
         what = f"what is stored of offsets {row.base_offset} to {row.next_offset - 1} is damaged"
         raise CorruptEntry(f"{what}: {why}", index=index)
+
+    def _due_times(self, offset: int) -> Iterator[BatchDue]:
+        for row in self.index.rows(offset):
+            due_at_ms = 0
+            if row_features(row) & FEATURES["delay"]:
+                due_at_ms = codec.latest_due_ms(row_columns(row), row.append_time_ms)
+            yield BatchDue(row.base_offset, row.next_offset, due_at_ms)
 
     def _place(self, offset: int) -> BatchPlace | None:
         row = self.index.find(offset)

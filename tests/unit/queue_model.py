@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from node.partition.holes import Hole, Holes
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
-from node.partition.queue_rows import History
+from node.partition.queue_rows import DroppedRecords, History
 from node.partition.queue_turn import (
     QueueTurn,
     RecordGroup,
@@ -33,6 +33,8 @@ class ModelRecord:
     expires_at_ms: int = 0
     tenant: int = 0
     detail: tuple[int, ...] = ()
+    was_lost: bool = False
+    is_suspect: bool = False
 
 
 SETTLED = ModelRecord("settled")
@@ -49,6 +51,9 @@ class QueueModel:
     def __init__(self, position: int, record_count: int) -> None:
         self.records = [SETTLED if n < position else ModelRecord() for n in range(record_count)]
         self.sessions: dict[int, str] = {}
+        self.is_version_5 = False
+        self.dropped = DroppedRecords()
+        self.expired: set[tuple[int, int]] = set()  # lease and offset
         self.next_session = 1
         self.next_id = 1
         self.next_dead_letter = 1
@@ -99,32 +104,20 @@ class QueueModel:
             outcomes.append(outcome)
         for lease, first, count, failed, due in batched(turn.returned, 5):
             outcome, taken = self._taken(lease, first, count)
+            for n in taken if failed else ():
+                self.records[n] = replace(self.records[n], was_lost=False, is_suspect=False)
             self._give_back(taken, bool(failed), due, turn.failed_attempts_max)
             outcomes.append(outcome)
         for give_up in turn.given_up:
             outcome, taken = self._taken(give_up.lease_id, give_up.first, give_up.count)
             self._give_up(taken)
             outcomes.append(outcome)
-        for lease, lease_ms in batched(turn.extended, 2):
-            held = [n for n in self.of_row(lease) if self.records[n].state == "leased"]
-            for n in held:
-                session = self.records[n].detail[0]
-                until = log_time_ms + lease_ms if lease_ms else 0
-                self.records[n] = replace(self.records[n], detail=(session, until))
-            outcomes.append(_O.SETTLED if held else self._ended(lease))
-        for session, is_lost in batched(turn.closed, 2):
-            if self.sessions.pop(session, None) is not None:
-                for lease in sorted({r.row for r in self._leased_by(session)}):
-                    self._give_back(self.of_row(lease), bool(is_lost), 0, turn.failed_attempts_max)
-        for lease in turn.expired:
-            held = self.of_row(lease)
-            if held and self.records[held[0]].state == "leased":
-                until = self.records[held[0]].detail[1]
-                if 0 < until <= log_time_ms:
-                    self._give_back(held, True, 0, turn.failed_attempts_max)
+        outcomes += self._extend(turn, log_time_ms)
+        self._end_leases(turn, log_time_ms)
         for row in turn.dropped:
             waiting = [n for n in self.of_row(row) if self.records[n].state == "waiting"]
             expired = [n for n in waiting if 0 < self.records[n].expires_at_ms <= wall_time_ms]
+            self.dropped.ttl += len(expired) * self.is_version_5
             if turn.dropped_reason:
                 self._give_up(expired, has_failed=False)
             else:
@@ -138,6 +131,47 @@ class QueueModel:
                 self.records[n] = SETTLED
         self._lease(turn, log_time_ms)
         return outcomes
+
+    def _extend(self, turn: QueueTurn, log_time_ms: int) -> Iterator[SettlementOutcome]:
+        ranges = list(batched(turn.extended_ranges, 3)) if self.is_version_5 else []
+        for entry, (lease, lease_ms) in enumerate(batched(turn.extended, 2)):
+            wanted = [first + n for at, first, count in ranges if at == entry for n in range(count)]
+            held = [n for n in self._held(lease) if n in wanted or not wanted]
+            for n in held:
+                session = self.records[n].detail[0]
+                until = log_time_ms + lease_ms if lease_ms else 0
+                self.records[n] = replace(self.records[n], detail=(session, until))
+            if held or not wanted:
+                yield _O.SETTLED if held else self._ended(lease)
+            elif all(map(self._is_settled, wanted)):
+                yield _O.ALREADY_SETTLED
+            else:
+                yield self._missing(lease, wanted)
+
+    def _end_leases(self, turn: QueueTurn, log_time_ms: int) -> None:
+        limit = turn.failed_attempts_max
+        for session, is_lost in batched(turn.closed, 2):
+            if self.sessions.pop(session, None) is not None:
+                held = list(self._leased_by(session))
+                is_alone = turn.is_only_partition and [r.detail[1] for r in held] == [0]
+                for taken in map(self.of_row, sorted({r.row for r in held})):
+                    has_failed = bool(is_lost) and self._suspect(taken, limit, is_alone)
+                    self._give_back(taken, has_failed, 0, limit)
+        for lease in turn.expired:
+            taken = [n for n in self._held(lease) if 0 < self.records[n].detail[1] <= log_time_ms]
+            self.expired.update((lease, n) for n in taken)
+            is_gone = taken and self.records[taken[0]].detail[0] in turn.disconnected
+            self._give_back(taken, not is_gone or self._suspect(taken, limit, False), 0, limit)
+
+    def _suspect(self, taken: list[int], limit: int, is_alone: bool) -> bool:
+        """Marks the records of a lost consumer and returns whether they are charged."""
+        if not self.is_version_5:
+            return True
+        before = self.records[taken[0]]
+        for n in taken:
+            is_suspect = before.was_lost or limit > 0
+            self.records[n] = replace(self.records[n], was_lost=True, is_suspect=is_suspect)
+        return before.is_suspect or is_alone or not limit
 
     def _lease(self, turn: QueueTurn, log_time_ms: int) -> None:
         for session, lease_ms, source, first, count in batched(turn.granted, 5):
@@ -184,7 +218,14 @@ class QueueModel:
         others = [n for n in wanted if n not in held]
         if all(map(self._is_settled, others)):
             return (_O.SETTLED if taken else _O.ALREADY_SETTLED), taken
-        return (_O.NOT_FOUND if held else self._lost(lease)), []
+        return self._missing(lease, wanted), []
+
+    def _held(self, lease: int) -> list[int]:
+        return [n for n in self.of_row(lease) if self.records[n].state == "leased"]
+
+    def _missing(self, lease: int, wanted: Sequence[int]) -> SettlementOutcome:
+        has_expired = any((lease, n) in self.expired for n in wanted)
+        return _O.NOT_FOUND if self._held(lease) and not has_expired else self._lost(lease)
 
     def _is_settled(self, n: int) -> bool:
         if n in self.gone and n >= self.cursor:
@@ -209,6 +250,7 @@ class QueueModel:
             return
         failures = self.records[taken[0]].failures + has_failed
         if has_failed and attempts_max and failures >= attempts_max:
+            self.dropped.attempt_limit += len(taken) * self.is_version_5
             self._give_up(taken)
             return
         self.bases[self.next_id] = self.bases[self.records[taken[0]].row]
@@ -272,11 +314,16 @@ class QueueModel:
 
     def trim(self, first_offset: int) -> None:
         for n in range(min(first_offset, len(self.records))):
-            self.records[n] = SETTLED
+            self._remove(n)
+
+    def _remove(self, n: int) -> None:
+        if self.is_version_5 and self.records[n].state in ("new", "waiting", "leased"):
+            self.dropped.retention += 1
+        self.records[n] = SETTLED
 
     def lose(self, hole: Hole) -> None:
         for n in range(hole.first_offset, hole.next_offset):
-            self.records[n] = SETTLED
+            self._remove(n)
             self.gone.add(n)
 
 
@@ -295,8 +342,12 @@ def seen(queue: Queue, record_count: int, holes: Holes) -> list[ModelRecord]:
 
     for row_id, lease in queue.leases.items():
         assert row_id in queue.leases_of[lease.session]
-        detail = (lease.session, lease.expires_at_ms)
-        put(lease.base_offset, lease.bits, _record("leased", row_id, lease.history, detail))
+        deadlines = dict(lease.deadlines) or {lease.expires_at_ms: lease.bits}
+        assert lease.expires_at_ms == min(filter(None, deadlines), default=0)
+        assert lease.bits == sum(deadlines.values())
+        for until, bits in deadlines.items():
+            detail = (lease.session, until)
+            put(lease.base_offset, bits, _record("leased", row_id, lease.history, detail))
     assert queue.leased_records == len(records)
     for row_id, row in queue.waiting.items():
         put(row.base_offset, row.bits, _record("waiting", row_id, row.history, (row.due_at_ms,)))
@@ -341,4 +392,6 @@ def _record(state: str, row: int, history: History, detail: tuple[int, ...]) -> 
         history.expires_at_ms,
         history.tenant,
         detail,
+        history.was_lost,
+        history.is_suspect,
     )

@@ -29,7 +29,7 @@ from node.consume.queue.leader.dispatcher import Dispatcher
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
-from node.partition.commands import DeadLetterOrigin
+from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, FailedAttempt
@@ -46,7 +46,8 @@ logger = logging.getLogger(__name__)
 
 # What one command of the dead-letter topic holds; one record in any case.
 _BATCH_BYTES, _BATCH_RECORDS = 256 << 10, 1_000
-_BATCHES_READ_MAX = 16  # for it
+_BATCHES_READ_MAX, _READ_BYTES_MAX = 256, 4 << 20  # for it
+_RECORD_COST_BYTES = 64  # decoding takes time even for an empty record
 _RETRY_S, _RETRY_S_MAX = 0.1, 10.0
 _ASK_S = 10.0
 
@@ -110,7 +111,9 @@ class DeadLetterMover:
         if row is None:
             return 0
         if target is None:
-            return row.first_number + row.bits.bit_count()  # the subscription wants none
+            return min(
+                leader.queue.next_dead_letter, row.first_number + DEAD_LETTERS_MAX
+            )  # discard
         source = self._router.catalog.topic(local.topic)
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the topic of the dead letters was deleted")
@@ -174,7 +177,7 @@ def _first_records(
     """Those with the next numbers, as they are stored in the dead-letter topic. Whoever gives up
     record by record leaves a row for each. Raises CorruptRow, CorruptEntry."""
     found: list[bytes] = []
-    size = batch_count = 0
+    size = batch_count = read_bytes = 0
     stored: StoredBatch | None = None
     bodies: Sequence[bytes] = ()
     next_number = next(iter(queue.dead_letters.values())).first_number
@@ -187,11 +190,12 @@ def _first_records(
             for offset in range(first, last + 1):
                 # What expired together may lie in several batches.
                 if stored is None or not 0 <= offset - stored.row.base_offset < len(bodies):
-                    if batch_count == _BATCHES_READ_MAX:
+                    if batch_count == _BATCHES_READ_MAX or read_bytes >= _READ_BYTES_MAX:
                         return found
                     (stored,) = local.store.read(offset, bytes_max=0)
                     bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
                     batch_count += 1
+                    read_bytes += sum(map(len, bodies)) + _RECORD_COST_BYTES * len(bodies)
                 record = with_room(bodies[offset - stored.row.base_offset])
                 record += common + encoded([("offset", offset)])
                 size += len(record)

@@ -54,7 +54,7 @@ def without_receipts(
     action.ClearField("receipts")
     for (partition, lease_id), receipts in groupby(told, lambda numbers: numbers[:2]):
         ranges = [pb.OffsetRange(first=offset, last=offset) for *_, offset in receipts]
-        # Extend has one result whatever its ranges: it is for the lease.
+        # Extend has one result for all its ranges, but each receipt needs its own.
         parts = [[one] for one in ranges] if settlement.HasField("extend") else [ranges]
         for part in parts:
             by_lease = pb.Settlement(partition=partition, lease_id=lease_id, ranges=part)

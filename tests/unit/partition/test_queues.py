@@ -22,6 +22,7 @@ from node.partition.commands import (
     QueueSought,
     RecordsCancelled,
     SeekQueue,
+    SetMachineVersion,
     Stamp,
     Trim,
     Trimmed,
@@ -294,6 +295,9 @@ def random_turn(random: Random, queue: Queue) -> QueueTurn:
         returned=some(leases, offsets, counts, flags, times),
         given_up=(GiveUp(*give_up, reason="r"),) if give_up else (),
         extended=some(leases, times),
+        extended_ranges=some(flags, offsets, (1, 2)) + some((0,), offsets, (1, 3)),
+        disconnected=some(sessions),
+        is_only_partition=random.random() < 0.5,
         closed=some(sessions, flags) if random.random() < 0.2 else (),
         expired=some(leases)[:1],
         dropped=some(sources)[:1],
@@ -363,7 +367,11 @@ def _compare(random: Random) -> None:
     p = Partition()
     model = QueueModel(0, 10)
     checkpoint = Checkpoint()
-    for _ in range(random.randrange(2, 25)):
+    upgrade_step = random.choice((0, 0, 10, None))
+    for step in range(random.randrange(2, 40)):
+        if step == upgrade_step:
+            p.apply(SetMachineVersion(p.stamp(), 5))
+            model.is_version_5 = True
         p.now_ms += random.choice((0, 1, 10))
         match random.choice(
             ["turn"] * 8 + ["append", "seek", "trim", "hole", "cancel", "checkpoint"]
@@ -409,6 +417,12 @@ def _compare(random: Random) -> None:
         assert known == model.records, f"{p.history[-1]}"
         waiting = sum(record.state in ("new", "waiting") for record in known)
         assert p.queue.backlog_records(p.machine.next_offset) == waiting
+        assert p.queue.dropped == model.dropped
+    assert_replay_is_equal(p, checkpoint)
+
+
+def assert_replay_is_equal(p: Partition, checkpoint: Checkpoint) -> None:
+    """Checks that the checkpoint and the encoded commands after it reproduce the state."""
     restored = checkpoint.restore() if checkpoint.index else PartitionMachine()
     for index in range(checkpoint.index + 1, len(p.history) + 1):
         restored.apply(index, 1, codec.decode(codec.encode(p.history[index - 1])))

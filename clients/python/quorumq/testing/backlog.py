@@ -29,7 +29,7 @@ class QueueRow:
     """A record that was leased before, or that has a time. Times are the loop's.
 
     `lease_id` 0: nobody has the record. Then it waits until `due_at`, and is dropped at
-    `expires_at`."""
+    `expires_at`. `was_lost` and `is_suspect` are set when a consumer is lost with it."""
 
     delivery_count: int = 0
     failures: list[Failure] = field(default_factory=list)
@@ -38,6 +38,8 @@ class QueueRow:
     lease_id: int = 0
     session_id: str = ""
     lease_ends_at: float = float("inf")
+    was_lost: bool = False
+    is_suspect: bool = False
 
 
 class Backlog:
@@ -95,6 +97,11 @@ class Backlog:
                 self._new.remove(place)
                 self.rows[place[1]] = QueueRow()
         return {offset: self.rows[offset] for _, offset in taken}
+
+    def next_suspect(self) -> dict[int, QueueRow]:
+        """Returns the first suspect that waits for a consumer, by offset, or an empty dict."""
+        waiting = sorted(at for at, row in self.rows.items() if row.is_suspect and not row.lease_id)
+        return {at: self.rows[at] for at in waiting[:1]}
 
     def unsettled(self) -> list[int]:
         """Offsets."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import groupby
 from math import inf
@@ -12,6 +13,9 @@ from quorumq.testing.subscription import MemorySession, MemorySubscription
 from quorumq.testing.tables import MemoryClock, MemoryPartition
 from quorumq.v1 import admin_pb2
 from quorumq.v1 import messaging_pb2 as pb
+
+# As on a node, a larger lost window is redelivered once before its records become suspects.
+_SUSPECTS_AT_FIRST_LOSS_MAX = 256
 
 
 class MemoryQueue(MemorySubscription):
@@ -34,14 +38,20 @@ class MemoryQueue(MemorySubscription):
         ]
         # What each lease was at first, by its id. It is void when the queue has another backlog.
         self._leases: dict[int, tuple[Backlog, list[int]]] = {}
+        self._dropped = [admin_pb2.SubscriptionPartition() for _ in partitions]  # counts only
 
     def lease(
         self, session: MemorySession, max_records: int, partitions: Sequence[int] = ()
     ) -> pb.Delivery | None:
         lease_id = len(self._leases) + 1
-        for number in partitions or range(len(self.partitions)):
-            if taken := one_of(self._backlogs, number).take(max_records):
-                self._leases[lease_id] = self._backlogs[number], list(taken)
+        backlogs = [one_of(self._backlogs, number) for number in partitions] or self._backlogs
+        has_suspects = any(backlog.next_suspect() for backlog in backlogs)
+        held = (row for _, row in self._rows() if row.session_id == session.session_id)
+        if any(has_suspects or row.is_suspect for row in held):
+            return None  # a suspect is always the only record that its consumer holds
+        for backlog in backlogs:
+            if taken := backlog.next_suspect() if has_suspects else backlog.take(max_records):
+                self._leases[lease_id] = backlog, list(taken)
                 for row in taken.values():
                     row.delivery_count += 1
                     row.lease_id, row.session_id = lease_id, session.session_id
@@ -77,7 +87,7 @@ class MemoryQueue(MemorySubscription):
         }
         delivery = backlog.partition.delivery(list(held))
         delivery.lease_id = lease_id
-        ends_at = next(iter(held.values())).lease_ends_at
+        ends_at = min(row.lease_ends_at for row in held.values())
         if ends_at != inf:
             left_ms = (ends_at - self._clock.now()) * 1000
             delivery.lease_expires_at_ms = self._clock.now_ms() + int(left_ms)
@@ -103,7 +113,9 @@ class MemoryQueue(MemorySubscription):
         return sum(at < offset for at in former.unsettled())
 
     def describe(self, partition: int) -> admin_pb2.SubscriptionPartition:
-        return self._backlogs[partition].describe()
+        described = self._backlogs[partition].describe()
+        described.MergeFrom(self._dropped[partition])
+        return described
 
     def cancel(self, partition: int, offset: int) -> pb.SettlementOutcome:
         outcome = one_of(self._backlogs, partition).cancel(offset)
@@ -131,7 +143,7 @@ class MemoryQueue(MemorySubscription):
                 outcome=self._settle(settlement, run),
             )
             for settlement in settlements
-            for run in settlement.ranges or [None]
+            for run in (not settlement.HasField("extend") and settlement.ranges) or [None]
         ]
         self._clock.tell()
         return results
@@ -148,7 +160,11 @@ class MemoryQueue(MemorySubscription):
         if backlog is not self._backlogs[number]:
             return pb.SETTLEMENT_OUTCOME_LEASE_LOST
         wanted = leased if run is None else range(run.first, run.last + 1)
-        if not set(wanted) <= set(leased):
+        if run is None and settlement.ranges:  # an extension, whose ranges share one result
+            wanted = [
+                at for at in leased if any(r.first <= at <= r.last for r in settlement.ranges)
+            ]
+        if not wanted or not set(wanted) <= set(leased):
             return pb.SETTLEMENT_OUTCOME_NOT_FOUND
         rows = {offset: backlog.rows.get(offset) for offset in wanted}
         held = {at: row for at, row in rows.items() if row and row.lease_id == lease_id}
@@ -169,6 +185,7 @@ class MemoryQueue(MemorySubscription):
         elif action == "release":
             self._give_back(place, row)
         else:
+            row.was_lost = row.is_suspect = False  # the consumer has survived it
             retry = settlement.retry
             doubled = config.retry_delay_ms * 2.0 ** len(row.failures)
             backoff_ms = min(doubled, config.retry_delay_ms_max)
@@ -184,9 +201,25 @@ class MemoryQueue(MemorySubscription):
         if not why:
             return
         if len(row.failures) + 1 == self.info.config.failed_attempts_max:
+            self._dropped[place[0]].attempt_limit_dropped_records += 1
             self._dead_letter(place, row, pb.DeadLetter(reason=why))
         else:
             row.failures.append(Failure(self._clock.now_ms(), why))
+
+    def _take_from_lost(
+        self, place: tuple[int, int], row: QueueRow, why: str, held_records: int
+    ) -> None:
+        """Requeues a lost consumer's record, and charges it only if it was held alone."""
+        has_limit = self.info.config.failed_attempts_max > 0
+        is_alone = len(self.partitions) == held_records == 1 and row.lease_ends_at == inf
+        has_failed = row.is_suspect or is_alone or not has_limit
+        row.is_suspect = row.was_lost or (has_limit and held_records <= _SUSPECTS_AT_FIRST_LOSS_MAX)
+        row.was_lost = True
+        self._give_back(place, row, why=why if has_failed else "")
+
+    def _held_counts(self) -> Counter[tuple[int, str]]:
+        """Counts the leased records by partition and session id."""
+        return Counter((place[0], row.session_id) for place, row in self._rows() if row.lease_id)
 
     def _dead_letter(self, place: tuple[int, int], row: QueueRow, letter: pb.DeadLetter) -> None:
         row.failures.append(Failure(self._clock.now_ms(), letter.reason))
@@ -200,11 +233,18 @@ class MemoryQueue(MemorySubscription):
         now = self._clock.now()
         for backlog in self._backlogs:
             backlog.look()
+        lost = {one.session_id for one in self.sessions.values() if one.is_disconnected}
+        held = self._held_counts() if lost else {}
         for place, row in self._rows():
-            if row.lease_ends_at <= now:
+            if row.lease_ends_at <= now and row.session_id in lost:
+                self._take_from_lost(
+                    place, row, "the lease expired", held[place[0], row.session_id]
+                )
+            elif row.lease_ends_at <= now:
                 self._give_back(place, row, why="the lease expired")
-            if not row.lease_id and row.expires_at <= now:
-                self._backlogs[place[0]].rows.pop(place[1], None)
+            has_expired = not row.lease_id and row.expires_at <= now
+            if has_expired and self._backlogs[place[0]].rows.pop(place[1], None):
+                self._dropped[place[0]].ttl_dropped_records += 1
 
     def _come_back(self, session: MemorySession, opening: pb.OpenSession) -> None:
         last = {told.partition: told.lease_id for told in opening.last_lease_ids}
@@ -225,9 +265,12 @@ class MemoryQueue(MemorySubscription):
         return self.lease(session, room) if room > 0 else None
 
     def _let_go(self, session_id: str, why: str) -> None:
+        held = self._held_counts()
         for place, row in self._rows():
-            if row.session_id == session_id:
-                self._give_back(place, row, why=why)
+            if row.session_id == session_id and why:
+                self._take_from_lost(place, row, why, held[place[0], session_id])
+            elif row.session_id == session_id:
+                self._give_back(place, row)
 
     def _due_times(self) -> list[float]:
         return [

@@ -30,6 +30,7 @@ class MemorySession:
     window_records: int = 0
     name: str = ""
     stream: object = None
+    is_disconnected: bool = False
     events: deque[pb.ConsumeResponse] = field(default_factory=deque)
 
 
@@ -74,6 +75,8 @@ class MemorySubscription(ABC):
                     await call.write(pb.ConsumeResponse(heartbeat=pb.Heartbeat()))
             listening.result()
         finally:
+            if session.stream is stream:
+                session.is_disconnected = True
             await tasks.close()
 
     def end_session(self, session_id: str, why: str = "") -> None:
@@ -149,6 +152,7 @@ class MemorySubscription(ABC):
             raise BrokerRefusal("SESSION_EXPIRED", f"there is no session {session_id} any more")
         session = self.sessions[session_id]
         session.heard_at, session.stream = self._clock.now(), object()
+        session.is_disconnected = False
         session.window_records, session.name = opening.window_records, opening.consumer_name
         opened = pb.Opened(
             session_id=session_id,

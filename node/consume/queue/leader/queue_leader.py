@@ -86,6 +86,7 @@ class QueueLeader:
         self.pull_count = 0  # those included that found nothing, which leave no session
         self._lease_ends = Deadlines(queue.leases, lambda lease: lease.expires_at_ms)  # log time
         self._record_ends = Deadlines(queue.waiting, _end_of)  # wall time
+        self._expiring: tuple[int, ...] = ()  # the overdue leases in the turn under way
         self._ended: Exception | None = None
         self._looked_below = queue.next_id  # ids of rows
         for row_id in sorted((*queue.leases, *queue.waiting, *queue.dead_letters)):
@@ -336,7 +337,7 @@ class QueueLeader:
         if self._granting.has_looked_enough:
             self.wake()
         dropped = self._granting.expiring = self._expired_records(now, settings)
-        expired = self._lease_ends.over(now.log_time_ms)
+        expired = self._expiring = self._lease_ends.over(now.log_time_ms)
         self._note_affected(expired)
         keeps_attempts = self._store.machine.machine_version >= _ATTEMPTS_VERSION and bool(
             said.returned or said.given_up or expired or self._closing
@@ -349,8 +350,11 @@ class QueueLeader:
             returned=tuple(said.returned),
             given_up=tuple(said.given_up),
             extended=tuple(said.extended),
+            extended_ranges=tuple(said.extended_ranges),
             closed=tuple(n for number, lost in self._closing.items() for n in (number, int(lost))),
+            is_only_partition=bool(self._closing) and self._store.is_only_partition,
             expired=expired,
+            disconnected=self._disconnected(expired) if expired else (),
             dropped=dropped,
             dropped_reason=EXPIRED if dropped and settings.dead_letter_expired else "",
             sorted=tuple(self._granting.sorted),
@@ -370,10 +374,10 @@ class QueueLeader:
 
     def turn_ended(self, outcomes: bytes) -> None:
         """It is applied here."""
-        for call in self._calls.turn_ended(outcomes):
-            for lease_id in call.request.extended[::2]:
-                if lease_id in self.queue.leases:
-                    self._lease_ends.watch(lease_id)
+        extended = (call.request.extended[::2] for call in self._calls.turn_ended(outcomes))
+        for lease_id in dict.fromkeys(chain(self._expiring, *extended)):
+            if lease_id in self.queue.leases:  # its next deadline has changed
+                self._lease_ends.watch(lease_id)
         queue = self.queue
         dead = next(iter(queue.dead_letters.values()), None)
         if dead is None or dead.first_number >= self._dead_lettered_below:
@@ -432,6 +436,12 @@ class QueueLeader:
             if not recorded.done():
                 recorded.set_result(None)
         self._recorded = []
+
+    def _disconnected(self, lease_ids: Iterable[int]) -> tuple[int, ...]:
+        """Returns the sessions that hold these leases and have lost their Consume stream."""
+        numbers = dict.fromkeys(self.queue.leases[lease_id].session for lease_id in lease_ids)
+        sessions = ((number, self.queue.sessions[number]) for number in numbers)
+        return tuple(n for n, one in sessions if one.timeout_ms and not self.serves(one.session_id))
 
     def _note_affected(self, expired: Iterable[int]) -> None:
         """Finds the consumers that the turn takes records from, while their leases still exist."""

@@ -51,6 +51,7 @@ class Said:
     reasons: list[tuple[int, str]] = field(default_factory=list)
     given_up: list[GiveUp] = field(default_factory=list)
     extended: list[int] = field(default_factory=list)
+    extended_ranges: list[int] = field(default_factory=list)
 
 
 class SettleCalls:
@@ -74,6 +75,7 @@ class SettleCalls:
                     break
                 leases |= named
             settlements += sum(self.waiting[count].counts())
+            settlements += len(self.waiting[count].request.extended_ranges) // 3
             count += 1
         self.under_way, self.waiting = self.waiting[:count], self.waiting[count:]
 
@@ -89,6 +91,10 @@ class SettleCalls:
                 GiveUp(one.lease_id, one.first, one.count, one.reason, one.headers)
                 for one in request.given_up
             ]
+            if request.extended_ranges:
+                ranges = list(request.extended_ranges)
+                ranges[::3] = [len(said.extended) // 2 + entry for entry in ranges[::3]]
+                said.extended_ranges += ranges
             said.extended += request.extended
         return said
 

@@ -169,7 +169,8 @@ def _add(
     action = settlement.WhichOneof("action")
     kind, more = _checked_action(settlement, action, name)
     headers = _headers(settlement.dead_letter, name)
-    for first, count in _ranges(settlement, name):
+    has_ranges = settlement.ranges and action != "extend"  # an extension has a single result
+    for first, count in _ranges(settlement, name) if has_ranges else [(0, 0)]:
         result = pb.SettlementResult(partition=asked.partition, lease_id=lease_id)
         if count:
             result.range.first, result.range.last = first, first + count - 1
@@ -187,6 +188,8 @@ def _add(
                     lease_id=lease_id, first=first, count=count, reason=reason, headers=headers
                 )
             case "extend":
+                for run in _ranges(settlement, name):
+                    request.extended_ranges.extend((len(request.extended) // 2, *run))
                 request.extended.extend((lease_id, *more))
             case _:
                 if reason := settlement.retry.reason:
@@ -195,10 +198,7 @@ def _add(
 
 
 def _ranges(settlement: pb.Settlement, name: str) -> Iterator[tuple[int, int]]:
-    """First and count; (0, 0) = the whole delivery."""
-    if not settlement.ranges or settlement.WhichOneof("action") == "extend":
-        yield 0, 0
-        return
+    """Yields the first offset and the count of each range. Raises RequestRefused."""
     for number, wanted in enumerate(settlement.ranges):
         if not wanted.first <= wanted.last <= NUMBER_MAX:
             raise bad_request(

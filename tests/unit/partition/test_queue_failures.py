@@ -1,0 +1,73 @@
+"""Tests the bounds of suspects, per-record deadlines and dead letters in machine version 5."""
+
+from __future__ import annotations
+
+from node.partition.commands import DEAD_LETTERS_MAX, Redrive, SetMachineVersion, Trim
+from node.partition.lease_deadlines import DEADLINES_MAX, overdue
+from node.partition.queue_turn import GiveUp, SettlementOutcome
+from node.partition.suspects import SUSPECTS_AT_FIRST_LOSS_MAX
+from tests.unit.partition.test_properties import Checkpoint
+from tests.unit.partition.test_queues import Partition, assert_replay_is_equal
+
+
+def leased(records: int, lease_ms: int = 0) -> Partition:
+    """Returns a partition in which session 1 holds every record under lease 1."""
+    p = Partition(records)
+    p.apply(SetMachineVersion(p.stamp(), 5))
+    p.two_sessions()
+    p.turn(granted=(1, lease_ms, 0, 0, records))
+    return p
+
+
+def test_a_large_window_is_isolated_after_its_second_loss() -> None:
+    count = SUSPECTS_AT_FIRST_LOSS_MAX + 1
+    p, checkpoint = leased(count), Checkpoint()
+    p.turn(closed=(1, 1), failed_attempts_max=1)
+    assert not p.queue.waiting[2].history.is_suspect
+    checkpoint.take(p.machine)
+    p.turn(granted=(2, 0, 2, 0, count))
+    p.turn(closed=(2, 1), failed_attempts_max=1)
+    (row,) = p.queue.waiting.values()
+    assert (row.history.is_suspect, row.history.failed_attempts) == (True, 0)
+    assert_replay_is_equal(p, checkpoint)
+
+
+def test_merged_deadlines_are_never_early_and_survive_a_checkpoint() -> None:
+    count = 2 * DEADLINES_MAX
+    p, checkpoint = leased(count, 1_000), Checkpoint()
+    for offset in range(1, count):
+        p.turn(extended=(1, 5_000 + offset), extended_ranges=(0, offset, 1))
+    lease = p.queue.leases[1]
+    assert len(lease.deadlines) == DEADLINES_MAX
+    assert not any(overdue(lease, 4_999 + offset) >> offset for offset in range(1, count))
+    assert overdue(lease, 5_000 + count) == lease.bits
+    p.now_ms = 1_000
+    p.turn(expired=(1,))
+    assert p.queue.waiting_records == 1
+    checkpoint.take(p.machine)
+    assert [queue.leases for queue in checkpoint.restore().queues] == [p.queue.leases]
+
+
+def test_an_extension_may_name_a_huge_range() -> None:
+    p = leased(3, 1_000)
+    outcomes = p.turn(extended=(1, 9_000), extended_ranges=(0, 1, 1 << 52))
+    assert outcomes == [SettlementOutcome.SETTLED]
+    assert p.queue.leases[1].deadlines == ((1_000, 0b001), (9_000, 0b110))
+
+
+def test_giving_up_is_final_however_many_dead_letters_are_pending() -> None:
+    size = DEAD_LETTERS_MAX
+    p = leased(3 * size)
+    p.turn(given_up=tuple(GiveUp(1, n * size, size) for n in range(3)))
+    assert (p.queue.waiting_records, p.queue.is_backpressured) == (0, True)
+    p.turn(dead_lettered_below=2 * size + 1)
+    assert (p.queue.settled.floor, p.queue.is_backpressured) == (2 * size, False)
+
+
+def test_dead_letters_deleted_by_an_operator_do_not_count_as_dropped() -> None:
+    p = leased(10)
+    p.apply(Redrive(p.stamp(), 1, 0, 0b1111))
+    p.apply(Trim(p.stamp(), 4))
+    assert (p.machine.first_offset, p.queue.dropped.retention) == (4, 0)
+    p.apply(Trim(p.stamp(), 10))
+    assert p.queue.dropped.retention == 6
