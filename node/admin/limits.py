@@ -7,7 +7,7 @@ from cluster.controller import model
 from node.admin.consumers import RELEASES_MAX
 from node.admin.records import CANCELS_MAX
 from node.consume.consumer_stream import WINDOW_RECORDS_MAX
-from node.consume.queue.scheduling.key_order import WAITING_RECORDS_MAX
+from node.consume.queue.scheduling.key_order import KEY_GROUPS_MAX
 from node.consume.queue.session.pull import RECORDS_MAX as PULLED_RECORDS_MAX
 from node.consume.queue.session.session import SETTLES_MAX
 from node.consume.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
@@ -24,7 +24,7 @@ QUEUE_LIMITS = {
     "queues_per_partition_max": commands.QUEUES_MAX,
     "leased_records_per_queue_max": LEASED_RECORDS_MAX,
     "rows_per_queue_max": commands.QUEUE_ROWS_MAX,
-    "keyed_records_ahead_per_queue_max": WAITING_RECORDS_MAX,
+    "keyed_records_ahead_per_queue_max": KEY_GROUPS_MAX,
     "sessions_per_queue_max": commands.SESSIONS_MAX,
     "dead_letters_per_queue_max": commands.DEAD_LETTERS_MAX,
     "cancelled_records_per_queue_max": commands.CANCELLED_MAX,

@@ -11,12 +11,14 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import compress
 
 from node.partition.state import FORMAT_VERSION, FrozenSegment, SegmentReader
 
 BLOCK_OFFSETS = 4_096
 _FULL = (1 << BLOCK_OFFSETS) - 1
 _SEGMENT_BLOCKS = 16
+_SPARSE_MAX = 32  # below this many bits, visiting runs is faster than visiting all positions
 _BLOCK_HEAD = struct.Struct("<BH")  # number within the segment, bytes that follow
 
 
@@ -44,6 +46,24 @@ def runs(base: int, bits: int) -> Iterator[tuple[int, int]]:
         yield base + gap, base + gap + count - 1
         bits >>= count
         base += gap + count
+
+
+def first_bit(bits: int) -> int:
+    """Returns the position of the lowest set bit."""
+    return (bits & -bits).bit_length() - 1
+
+
+def offsets_of(base: int, bits: int) -> Sequence[int]:
+    """Returns the offsets in ascending order."""
+    if not bits:
+        return ()
+    gap, count = first_bit(bits), bits.bit_count()
+    span = range(base + gap, base + bits.bit_length())
+    if count == len(span):
+        return span
+    if count < _SPARSE_MAX:
+        return [n for first, last in runs(base, bits) for n in range(first, last + 1)]
+    return list(compress(span, f"{bits >> gap:b}"[::-1].replace("0", "\0").encode()))
 
 
 def lowest(bits: int, count: int) -> int:

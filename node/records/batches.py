@@ -141,24 +141,6 @@ def records_of(batch: bytes, *, uncompressed_bytes_max: int) -> Sequence[bytes]:
     return _open(batch, uncompressed_bytes_max).records.records
 
 
-def subjects_of(batch: bytes, *, uncompressed_bytes_max: int) -> list[str]:
-    """Of each record; "" = none."""
-    found = []
-    for record in records_of(batch, uncompressed_bytes_max=uncompressed_bytes_max):
-        subjects = wire.MergedRecords.FromString(record).subject
-        found.append(subjects[-1] if subjects else "")
-    return found
-
-
-def key_hashes_of(batch: bytes, *, uncompressed_bytes_max: int) -> Sequence[int | None]:
-    """crc32 of each record's key; None = no key."""
-    opened = _open(batch, uncompressed_bytes_max)
-    if opened.key_hashes and all(opened.key_hashes):
-        return opened.key_hashes
-    records = map(wire.MergedRecords.FromString, opened.records.records)
-    return [zlib.crc32(record.key) if record.HasField("key") else None for record in records]
-
-
 def pieces(
     batch: bytes, *, first: int, last: int, bytes_max: int, uncompressed_bytes_max: int
 ) -> list[Piece]:

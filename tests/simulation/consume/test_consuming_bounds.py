@@ -15,7 +15,8 @@ from node.consume.queue.leader.dispatcher import Dispatcher
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.messages import record_sizes
-from node.partition.commands import UNSTAMPED, Append, DropPositions
+from node.partition.commands import UNSTAMPED, Append, DropPositions, Stamp
+from node.partition.queue_turn import QueueTurn
 from node.replica import codec
 from node.rpc.call import Call
 from node.rpc.errors import RequestRefused
@@ -63,14 +64,13 @@ def test_what_is_due_between_two_looks_at_the_clock_is_delivered() -> None:
             await cluster.until(lambda: consumer.opened, "a session")
             await store_each(cluster, {"delay_ms": 2_000})
             await asyncio.sleep(1.0)
-            dispatcher, leader = dispatcher_of(cluster), queue_leader(cluster)
-            propose = dispatcher._propose
+            leader = queue_leader(cluster)
+            next_turn = leader.next_turn
 
-            def propose_a_moment_before() -> None:
-                if leader.next_due_ms(dispatcher.local.store.stamp()) != 0:
-                    propose()
+            def a_moment_before(now: Stamp, *, index: int) -> QueueTurn | None:
+                return next_turn(now, index=index) if leader.next_due_ms(now) != 0 else None
 
-            dispatcher._propose = propose_a_moment_before  # type: ignore[method-assign]
+            leader.next_turn = a_moment_before  # type: ignore[method-assign]
             await asyncio.sleep(2.0)
             assert values(consumer) == [b"0"]
 
@@ -84,8 +84,8 @@ def test_a_record_too_large_for_whoever_pulls_is_remembered_once() -> None:
         for number in range(60):
             answer = await pull(cluster, f"{number}", max_message_bytes=65_536)
             assert [skipped.offset for skipped in answer.records_skipped] == [0]
-        granting = queue_leader(cluster)._granting
-        assert granting._ready._entries + len(granting._too_large) <= 3
+        backlog = queue_leader(cluster)._scheduler._backlog
+        assert len(backlog.ready) + len(backlog.oversized) <= 3
         assert len((await pull(cluster, "large")).deliveries) == 1
 
     play(scenario)
@@ -183,7 +183,7 @@ def test_a_record_too_large_for_two_consumers_is_told_to_each_once(ordered_by_ke
 def test_a_queue_full_of_retries_gives_no_others_and_keeps_quiet(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    for module in ("node.partition.queue", "node.consume.queue.scheduling.granting"):
+    for module in ("node.partition.queue", "node.consume.queue.scheduling.scheduler"):
         monkeypatch.setattr(f"{module}.QUEUE_ROWS_MAX", 5)
 
     async def scenario(cluster: SimCluster) -> None:

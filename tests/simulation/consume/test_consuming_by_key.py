@@ -135,7 +135,7 @@ def test_a_record_that_nobody_takes_holds_up_its_key_until_it_expires() -> None:
 def test_a_key_with_many_records_holds_up_others_only_beyond_the_bound(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(key_order, "WAITING_RECORDS_MAX", 50)
+    monkeypatch.setattr(key_order, "KEY_GROUPS_MAX", 2)
 
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, ordered_by_key=True)

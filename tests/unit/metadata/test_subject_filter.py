@@ -2,9 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
-from node.metadata.subject_filter import subject_filter
+from node.metadata.subject_filter import SubjectTrie
+
+
+def subject_filter(pattern: str) -> Callable[[str], bool]:
+    """Returns a test for one pattern in a trie that also holds overlapping ones."""
+    trie = SubjectTrie()
+    for one in ("#", "a.*", "a.#.c", "a.b.c", pattern):
+        trie.add(one)
+    return lambda subject: pattern in trie.match(subject)[0]
+
+
+def test_a_pattern_stays_until_its_last_subscription_is_removed() -> None:
+    trie = SubjectTrie()
+    for pattern in ("a.#", "a.#", "a.#.b", "a"):
+        trie.add(pattern)
+    for removed, left in (("a.#", ["a.#", "a.#.b"]), ("a.#", ["a.#.b"]), ("a.#.b", [])):
+        trie.remove(removed)
+        assert sorted(trie.match("a.b")[0]) == left
+    assert trie.match("a.x.y.z") == ([], 2), "unused nodes are gone"
+
+
+def test_the_cost_does_not_grow_with_patterns_that_do_not_match() -> None:
+    trie = SubjectTrie()
+    for number in range(1_000):
+        trie.add(f"user.{number}")
+    assert trie.match("user.7") == (["user.7"], 2)
 
 
 @pytest.mark.parametrize(

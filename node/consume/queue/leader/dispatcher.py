@@ -5,14 +5,15 @@ One turn is under way at a time. So what is decided next rests on what holds, an
 with the load: what is said meanwhile shares the next one. Settlements that nobody waits for go with
 the next Append if one comes soon, and cost no round of their own.
 
-A turn looks only at queues that are in use: there may be a thousand others. These have something to
-do now and then, such as records whose time is over, and take turns of their own.
+A command covers only queues that asked for a turn, in the order in which they asked and as far as
+the node's work budget allows. Queues without consumers are polled, a few at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
@@ -20,8 +21,10 @@ from itertools import islice
 from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRefused, RandomSource
 from cluster.interfaces import StorageError
 from node.consume.queue.leader.queue_leader import QueueLeader
+from node.consume.queue.scheduling.batch_reader import BatchReader
+from node.consume.queue.scheduling.budget import TURN_US
 from node.metadata.subscription_settings import QueueSettings
-from node.partition.commands import Append, Deliver, Delivered
+from node.partition.commands import Append, Deliver, Delivered, Stamp
 from node.replica import codec
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
@@ -30,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 _RETRY_S = 0.02
 _TIMER_S_MAX = 60.0
-_COMPANY_S = 0.005  # so long settlements wait for an Append
+_LINGER_S = 0.005  # so long settlements wait for an Append
 _IDLE_AT_ONCE = 32  # queues that nobody uses, each time that time passes
 
 SettingsOf = Callable[[str], QueueSettings | None]  # by subscription id, None = deleted
@@ -48,6 +51,7 @@ class Dispatcher:
         topic_id: str,
         settings_of: SettingsOf,
         random: RandomSource,
+        reader: BatchReader,
         gave_up: Callable[[Dispatcher, QueueLeader], None],
         damaged: Callable[[LocalReplica, StorageError], None],
     ) -> None:
@@ -57,6 +61,8 @@ class Dispatcher:
         self._topic_id = topic_id
         self._settings_of = settings_of
         self._random = random
+        self._reader = reader
+        self._budget = reader.budget
         self._gave_up = gave_up
         self._damaged = damaged
         self._queues: dict[int, QueueLeader] = {}  # by number
@@ -64,12 +70,14 @@ class Dispatcher:
         self._busy: dict[int, QueueLeader] = {}
         self._idle: dict[int, int] = {}  # the others: where the partition ended at the last look
         self._under_way: list[QueueLeader] | None = None
-        self._is_woken = self._is_due = False
-        self._timer: asyncio.TimerHandle | None = None
-        self._company: asyncio.TimerHandle | None = None  # settlements wait for it
+        self._pending: OrderedDict[int, None] = OrderedDict()  # queues that asked for a turn
+        self._lingering: dict[int, None] = {}  # queues that join the next command
+        self._is_woken = self._has_store_changed = False
+        self._timers: dict[int, asyncio.TimerHandle] = {}  # by queue
+        self._linger_timer: asyncio.TimerHandle | None = None  # settlements wait for it
         self._retry: asyncio.TimerHandle | None = None  # no turn until it rings
         self._loop = asyncio.get_running_loop()
-        local.store.listeners.append(self._look_soon)
+        local.store.listeners.append(self._store_changed)
         local.store.granters.append(self.grant_appended)
         self.wake()
 
@@ -88,14 +96,21 @@ class Dispatcher:
         return self._queues[queue.number]
 
     def wake(self) -> None:
-        """There may be something to do. It is done when what was applied can be read."""
-        self._is_due = True
+        """Gives every queue that is in use a turn."""
+        self._pending.update(dict.fromkeys(self._busy))
         self._look_soon()
 
-    def wake_later(self) -> None:
-        """There is something to do that can wait for company."""
-        if self._company is None and not self.has_ended:
-            self._company = self._loop.call_later(_COMPANY_S, self.wake)
+    def _store_changed(self) -> None:
+        self._has_store_changed = True
+        self._look_soon()
+
+    def _stop_lingering(self) -> None:
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
+            self._pending.update(self._lingering)
+            self._lingering.clear()
+            self._look_soon()
 
     def _look_soon(self) -> None:
         if not self._is_woken and not self.has_ended:
@@ -104,7 +119,7 @@ class Dispatcher:
 
     def grant_appended(self, append: Append) -> Iterable[int]:
         """Leases for records that are about to be proposed, as the next entry of the log."""
-        if self._company is not None and self._under_way is None and not self._has_lost():
+        if self._linger_timer is not None and self._under_way is None and not self._has_lost():
             self._propose()
         index = self.local.group.last_index + 1
         for leader in self._busy.values():
@@ -134,9 +149,9 @@ class Dispatcher:
         if self.has_ended:
             return
         self.has_ended = True
-        self.local.store.listeners.remove(self._look_soon)
+        self.local.store.listeners.remove(self._store_changed)
         self.local.store.granters.remove(self.grant_appended)
-        for timer in (self._timer, self._company, self._retry):
+        for timer in (*self._timers.values(), self._linger_timer, self._retry):
             if timer is not None:
                 timer.cancel()
         for leader in self._queues.values():
@@ -147,10 +162,13 @@ class Dispatcher:
         if (leader := self._queues.get(number)) is not None:
             self._idle.pop(number, None)
             self._busy[number] = leader
-        if later:
-            self.wake_later()
-        else:
-            self.wake()
+        if not later:
+            self._pending[number] = None
+            self._look_soon()
+        elif not self.has_ended:
+            self._lingering[number] = None
+            if self._linger_timer is None:
+                self._linger_timer = self._loop.call_later(_LINGER_S, self._stop_lingering)
 
     def _has_lost(self) -> bool:
         """Whether somebody else leads, or this node in another term."""
@@ -192,7 +210,7 @@ class Dispatcher:
 
         self._queues[number] = QueueLeader(
             queue,
-            self.local.store,
+            self._reader,
             topic_id=self._topic_id,
             settings=present,
             random=self._random,
@@ -201,7 +219,7 @@ class Dispatcher:
             gave_up=gave_up,
             damaged=lambda error: self._damaged(self.local, error),
         )
-        self._busy[number] = self._queues[number]
+        self._use(number)
         if queue.dead_letters:
             gave_up()
 
@@ -209,41 +227,54 @@ class Dispatcher:
 
     def _take_turn(self) -> None:
         self._is_woken = False
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
         if self.has_ended or self._has_lost():
             return
         self._follow_queues()
-        for leader in self._busy.values():
-            leader.look()
-        is_caught_up = all(leader.is_caught_up for leader in self._busy.values())
-        if self._under_way is None and (self._is_due or not is_caught_up):
+        if self._has_store_changed:
+            self._has_store_changed = False
+            self._review(self._busy.values())
+        if self._under_way is None and self._pending:
             self._propose()
-        self._set_timer()
+
+    def _review(self, leaders: Iterable[QueueLeader]) -> None:
+        """Sends the new leases of these queues, and arranges their next turns."""
+        now = self.local.store.stamp()
+        for leader in leaders:
+            leader.look()
+            if leader.is_caught_up:
+                self._set_timer(leader, now)
+            else:
+                self._pending[leader.queue.number] = None
 
     def _tried_again(self) -> None:
         self._retry = None
-        self.wake()
+        self._look_soon()
 
     def _propose(self) -> None:
         if self._retry is not None:
             return  # consumers answer at once to what they are told of a turn, refused or not
-        self._is_due = False
-        if self._company is not None:
-            self._company.cancel()
-            self._company = None
+        self._stop_lingering()
         now, index = self.local.store.stamp(), self.local.group.last_index + 1
         leaders, turns = [], []
-        for number, leader in list(self._busy.items()):
+        for _ in range(len(self._pending)):  # a queue that asks again waits for the next command
+            if self._budget.is_exhausted:
+                self._budget.defer(self._take_turn)
+                break
+            number, _ = self._pending.popitem(last=False)
+            if (leader := self._busy.get(number)) is None:
+                continue
+            self._budget.spend(TURN_US)
+            leader.look()
             if (turn := leader.next_turn(now, index=index)) is not None:
                 leaders.append(leader)
                 turns.append(turn)
                 continue
             leader.turn_failed(index)
-            if leader.is_idle:
+            if leader.is_idle and number not in self._pending:
                 del self._busy[number]
                 self._idle[number] = self.local.store.machine.next_offset
+            else:
+                self._set_timer(leader, now)
         if not turns:
             return
         command = Deliver(now, tuple(turns))
@@ -255,6 +286,7 @@ class Dispatcher:
             logger.debug("group %d: no turn: %s", self.local.group_id, error)
             for leader in leaders:
                 leader.turn_failed(index)
+                self._pending[leader.queue.number] = None
             self._retry = self._loop.call_later(_RETRY_S, self._tried_again)
             return
         self._under_way = leaders
@@ -270,7 +302,9 @@ class Dispatcher:
             assert isinstance(reply, Delivered), f"{reply!r} to a Deliver"
             for leader, outcomes in zip(leaders, reply.outcomes, strict=True):
                 leader.turn_ended(outcomes)
-            self._look_soon()
+            if not self.has_ended and not self._has_lost():
+                self._review(leaders)
+                self._look_soon()
             return
         # Whoever leads now answers what was asked: all of it may be repeated.
         assert isinstance(error, ProposalLost | ProposalOutcomeUnknown), f"{error!r} of a proposal"
@@ -278,15 +312,21 @@ class Dispatcher:
             leader.end(error, _not_leader())
         self.end()
 
-    def _set_timer(self) -> None:
-        if self._under_way is not None:
-            return  # its end wakes
-        now = self.local.store.stamp()
-        looks = (leader.next_due_ms(now) for leader in self._busy.values())
-        times = [due_ms for due_ms in looks if due_ms is not None]
-        if times:
-            after_s = min(max(min(times), 1) / 1000, _TIMER_S_MAX)
-            self._timer = self._loop.call_later(after_s, self.wake)
+    def _set_timer(self, leader: QueueLeader, now: Stamp) -> None:
+        """Wakes the queue at its next deadline. An earlier timer is harmless and stays."""
+        if (due_ms := leader.next_due_ms(now)) is None:
+            return
+        number = leader.queue.number
+        at = self._loop.time() + min(max(due_ms, 1) / 1000, _TIMER_S_MAX)
+        if (timer := self._timers.get(number)) is not None:
+            if timer.when() <= at:
+                return
+            timer.cancel()
+        self._timers[number] = self._loop.call_at(at, self._timer_fired, number)
+
+    def _timer_fired(self, number: int) -> None:
+        del self._timers[number]
+        self._use(number)
 
 
 def _not_leader() -> RequestRefused:

@@ -22,16 +22,14 @@ from node.consume.queue.leader.retry_times import with_due_times
 from node.consume.queue.leader.settle_calls import SettleCall, SettleCalls
 from node.consume.queue.leader.supply import SupplyReporter
 from node.consume.queue.scheduling.attached import AttachedConsumer
-from node.consume.queue.scheduling.consumers import Supply
+from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.deadlines import Deadlines
-from node.consume.queue.scheduling.granting import Granting
-from node.consume.queue.scheduling.key_order import KeyOrderedGranting
-from node.metadata.subscription_settings import EXPIRY_VERSION, QueueSettings
+from node.consume.queue.scheduling.scheduler import LeaseScheduler, TurnPlan
+from node.metadata.subscription_settings import QueueSettings
 from node.partition.commands import SESSIONS_MAX, Append, Stamp
 from node.partition.queue import Queue
-from node.partition.queue_rows import Lease, Waiting
+from node.partition.queue_rows import Lease
 from node.partition.queue_turn import QueueTurn, SessionOpening
-from node.replica.store import PartitionStore
 from node.rpc.errors import RequestRefused, refused_of
 from node.v1 import consume_pb2 as pb
 
@@ -50,7 +48,7 @@ class QueueLeader:
     def __init__(
         self,
         queue: Queue,
-        store: PartitionStore,
+        reader: BatchReader,
         *,
         topic_id: str,
         settings: Callable[[], QueueSettings],
@@ -63,15 +61,15 @@ class QueueLeader:
         self.queue = queue
         self.settings = settings
         self.topic_id = topic_id
-        self._store = store
+        self.reader = reader
+        self._store = reader.store
         self._random = random
         self.wake = wake
         self._wake_later = wake_later
         self._gave_up = gave_up
         self._damaged = damaged
         self._damage: StorageError | None = None  # what the last turn came upon
-        by_key = settings().ordered_by_key  # fixed at creation
-        self._granting = KeyOrderedGranting(queue, store) if by_key else Granting(queue, store)
+        self._scheduler = LeaseScheduler(queue, reader, settings())
         self._consumers = ConsumerTable(queue)
         self.supply = SupplyReporter(self._consumers)
         self._renewing: dict[SettleCall, AttachedConsumer] = {}
@@ -85,11 +83,10 @@ class QueueLeader:
         self._silent_ms: dict[int, int] = {}  # by session number
         self.pull_count = 0  # those included that found nothing, which leave no session
         self._lease_ends = Deadlines(queue.leases, lambda lease: lease.expires_at_ms)  # log time
-        self._record_ends = Deadlines(queue.waiting, _end_of)  # wall time
         self._expiring: tuple[int, ...] = ()  # the overdue leases in the turn under way
         self._ended: Exception | None = None
         self._looked_below = queue.next_id  # ids of rows
-        for row_id in sorted((*queue.leases, *queue.waiting, *queue.dead_letters)):
+        for row_id in sorted((*queue.leases, *queue.dead_letters)):
             self._look_at(row_id)
 
     @property
@@ -190,7 +187,7 @@ class QueueLeader:
     def changed(self) -> None:
         """The queue was changed by a command of its own: sessions may have ended, and consumers
         hold less."""
-        self._granting.look_again()
+        self._scheduler.reoffer_oversized()
         sessions = self.queue.sessions
         self._silent_ms = {n: ms for n, ms in self._silent_ms.items() if n in sessions}
         for consumer in self._consumers:
@@ -217,7 +214,7 @@ class QueueLeader:
                 consumer.give(lease_id)
         self._consumers.opening.pop(consumer, None)
         consumer.attached(number, self.queue.held_by[number], self._held_bytes(consumer, number))
-        self._granting.look_again()
+        self._scheduler.reoffer_oversized()
 
     def _held_bytes(self, consumer: AttachedConsumer, number: int) -> int:
         """What its session holds, more or less: by the first leases."""
@@ -282,15 +279,12 @@ class QueueLeader:
 
     def _look_at(self, row_id: int) -> None:
         queue = self.queue
-        self._granting.add(row_id)
         if (lease := queue.leases.get(row_id)) is not None:
             self._lease_ends.watch(row_id)
             consumer = self._consumers.get(queue.sessions[lease.session].session_id)
             if consumer is not None and consumer.number:
                 consumer.give(row_id)
                 consumer.sync(self._store.machine.applied_index, queue.held_by[lease.session])
-        elif row_id in queue.waiting:
-            self._record_ends.watch(row_id)
         elif row_id in queue.dead_letters:
             self._gave_up()
 
@@ -298,19 +292,19 @@ class QueueLeader:
         with contextlib.suppress(CorruptRow, CorruptEntry):  # repaired when the records are read
             stored = self._store.find(lease.base_offset)
             if stored is not None:
-                batch_bytes = self._granting.sizes.about(stored, consumer.taken)
+                batch_bytes = self._scheduler.sizes.about(stored, consumer.taken)
                 return lease.bits.bit_count() * batch_bytes // stored.record_count
         return 0
 
     @property
     def is_caught_up(self) -> bool:
         """No record waits to be leased, unless for its time."""
-        return self._granting.is_caught_up
+        return self._scheduler.is_caught_up
 
     @property
     def has_records(self) -> bool:
         """Some that may be leased now; others may be waiting for them."""
-        return self._granting.has_records
+        return self._scheduler.has_records
 
     def grant_appended(self, append: Append, *, index: int) -> list[int]:
         """Leases that are to ride on an Append of this queue's partition, see its `grants`."""
@@ -320,7 +314,7 @@ class QueueLeader:
         consumers = self._consumers.begin_entry(
             index, single_active=settings.single_active_consumer
         )
-        return self._granting.grant_appended(consumers, append, settings, index=index)
+        return self._scheduler.grant_appended(consumers, append, settings, index=index)
 
     def next_turn(self, now: Stamp, *, index: int) -> QueueTurn | None:
         """What is to be recorded now, by the entry at `index`; None if nothing is. There is no
@@ -333,10 +327,7 @@ class QueueLeader:
             with_due_times, queue=self.queue, now=now, settings=settings, random=self._random
         )
         said = self._calls.said(due)
-        granted = self._grants(now, settings, index)
-        if self._granting.has_looked_enough:
-            self.wake()
-        dropped = self._granting.expiring = self._expired_records(now, settings)
+        plan = self._schedule(now, settings, index, said.settled)
         expired = self._expiring = self._lease_ends.over(now.log_time_ms)
         self._note_affected(expired)
         keeps_attempts = self._store.machine.machine_version >= _ATTEMPTS_VERSION and bool(
@@ -355,13 +346,13 @@ class QueueLeader:
             is_only_partition=bool(self._closing) and self._store.is_only_partition,
             expired=expired,
             disconnected=self._disconnected(expired) if expired else (),
-            dropped=dropped,
-            dropped_reason=EXPIRED if dropped and settings.dead_letter_expired else "",
-            sorted=tuple(self._granting.sorted),
+            dropped=plan.dropped,
+            dropped_reason=EXPIRED if plan.dropped and settings.dead_letter_expired else "",
+            sorted=tuple(plan.sorted),
             dead_lettered_below=self._dead_lettered_below,
-            granted=granted,
-            selected=tuple(self._granting.selected),
-            ahead=self._granting.ahead,
+            granted=plan.granted,
+            selected=plan.selected,
+            ahead=plan.ahead,
             keeps_attempts=keeps_attempts,
             reasons=tuple(said.reasons) if keeps_attempts else (),
             # Of records with keys the leader has to know the row of each.
@@ -391,23 +382,23 @@ class QueueLeader:
             if number not in queue.sessions and not answer.done():
                 answer.set_result(True)
         self._closed_calls = [call for call in self._closed_calls if not call[1].done()]
-        self._granting.turn_ended()
+        self._scheduler.turn_ended()
         self.look()
         affected = filter(None, map(self._consumers.get, self._affected))
         for consumer in dict.fromkeys((*affected, *self._consumers.opening)):
             self._check_session(consumer)
-        if self.supply.current.is_partial:
-            self.wake()
 
     def turn_failed(self, index: int) -> None:
         """Nothing was proposed as that entry: the same is due again."""
         self._consumers.selector.begin(index)
         self._calls.turn_failed()
-        self._granting.turn_ended()
+        self._scheduler.turn_ended()
 
     def end(self, error: Exception, why: RequestRefused) -> None:
         """This node leads no more, or the subscription was deleted. `error`: what becomes of calls
         that were not answered."""
+        if not self.has_ended:
+            self._scheduler.close()
         self._ended = error
         self._calls.end(error)
         for _, answer in self._closed_calls:
@@ -423,12 +414,10 @@ class QueueLeader:
     def next_due_ms(self, now: Stamp) -> int | None:
         """How long until something is due without anybody doing anything."""
         times = []
-        if (due_at_ms := self._granting.next_due_at_ms) is not None:
+        if (due_at_ms := self._scheduler.next_due_at_ms) is not None:
             times.append(due_at_ms - now.wall_time_ms)
         if (end_ms := self._lease_ends.next_ms) is not None:
             times.append(end_ms - now.log_time_ms)
-        if (end_ms := self._record_ends.next_ms) is not None:
-            times.append(end_ms - now.wall_time_ms)
         return min(times, default=None)
 
     def _tell_recorded(self) -> None:
@@ -454,38 +443,32 @@ class QueueLeader:
             if number in self.queue.sessions
         ]
 
-    def _grants(self, now: Stamp, settings: QueueSettings, index: int) -> tuple[int, ...]:
-        consumers, self._damage = self._consumers, None
+    def _schedule(
+        self, now: Stamp, settings: QueueSettings, index: int, settled: list[int]
+    ) -> TurnPlan:
+        consumers = self._consumers
         selector = consumers.begin_entry(index, single_active=settings.single_active_consumer)
         calls = [call for call in self._calls.under_way if call in self._renewing]
         consumers.renew_credit(index, [(self._renewing.pop(c), c.request.settled) for c in calls])
-        try:
-            granted = self._granting.decide(selector, now.wall_time_ms, settings, index=index)
-        except (CorruptRow, CorruptEntry) as error:
-            self._damage = error
-            self._damaged(error)
-            self.supply.update(Supply())
-            return ()
-        supply = self._granting.supply
+        plan = self._scheduler.schedule(
+            selector, now.wall_time_ms, settings, index=index, settled=settled
+        )
+        self._damage = plan.damage
+        if plan.damage is not None:
+            self._damaged(plan.damage)
+        if plan.has_more_work:
+            self.wake()
+        supply = self._scheduler.supply
         self.supply.update(supply)
         has_supply = supply.records > 0 or supply.is_partial
-        consumers.notify_backlog(has_supply, self._granting.has_oversized_for)
-        return granted
+        consumers.notify_backlog(has_supply, self._scheduler.has_oversized_for)
+        return plan
 
     def tell_damage(self) -> None:
         """No replica has it intact: consumers learn why nothing comes, and attach again."""
         if self._damage is not None:
             for consumer in self._consumers:
                 consumer.detach(refused_of(self._damage))
-
-    def _expired_records(self, now: Stamp, settings: QueueSettings) -> tuple[int, ...]:
-        """Waiting rows of records that nobody wants any more. They stay while they are to become
-        dead letters and the partition does not know how."""
-        rows = dict.fromkeys((*self._granting.dropped, *self._record_ends.over(now.wall_time_ms)))
-        machine_version = self._store.machine.machine_version
-        if settings.dead_letter_expired and machine_version < EXPIRY_VERSION:
-            return ()
-        return tuple(rows)
 
     def _openings(self) -> tuple[SessionOpening, ...]:
         openings = []
@@ -524,9 +507,3 @@ class QueueLeader:
         )
         self.detach(consumer)
         consumer.detach(RequestRefused("SESSION_EXPIRED", text))
-
-
-def _end_of(row: Waiting) -> int:
-    """When its records are gone unless somebody takes them: not before they are due."""
-    expires_at_ms = row.history.expires_at_ms
-    return max(expires_at_ms, row.due_at_ms) if expires_at_ms else 0

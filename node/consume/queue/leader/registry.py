@@ -20,6 +20,8 @@ from node.consume.passing_time import passing_ms
 from node.consume.queue.leader.dispatcher import Dispatcher, SettingsOf
 from node.consume.queue.leader.leader_link import LeaderLink
 from node.consume.queue.leader.queue_leader import QueueLeader
+from node.consume.queue.scheduling.batch_reader import BatchCache, BatchReader
+from node.consume.queue.scheduling.budget import WorkBudget
 from node.metadata.partition_router import PartitionRouter
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
@@ -55,6 +57,8 @@ class DispatcherRegistry:
         self._random = random
         self._tasks = tasks
         self._gave_up = gave_up
+        self._budget = WorkBudget()
+        self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
         self._repairing: dict[tuple[int, int], None] = {}  # group and entry, 0 = derived rows
         tasks.start(self._watch(), name="dispatchers")
@@ -86,6 +90,7 @@ class DispatcherRegistry:
                 topic_id=self._topic_id(local),
                 settings_of=self._settings_of,
                 random=self._random,
+                reader=BatchReader(local.store, self._budget, self._batches),
                 gave_up=self._gave_up,
                 damaged=self._damaged,
             )

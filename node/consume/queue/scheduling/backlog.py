@@ -1,0 +1,123 @@
+"""Applies the eligibility policies to the waiting rows of a queue as they change."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+
+from node.consume.queue.scheduling.batch_reader import BatchReader
+from node.consume.queue.scheduling.budget import ROW_US
+from node.consume.queue.scheduling.classification import Classifier
+from node.consume.queue.scheduling.delay import DelayPolicy
+from node.consume.queue.scheduling.expiry import ExpiryPolicy
+from node.consume.queue.scheduling.key_order import KeyOrderPolicy
+from node.consume.queue.scheduling.oversized import OversizedRecords
+from node.consume.queue.scheduling.policy import EligibilityPolicy
+from node.consume.queue.scheduling.ready_rows import ReadyRows
+from node.metadata.subscription_settings import QueueSettings
+from node.partition.queue import Queue
+from node.partition.queue_rows import Waiting
+
+
+class BacklogIndex:
+    """Holds everything that the leader derives from a queue's rows.
+
+    Once `sync_from_state` has returned True, `ready` has the records that every policy admits. The
+    index is built in time slices, so a new leader with a large backlog stays responsive.
+    """
+
+    def __init__(self, queue: Queue, reader: BatchReader, settings: QueueSettings) -> None:
+        self._queue = queue
+        self._budget = reader.budget
+        self._tracked: dict[int, Waiting] = {}  # each row as the policies last saw it
+        self._changed = OrderedDict.fromkeys(queue.waiting)  # rows to be tracked again
+        self._stale: dict[int, None] = {}  # rows whose eligible bits are to be computed again
+        self._withdrawals = queue.withdrawals
+        self._next_id = queue.next_id
+        self.ready = ReadyRows()
+        self.classifier = Classifier(queue, reader, settings)
+        self.delay = DelayPolicy(queue, reader, self.mark_changed)
+        self.expiry = ExpiryPolicy(queue, reader.budget, self._stale.setdefault)
+        self.oversized = OversizedRecords(self._stale.setdefault)
+        self.key_order: KeyOrderPolicy | None = None
+        self._policies: list[EligibilityPolicy] = [self.delay, self.expiry, self.oversized]
+        if settings.ordered_by_key:
+            self.key_order = KeyOrderPolicy(queue, reader, self.delay, self._stale.setdefault)
+            self._policies.append(self.key_order)
+            for lease_id in queue.leases:
+                self.key_order.track_lease(lease_id)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `ready` may lag behind the rows."""
+        self._find_changes()
+        return bool(self._changed or self._stale or (self.key_order and self.key_order.has_work))
+
+    @property
+    def next_at_ms(self) -> int | None:
+        """The wall time at which the next row is due or expires."""
+        due_ms, expiry_ms = self.delay.next_at_ms, self.expiry.next_at_ms
+        return min(due_ms, expiry_ms) if due_ms and expiry_ms else due_ms or expiry_ms
+
+    def mark_changed(self, row_id: int) -> None:
+        self._changed[row_id] = None
+
+    def sync_from_state(self, now_ms: int, settled: Sequence[int], *, can_promote: bool) -> bool:
+        """Catches up with the rows and the time. Returns whether records may be leased."""
+        self._find_changes()
+        if not (self._tracked or self._changed or self._stale or self.key_order or self.next_at_ms):
+            return True
+        if not self._track_changed():
+            return False
+        self.delay.advance(now_ms)
+        self.expiry.advance(now_ms)
+        if not self._track_changed():
+            return False
+        if self.key_order is not None:
+            self.key_order.advance(settled, self.delay.overdue_from if can_promote else None)
+        has_time = self._budget.time_slice()
+        while self._stale and has_time():
+            self._budget.spend(ROW_US)
+            self._refresh(self._stale.popitem()[0])
+        return not self._stale
+
+    def _find_changes(self) -> None:
+        queue = self._queue
+        for row_id in range(self._next_id, queue.next_id):
+            if row_id in queue.waiting:
+                self._changed[row_id] = None
+            elif self.key_order is not None:
+                self.key_order.track_lease(row_id)
+        self._next_id = queue.next_id
+        if self._withdrawals != queue.withdrawals:
+            self._withdrawals = queue.withdrawals
+            for row_id, row in self._tracked.items():
+                if queue.waiting.get(row_id) is not row:  # rows are never changed in place
+                    self._changed[row_id] = None
+
+    def _track_changed(self) -> bool:
+        has_time = self._budget.time_slice()
+        while self._changed and has_time():
+            self._budget.spend(ROW_US)
+            row_id, _ = self._changed.popitem(last=False)
+            row = self._queue.waiting.get(row_id)
+            if row is None:
+                self._tracked.pop(row_id, None)
+            else:
+                if row_id not in self._tracked:
+                    self.classifier.track(row_id, row)
+                self._tracked[row_id] = row
+            for policy in self._policies:
+                policy.track(row_id, row)
+            self._stale[row_id] = None
+        return not self._changed
+
+    def _refresh(self, row_id: int) -> None:
+        row = self._queue.waiting.get(row_id)
+        if row is None:
+            self.ready.remove(row_id)
+            return
+        bits = row.bits
+        for policy in self._policies:
+            bits &= policy.eligible(row_id, row)
+        self.ready.put(row_id, row, bits)

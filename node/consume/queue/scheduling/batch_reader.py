@@ -1,0 +1,166 @@
+"""Reads and decodes each stored batch once for all queues of its partition."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from zlib import crc32
+
+from node.consume.queue.scheduling.budget import BATCH_US, BYTES_PER_US, RECORD_US, WorkBudget
+from node.metadata.subject_filter import SubjectTrie
+from node.partition.offset_bits import first_bit, run_bits
+from node.records.compression import decompressed
+from node.replica.store import PartitionStore, row_columns
+from node.storage.record_index import RecordRow
+from node.v1.command_pb2 import Columns
+from quorumq.v1.records_pb2 import Record, RecordBatch
+
+CACHE_BYTES_MAX = 32 << 20
+_BATCH_OVERHEAD_BYTES, _RECORD_OVERHEAD_BYTES = 2_000, 150
+_SEEK_BATCHES = 8  # a seek in the record index costs about as much as this many steps
+
+
+@dataclass(slots=True)
+class _SubjectMatches:
+    """Holds the matching records below `end`, for the patterns of one generation of the trie."""
+
+    generation: int
+    end: int = 0
+    bits: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class DecodedBatch:
+    """Holds the parts of a batch that some queue has needed, and their estimated size."""
+
+    size_bytes: int = 0
+    columns: Columns | None = None
+    body: RecordBatch | None = None
+    matches: _SubjectMatches | None = None
+
+
+class BatchCache:
+    """Keeps the most recently used decoded batches of a node."""
+
+    def __init__(self) -> None:
+        self.size_bytes = 0
+        self._batches: OrderedDict[tuple[object, int], DecodedBatch] = OrderedDict()
+
+    def get(self, owner: object, base_offset: int) -> DecodedBatch:
+        """Returns the batch's entry, which is empty after a miss."""
+        key = owner, base_offset
+        batch = self._batches.get(key)
+        if batch is None:
+            batch = self._batches[key] = DecodedBatch()
+            self.grow(batch, _BATCH_OVERHEAD_BYTES)
+        else:
+            self._batches.move_to_end(key)
+        return batch
+
+    def grow(self, batch: DecodedBatch, size_bytes: int) -> None:
+        """Accounts for a new part of the entry that `get` returned last, which is never evicted."""
+        batch.size_bytes += size_bytes
+        self.size_bytes += size_bytes
+        while self.size_bytes > CACHE_BYTES_MAX and len(self._batches) > 1:
+            self.size_bytes -= self._batches.popitem(last=False)[1].size_bytes
+
+
+class BatchReader:
+    """Reads the batches of one partition and charges the work to the node's budget.
+
+    A place is the position of a record in its batch. Reads raise CorruptRow or CorruptEntry.
+    """
+
+    def __init__(self, store: PartitionStore, budget: WorkBudget, cache: BatchCache) -> None:
+        self.store = store
+        self.budget = budget
+        self.subjects = SubjectTrie()
+        self._cache = cache
+        self._owner = object()  # unlike `self`, this does not keep the replica alive in the cache
+
+    def find(self, offset: int) -> RecordRow:
+        stored = self.store.find(offset)
+        assert stored is not None, f"record {offset} is unsettled but not stored"
+        return stored
+
+    def scan(self, offset: int) -> Iterator[RecordRow]:
+        """Yields the applied batches from the one that holds `offset`."""
+        end = self.store.machine.next_offset
+        for stored in self.store.index.rows(offset) if offset < end else ():
+            if stored.base_offset >= end:
+                return
+            self.budget.spend(BATCH_US)
+            yield stored
+            if stored.next_offset >= end:
+                return
+
+    def split(self, base_offset: int, bits: int) -> Iterator[tuple[RecordRow, int]]:
+        """Yields each batch that holds some of these records, with its share of `bits`."""
+        while bits:
+            before = bits
+            for stored in self.scan(base_offset + first_bit(bits)):
+                end = stored.next_offset - base_offset
+                if share := bits & run_bits(0, end):
+                    yield stored, share
+                    bits ^= share
+                if not bits or first_bit(bits) - end > _SEEK_BATCHES * stored.record_count:
+                    break
+            assert bits != before, f"records from {base_offset} on are unsettled but not stored"
+
+    def columns(self, stored: RecordRow) -> Columns:
+        batch = self._cache.get(self._owner, stored.base_offset)
+        if batch.columns is None:
+            batch.columns = Columns.FromString(row_columns(stored))
+            self._decoded(batch, 8 * len(stored.columns))  # a one-byte varint becomes an int64
+        return batch.columns
+
+    def records(self, stored: RecordRow) -> Sequence[Record]:
+        return self._body(stored).records.records
+
+    def keys(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int | None]:
+        """Returns the crc32 of the key at each of the ascending places, or None without a key."""
+        body = self._body(stored)
+        if column := body.key_hashes:
+            is_run = places[-1] - places[0] < len(places)
+            hashes = column[places[0] : places[-1] + 1] if is_run else [column[n] for n in places]
+            if all(hashes):  # 0 stands for both an empty key and none
+                return hashes
+        records = map(body.records.records.__getitem__, places)
+        return [crc32(record.key) if record.HasField("key") else None for record in records]
+
+    def match(
+        self, stored: RecordRow, pattern: str, end: int, has_time: Callable[[], bool]
+    ) -> tuple[int, int]:
+        """Matches subjects up to place `end` against all patterns in `subjects`.
+
+        Returns the bits that match `pattern` and the place reached, which is below `end` if time
+        ran out.
+        """
+        trie, records = self.subjects, self.records(stored)
+        batch = self._cache.get(self._owner, stored.base_offset)
+        if batch.matches is None or batch.matches.generation < trie.generation_of(pattern):
+            batch.matches = _SubjectMatches(trie.generation)
+        matches, known = batch.matches, len(batch.matches.bits)
+        while matches.end < end:
+            patterns, steps = trie.match(records[matches.end].subject)
+            for found in patterns:
+                matches.bits[found] = matches.bits.get(found, 0) | 1 << matches.end
+            matches.end += 1
+            self.budget.spend(RECORD_US * (1 + steps + len(patterns)))
+            if not has_time():
+                break
+        self._cache.grow(batch, (len(matches.bits) - known) * (64 + stored.record_count // 8))
+        return matches.bits.get(pattern, 0), min(end, matches.end)
+
+    def _body(self, stored: RecordRow) -> RecordBatch:
+        batch = self._cache.get(self._owner, stored.base_offset)
+        if batch.body is None:
+            data = decompressed(self.store.batch(stored))
+            batch.body = RecordBatch.FromString(data)
+            self._decoded(batch, len(data) + stored.record_count * _RECORD_OVERHEAD_BYTES)
+        return batch.body
+
+    def _decoded(self, batch: DecodedBatch, size_bytes: int) -> None:
+        self.budget.spend(BATCH_US + size_bytes // BYTES_PER_US)
+        self._cache.grow(batch, size_bytes)

@@ -1,0 +1,63 @@
+"""Bounds the scheduling work of a node per iteration of its event loop.
+
+Work is counted in estimated microseconds and never read from a clock, so simulations repeat.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+
+ITERATION_US = 10_000
+SLICE_US = 5_000
+
+# Estimated costs. A turn and a lease include applying the command and sending the records.
+TURN_US = 100
+LEASE_US = 60
+BATCH_US = 15
+ROW_US = 5
+RECORD_US = 1
+BYTES_PER_US = 500
+
+
+class WorkBudget:
+    """Shares the event loop among all queues of all partitions that a node leads.
+
+    A queue may begin a turn unless the budget `is_exhausted`; otherwise its dispatcher calls
+    `defer`. Each stage of a turn that has begun gets a `time_slice`, so that no stage starves the
+    next. An iteration therefore exceeds ITERATION_US by at most one turn of one queue.
+    """
+
+    def __init__(self) -> None:
+        self.spent_us = 0
+        self._deferred: OrderedDict[Callable[[], None], None] = OrderedDict()
+
+    @property
+    def is_exhausted(self) -> bool:
+        return self.spent_us >= ITERATION_US
+
+    def spend(self, cost_us: int) -> None:
+        if cost_us and not self.spent_us:
+            asyncio.get_running_loop().call_soon(self._refill)
+        self.spent_us += cost_us
+
+    def time_slice(self) -> Callable[[], bool]:
+        """Returns a function that is true until SLICE_US more have been spent."""
+        end_us = self.spent_us + SLICE_US
+        return lambda: self.spent_us < end_us
+
+    def defer(self, callback: Callable[[], None]) -> None:
+        """Runs the callback in a later iteration, after those that were deferred before it."""
+        assert self.is_exhausted, "no refill is scheduled"
+        self._deferred[callback] = None
+
+    def _refill(self) -> None:
+        self.spent_us = 0
+        while self._deferred and not self.is_exhausted:
+            callback, _ = self._deferred.popitem(last=False)
+            try:
+                callback()
+            except Exception as error:  # one partition's failure must not strand the others
+                context = {"message": "deferred scheduling work failed", "exception": error}
+                asyncio.get_running_loop().call_exception_handler(context)

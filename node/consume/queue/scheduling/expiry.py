@@ -1,0 +1,73 @@
+"""Withholds records whose time to live has passed, and chooses the rows to drop."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from heapq import heapify, heappop, heappush
+
+from node.consume.queue.scheduling.budget import ROW_US, WorkBudget
+from node.consume.queue.scheduling.policy import Invalidate
+from node.partition.queue import Queue
+from node.partition.queue_rows import Waiting
+
+_STALE_MAX = 1_000
+
+
+class ExpiryPolicy:
+    """Tracks when the waiting rows of a queue expire. See EligibilityPolicy."""
+
+    def __init__(self, queue: Queue, budget: WorkBudget, invalidate: Invalidate) -> None:
+        self._queue = queue
+        self._budget = budget
+        self._invalidate = invalidate
+        self._now_ms = 0
+        self._timers: list[tuple[int, int]] = []  # heap of wall time and row
+        self._timer_of: dict[int, int] = {}
+        self._expired: OrderedDict[int, None] = OrderedDict()  # until they have been dropped
+
+    @property
+    def next_at_ms(self) -> int | None:
+        while self._timers and self._timers[0][1] not in self._timer_of:
+            heappop(self._timers)
+        return self._timers[0][0] if self._timers else None
+
+    @property
+    def has_expired_rows(self) -> bool:
+        return bool(self._expired)
+
+    def track(self, row_id: int, row: Waiting | None) -> None:
+        if row is None:
+            self._timer_of.pop(row_id, None)
+            self._expired.pop(row_id, None)
+        elif row.history.expires_at_ms and row_id not in self._timer_of:
+            if len(self._timers) > 2 * len(self._timer_of) + _STALE_MAX:
+                self._timers = [timer for timer in self._timers if timer[1] in self._timer_of]
+                heapify(self._timers)
+            at_ms = self._timer_of[row_id] = max(row.history.expires_at_ms, row.due_at_ms)
+            heappush(self._timers, (at_ms, row_id))
+
+    def eligible(self, _row_id: int, row: Waiting, /) -> int:
+        return 0 if 0 < row.history.expires_at_ms <= self._now_ms else row.bits
+
+    def advance(self, now_ms: int) -> None:
+        """Fires timers for one time slice. If some are left, `next_at_ms` is in the past."""
+        self._now_ms = now_ms
+        has_time = self._budget.time_slice()
+        while self._timers and self._timers[0][0] <= now_ms and has_time():
+            self._budget.spend(ROW_US)
+            _, row_id = heappop(self._timers)
+            if row_id in self._timer_of:
+                self._expired[row_id] = None
+                self._invalidate(row_id)
+
+    def rows_to_drop(self, records_max: int) -> list[int]:
+        """Returns expired rows. Only the last one may exceed `records_max`."""
+        rows, has_time = [], self._budget.time_slice()
+        for row_id in self._expired:
+            if records_max <= 0 or not has_time():
+                break
+            self._budget.spend(ROW_US)
+            if (row := self._queue.waiting.get(row_id)) is not None:
+                rows.append(row_id)
+                records_max -= row.bits.bit_count()
+        return rows

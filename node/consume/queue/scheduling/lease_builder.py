@@ -1,0 +1,113 @@
+"""Sizes the leases of one Raft entry and charges them to consumers."""
+
+from __future__ import annotations
+
+from node.consume.queue.scheduling.batch_sizes import LOOKED_BYTES_MAX, BatchSizes
+from node.consume.queue.scheduling.consumers import ConsumerSelector
+from node.partition.offset_bits import first_bit, lowest, run_bits, runs
+from node.partition.queue_rows import Waiting, within
+from node.partition.queue_turn import Selection
+from node.storage.record_index import RecordRow
+
+LEASES_MAX = 256  # for one queue in one entry
+
+
+class LeaseBuilder:
+    """Collects the `granted` and `selected` columns of a QueueTurn for the entry at `index`.
+
+    A lease goes to the selector's current consumer and lies within one stored batch. It has at most
+    an equal share of the `available` records. `capacity` is how many more the queue may lease.
+    """
+
+    def __init__(
+        self,
+        consumers: ConsumerSelector,
+        sizes: BatchSizes,
+        *,
+        index: int,
+        lease_ms: int,
+        capacity: int,
+        available: int,
+    ) -> None:
+        self.consumers = consumers
+        self.capacity = capacity
+        self.count = 0
+        self.granted: list[int] = []
+        self.selected: list[Selection] = []
+        self._sizes = sizes
+        self._index = index
+        self._lease_ms = lease_ms
+        self._share = max(1, -(-available // max(1, len(consumers))))
+
+    @property
+    def is_full(self) -> bool:
+        """Whether further leases have to wait for the next entry."""
+        return self.count >= LEASES_MAX or self._sizes.looked_bytes > LOOKED_BYTES_MAX
+
+    @property
+    def is_open(self) -> bool:
+        return self.capacity > 0 and bool(self.consumers) and not self.is_full
+
+    def records_max(self, batch_bytes: int, batch_records: int) -> int:
+        """Returns how many records of such a batch the current consumer may receive."""
+        consumer = self.consumers.current
+        by_bytes = max(1, consumer.bytes_left * batch_records // max(1, batch_bytes))
+        return min(consumer.records_left, self.capacity, self._share, by_bytes)
+
+    def lease_range(self, first: int, count: int, size_bytes: int) -> None:
+        """Leases records at the cursor that are known to fit."""
+        self.granted += (*self._charge(count, size_bytes), 0, first, count)
+
+    def lease_new(self, stored: RecordRow, first: int) -> int:
+        """Leases records at the cursor. Returns their number, or 0 if the first is too large."""
+        bits, size_bytes = self._fit(stored, first, run_bits(0, stored.next_offset - first))
+        if bits:
+            self.lease_range(first, bits.bit_length(), size_bytes)
+        return bits.bit_length()
+
+    def lease_waiting(self, stored: RecordRow, row_id: int, row: Waiting, offered: int) -> int:
+        """Leases the lowest offered bits of a row to the next consumer that can receive them.
+
+        Returns the leased bits, or 0 if the first record is too large for all consumers.
+        """
+        first = row.base_offset + first_bit(offered)
+        offered &= run_bits(0, stored.next_offset - row.base_offset)
+        for _ in range(len(self.consumers)):
+            bits, size_bytes = self._fit(stored, row.base_offset, offered)
+            if bits:
+                break
+            self.consumers.current.skip(first)
+            self.consumers.skip()
+        else:
+            self.count += 1
+            return 0
+        session, lease_ms = self._charge(bits.bit_count(), size_bytes)
+        count = row.base_offset + bits.bit_length() - first
+        # Ranges are cheaper, but are applied before selections and must not overtake them.
+        if not self.selected and within(row, first, count) == bits:
+            self.granted += (session, lease_ms, row_id, first, count)
+        else:
+            self.selected.append(Selection(session, lease_ms, row_id, bits))
+        return bits
+
+    def _fit(self, stored: RecordRow, base_offset: int, bits: int) -> tuple[int, int]:
+        """Returns the lowest bits that the current consumer can receive, and their size."""
+        taken = self.consumers.current.taken
+        batch_bytes = self._sizes.whole(stored, taken)
+        count = self.records_max(batch_bytes, stored.record_count)
+        if self._sizes.fits_whole(stored, taken):
+            bits = lowest(bits, count)
+        else:
+            first, last = next(runs(base_offset, bits))
+            count = self._sizes.fitting(stored, first, min(count, last - first + 1), taken)
+            bits = run_bits(first - base_offset, count)
+        return bits, bits.bit_count() * batch_bytes // stored.record_count
+
+    def _charge(self, records: int, size_bytes: int) -> tuple[int, int]:
+        """Returns the session number and the lease time of the consumer that was charged."""
+        consumer = self.consumers.current
+        self.consumers.charge(self._index, records, size_bytes)
+        self.capacity -= records
+        self.count += 1
+        session = consumer.session
+        return consumer.number, session.lease_ms if session.HasField("lease_ms") else self._lease_ms

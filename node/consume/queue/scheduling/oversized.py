@@ -1,0 +1,75 @@
+"""Holds back records that exceed the message size limit of the consumers that had credit."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+
+from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.consume.queue.scheduling.policy import Invalidate
+from node.partition.offset_bits import offsets_of
+from node.partition.queue_rows import Waiting
+from node.read.request import Taken
+
+_Record = tuple[int, int]  # row, and place in it
+
+
+class OversizedRecords:
+    """Remembers which receive limits each record exceeded. See EligibilityPolicy.
+
+    Measuring a record means reading its batch. It is therefore offered again only when a consumer
+    with other limits has credit for it.
+    """
+
+    def __init__(self, invalidate: Invalidate) -> None:
+        self._invalidate = invalidate
+        self._withheld: dict[frozenset[Taken], OrderedDict[_Record, None]] = {}
+        self._withheld_bits: dict[int, int] = {}  # by row
+        # By row and place. This outlasts a new offer, or two consumers would reject it in turns.
+        self._exceeded: dict[int, dict[int, frozenset[Taken]]] = {}
+
+    def __len__(self) -> int:
+        return sum(map(len, self._withheld.values()))
+
+    def track(self, row_id: int, row: Waiting | None) -> None:
+        if row_id not in self._exceeded:
+            return
+        for place in offsets_of(0, self._withheld_bits[row_id] & ~(row.bits if row else 0)):
+            self._release(row_id, place)
+        if row is None:
+            del self._exceeded[row_id], self._withheld_bits[row_id]
+
+    def eligible(self, row_id: int, _row: Waiting, /) -> int:
+        return ~self._withheld_bits.get(row_id, 0)
+
+    def add(self, row_id: int, place: int, consumers: Iterable[AttachedConsumer]) -> None:
+        """Withholds a record that none of these consumers can receive."""
+        exceeded = self._exceeded.setdefault(row_id, {})
+        limits = exceeded.get(place, frozenset()).union(consumer.taken for consumer in consumers)
+        exceeded[place] = limits
+        self._withheld.setdefault(limits, OrderedDict())[row_id, place] = None
+        self._withheld_bits[row_id] = self._withheld_bits.get(row_id, 0) | 1 << place
+
+    def has_any_for(self, taken: Taken) -> bool:
+        return any(taken not in limits for limits in self._withheld)
+
+    def offer(self, consumers: Iterable[AttachedConsumer]) -> None:
+        """Releases as many records as consumers with untried limits have credit for."""
+        for limits, records in list(self._withheld.items()):
+            credit = sum(one.records_left for one in consumers if one.taken not in limits)
+            for _ in range(min(credit, len(records))):
+                self._release(*next(iter(records)))
+
+    def clear(self) -> None:
+        """Releases all records, so that a new consumer is offered them or told about them."""
+        for row_id in self._exceeded:
+            self._invalidate(row_id)
+        self._withheld, self._withheld_bits, self._exceeded = {}, {}, {}
+
+    def _release(self, row_id: int, place: int) -> None:
+        limits = self._exceeded[row_id][place]
+        del self._withheld[limits][row_id, place]
+        if not self._withheld[limits]:
+            del self._withheld[limits]
+        self._withheld_bits[row_id] ^= 1 << place
+        self._invalidate(row_id)

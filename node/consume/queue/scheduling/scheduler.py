@@ -1,0 +1,297 @@
+"""Chooses which records of a queue to lease to which consumers. Runs on the partition leader.
+
+cursor ─► Classifier ─► waiting rows ─► delay, expiry, ─► tenant fairness, ─► LeaseBuilder
+   │                                    key order, size   priority                 ▲
+   └───────────────────── plain records, when no row is ready ─────────────────────┘
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.consume.queue.scheduling.backlog import BacklogIndex
+from node.consume.queue.scheduling.batch_reader import BatchReader
+from node.consume.queue.scheduling.batch_sizes import BatchSizes, decompressed_bytes
+from node.consume.queue.scheduling.budget import BYTES_PER_US, LEASE_US
+from node.consume.queue.scheduling.classification import needs_classification
+from node.consume.queue.scheduling.consumers import ConsumerSelector, Supply
+from node.consume.queue.scheduling.lease_builder import LeaseBuilder
+from node.consume.queue.scheduling.pending_appends import PendingAppends, ProposedAppend
+from node.metadata.subscription_settings import EXPIRY_VERSION, QueueSettings
+from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
+from node.partition.offset_bits import first_bit, lowest
+from node.partition.queue import Queue
+from node.partition.queue_turn import GrantsAhead, RecordGroup, Selection, Sorting
+from node.read.request import Taken
+from node.records.compression import COMPRESSED
+
+
+@dataclass(slots=True)
+class TurnPlan:
+    """Holds the scheduler's part of a QueueTurn, and what remains after it."""
+
+    granted: tuple[int, ...] = ()
+    selected: tuple[Selection, ...] = ()
+    ahead: GrantsAhead | None = None
+    sorted: list[Sorting] = field(default_factory=list)
+    dropped: tuple[int, ...] = ()
+    leased_rows: dict[int, None] = field(default_factory=dict)
+    capacity: int = 0  # how many more records the queue may have on lease
+    plain_records: int = 0  # left at the cursor and in no need of classification
+    is_partial: bool = False  # the next turn may find more records to lease
+    has_more_work: bool = False  # another turn must follow, even if this one proposes nothing
+    damage: StorageError | None = None  # cut the turn short; the other fields are still valid
+
+
+class LeaseScheduler:
+    """Plans the turns of one queue.
+
+    The leader calls `schedule`, proposes the plan and calls `turn_ended`, whether or not the plan
+    was applied. The scheduler then reads the outcome from the state machine. `supply` describes
+    what further credit could have leased in the last turn.
+    """
+
+    def __init__(self, queue: Queue, reader: BatchReader, settings: QueueSettings) -> None:
+        self.supply = Supply()
+        self.sizes = BatchSizes(reader.store)
+        self._queue = queue
+        self._reader = reader
+        self._store = reader.store
+        self._epoch = queue.seeks, reader.store.machine.machine_version
+        self._backlog = BacklogIndex(queue, reader, settings)
+        self._appends = PendingAppends()
+        self._plan = TurnPlan()
+
+    def close(self) -> None:
+        self._backlog.classifier.close()
+
+    @property
+    def next_due_at_ms(self) -> int | None:
+        """The wall time at which a row is due or expires."""
+        return self._backlog.next_at_ms
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether all due records are leased, or will be by entries that are proposed."""
+        is_at_end = self._queue.cursor == self._store.machine.next_offset
+        return self._appends.is_caught_up and is_at_end and not self._backlog.has_work
+
+    @property
+    def has_records(self) -> bool:
+        """Whether a turn with credit might lease something."""
+        backlog = self._backlog
+        return bool(
+            backlog.ready
+            or backlog.oversized
+            or backlog.has_work
+            or self._plan.is_partial
+            or self._plan.plain_records
+            or (self._queue.cursor < self._store.machine.next_offset and self._can_classify())
+        )
+
+    def has_oversized_for(self, taken: Taken) -> bool:
+        """Returns whether a record that was too large for others may fit these limits."""
+        return self._plan.capacity > 0 and self._backlog.oversized.has_any_for(taken)
+
+    def reoffer_oversized(self) -> None:
+        self._backlog.oversized.clear()
+
+    def schedule(
+        self,
+        consumers: ConsumerSelector,
+        now_ms: int,
+        settings: QueueSettings,
+        *,
+        index: int,
+        settled: Sequence[int] = (),
+    ) -> TurnPlan:
+        """Plans the entry at `index`, which also carries the acknowledgements in `settled`."""
+        queue, machine = self._queue, self._store.machine
+        backlog = self._current_backlog(settings)
+        plan = self._plan = TurnPlan()
+        self._appends.prune(machine.applied_index, index)
+        self._appends.is_caught_up = False
+        backlog.oversized.offer(consumers)
+        leases = None
+        try:
+            if backlog.sync_from_state(now_ms, settled, can_promote=self._can_promote()):
+                new_records = machine.next_offset - queue.cursor + self._appends.records
+                available = backlog.ready.records + new_records
+                leases = self._lease_builder(consumers, settings, index, available)
+                self._fill_plan(leases, now_ms, settings)
+            plan.is_partial |= bool(plan.sorted) or backlog.has_work
+            plan.has_more_work |= plan.is_partial
+        except (CorruptRow, CorruptEntry) as error:
+            plan.damage, plan.is_partial, plan.has_more_work = error, False, False
+        if leases is not None:
+            plan.granted, plan.selected = tuple(leases.granted), tuple(leases.selected)
+            plan.capacity = leases.capacity
+            read_us = self.sizes.looked_bytes // BYTES_PER_US
+            self._reader.budget.spend(LEASE_US * leases.count + read_us)
+        self.supply = self._supply(settings)
+        return plan
+
+    def turn_ended(self) -> None:
+        plan, mark_changed = self._plan, self._backlog.mark_changed
+        for row_id in (*plan.leased_rows, *plan.dropped):
+            mark_changed(row_id)
+        for sorting in plan.sorted:
+            for row_id in filter(None, (sorting.source, *(one.joins for one in sorting.groups))):
+                mark_changed(row_id)
+
+    def grant_appended(
+        self, consumers: ConsumerSelector, append: Append, settings: QueueSettings, *, index: int
+    ) -> list[int]:
+        """Returns the leases to attach to an Append that is about to be proposed at `index`."""
+        appends, budget = self._appends, self._reader.budget
+        if needs_classification(0, settings):
+            appends.is_caught_up = False
+            return []
+        appends.prune(self._store.machine.applied_index, index)
+        size: int | None = len(append.batch)
+        if append.features & COMPRESSED:
+            size = None if consumers.all_accept_zstd else decompressed_bytes(append.batch)
+        is_plain = not needs_classification(append.features, settings)
+        proposed = ProposedAppend(index, append.record_count, len(append.batch), is_plain, size)
+        grants: list[int] = []
+        if appends.is_caught_up and not budget.is_exhausted and not self._backlog.has_work:
+            leases = self._lease_builder(consumers, settings, index, append.record_count)
+            proposed.granted_records = proposed.lease(leases, 0, 0)
+            budget.spend(LEASE_US * leases.count)
+            for session, lease_ms, _, first, count in zip(*[iter(leases.granted)] * 5, strict=True):
+                grants += (self._queue.number, session, lease_ms, first, count)
+        appends.add(proposed)
+        return grants
+
+    def _current_backlog(self, settings: QueueSettings) -> BacklogIndex:
+        """Starts a new index after a seek, or when a new machine version changes what rows mean."""
+        epoch = self._queue.seeks, self._store.machine.machine_version
+        if epoch != self._epoch:
+            outdated = self._backlog
+            self._epoch, self._backlog = epoch, BacklogIndex(self._queue, self._reader, settings)
+            outdated.classifier.close()
+        self._backlog.classifier.configure(settings)
+        return self._backlog
+
+    def _lease_builder(
+        self, consumers: ConsumerSelector, settings: QueueSettings, index: int, available: int
+    ) -> LeaseBuilder:
+        self.sizes.looked_bytes = 0
+        leased = self._queue.leased_records + consumers.proposed_records
+        return LeaseBuilder(
+            consumers,
+            self.sizes,
+            index=index,
+            lease_ms=settings.lease_ms,
+            capacity=0 if self._queue.is_backpressured else settings.leased_records_max - leased,
+            available=available,
+        )
+
+    def _fill_plan(self, leases: LeaseBuilder, now_ms: int, settings: QueueSettings) -> None:
+        queue, backlog, plan = self._queue, self._backlog, self._plan
+        end = self._store.machine.next_offset
+        if backlog.expiry.has_expired_rows:
+            plan.dropped = tuple(backlog.expiry.rows_to_drop(self._droppable_records(settings)))
+        self._lease_ready(leases)
+        self._promote(now_ms)
+        position = queue.cursor
+        if position < end:
+            plan.has_more_work |= not backlog.classifier.scan_ahead() and bool(queue.sessions)
+            position = self._advance_cursor(leases, now_ms)
+        plan.has_more_work |= leases.is_full or bool(plan.dropped)
+        is_drained = not (backlog.ready or plan.sorted or backlog.key_order)
+        if position == end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
+            plan.ahead = self._appends.lease_ahead(leases, queue.cursor, end)
+
+    def _droppable_records(self, settings: QueueSettings) -> int:
+        if not settings.dead_letter_expired:
+            return sys.maxsize
+        if self._store.machine.machine_version < EXPIRY_VERSION:
+            return 0
+        return DEAD_LETTERS_MAX - self._queue.dead_letter_records
+
+    def _lease_ready(self, leases: LeaseBuilder) -> None:
+        backlog, ready, stored = self._backlog, self._backlog.ready, None
+        while ready and leases.is_open:
+            row_id, bits, records_max = ready.next()
+            row, place = self._queue.waiting[row_id], first_bit(bits)
+            if not backlog.expiry.eligible(row_id, row):
+                self._plan.is_partial = True  # more rows expired than one time slice could remove
+                return
+            offset = row.base_offset + place
+            if stored is None or not stored.base_offset <= offset < stored.next_offset:
+                stored = self._reader.find(offset)
+            if leased := leases.lease_waiting(stored, row_id, row, lowest(bits, records_max)):
+                ready.take(row_id, leased)
+                self._plan.leased_rows[row_id] = None
+            else:
+                backlog.oversized.add(row_id, place, leases.consumers)
+                ready.put(row_id, row, bits ^ 1 << place)
+                self._plan.is_partial = True  # the unused credit may fit other oversized records
+
+    def _promote(self, now_ms: int) -> None:
+        backlog, plan = self._backlog, self._plan
+        if backlog.delay.overdue_from is None or not self._can_promote():
+            return
+        for due in backlog.delay.release(self._reader.budget.time_slice()):
+            plan.sorted.append(backlog.classifier.promote(*due, now_ms, plan.leased_rows))
+        plan.is_partial |= backlog.delay.overdue_from is not None
+
+    def _advance_cursor(self, leases: LeaseBuilder, now_ms: int) -> int:
+        """Leases or classifies the records at the cursor. Returns the offset after the leases.
+
+        The state machine applies classifications before leases, so a turn does only one of them.
+        """
+        queue, classifier, plan = self._queue, self._backlog.classifier, self._plan
+        position, end = queue.cursor, self._store.machine.next_offset
+        if queue.row_count >= QUEUE_ROWS_MAX:
+            return position
+        for stored in () if classifier.is_needed_at(position) else self._reader.scan(position):
+            position = max(position, stored.base_offset)
+            if classifier.is_needed_for(stored):
+                break
+            while position < stored.next_offset and leases.is_open and not self._backlog.ready:
+                if not (count := leases.lease_new(stored, position)):
+                    if position == queue.cursor:  # in a row, an oversized record blocks no other
+                        plan.sorted.append(Sorting(position, 1, (RecordGroup(1),)))
+                    plan.is_partial = True
+                    return position
+                position += count
+            if position < stored.next_offset or position == end or not leases.is_open:
+                plan.plain_records = end - position
+                return position
+        if self._can_classify():
+            plan.is_partial = True
+            if position == queue.cursor:
+                plan.sorted += classifier.classify(now_ms)
+        return position
+
+    def _can_classify(self) -> bool:
+        """Keeps half of the rows for leases and retries, or a tenth if nothing else is ready."""
+        key_order, is_starved = self._backlog.key_order, not self._backlog.ready
+        if key_order is not None and not key_order.has_capacity(is_starved=is_starved):
+            return False
+        return self._queue.row_count <= QUEUE_ROWS_MAX * (9 if is_starved else 5) // 10
+
+    def _can_promote(self) -> bool:
+        """Allows more rows than `_can_classify`, so that new records cannot starve due ones."""
+        queue, backlog = self._queue, self._backlog
+        if backlog.ready:
+            return queue.row_count <= QUEUE_ROWS_MAX * 6 // 10
+        # If nothing else could free a row, promoting is the only way forward.
+        return queue.row_count < QUEUE_ROWS_MAX or queue.waiting_records == queue.delayed_records
+
+    def _supply(self, settings: QueueSettings) -> Supply:
+        plan, ready = self._plan, self._backlog.ready
+        if plan.damage is not None:
+            return Supply()
+        # A tenant's priorities must not attract credit away from the tenants of other partitions.
+        priority = 0 if settings.tenant_header else max(ready.records_by_priority, default=0)
+        if priority:
+            records = ready.records_by_priority[priority]
+        else:
+            records = ready.records + plan.plain_records
+        return Supply(max(0, min(records, plan.capacity)), priority, plan.is_partial)
