@@ -128,7 +128,7 @@ class PartitionViews:
         self, local: LocalReplica, request: pb.DeleteRecordsRequest
     ) -> pb.DeleteRecordsResponse:
         """`before` has this partition's."""
-        trim = Trim(local.store.stamp(), request.before[0].offset)
+        trim = Trim(local.store.stamp(), request.before[0].offset, is_purge=True)
         trimmed = await propose(local, trim)
         assert isinstance(trimmed, Trimmed), f"{trimmed!r} to a Trim"
         response = pb.DeleteRecordsResponse(deleted_records=trimmed.records)

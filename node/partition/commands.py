@@ -194,11 +194,15 @@ class DropPositions:
 @dataclass(slots=True)
 class Trim:
     """Records below `first_offset` are gone, never beyond the next offset, never back; and those
-    in `holes`. One that is gone in part or reaches the last record is void."""
+    in `holes`. One that is gone in part or reaches the last record is void.
+
+    `is_purge` marks an operator's deletion, which queues do not count as dropped records.
+    """
 
     stamp: Stamp
     first_offset: int
     holes: tuple[Hole, ...] = ()
+    is_purge: bool = False
 
 
 @dataclass(slots=True)

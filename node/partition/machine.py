@@ -348,7 +348,7 @@ class PartitionMachine:
         """Dead letters on their way stay, also those that were not yet when this was decided."""
         records = self.count_records()
         pending = [(queue, queue.pending_records(self.next_offset)) for queue in self.queues]
-        is_counted = self.machine_version >= 5 and not self._trims_only_redriven(command)
+        is_counted = self.machine_version >= 5 and not self._is_requested(command)
         letters = self.queues.dead_letter_offsets(self.machine_version)
         added = [
             hole
@@ -373,11 +373,11 @@ class PartitionMachine:
         trimmed = Trimmed(first_offset, tuple(added), records - self.count_records())
         return trimmed, (trimmed,)
 
-    def _trims_only_redriven(self, command: Trim) -> bool:
-        """Whether it removes only dead letters that an operator has redriven or deleted."""
+    def _is_requested(self, command: Trim) -> bool:
+        """Whether the trim removes only records that an operator has deleted or redriven."""
         departed = self.redrives.departed
         ranges = [(self.first_offset, command.first_offset), *(hole[:2] for hole in command.holes)]
-        return all(departed.holds_run(first, end) for first, end in ranges)
+        return command.is_purge or all(departed.holds_run(first, end) for first, end in ranges)
 
     def _expire_producers(self, command: ExpireProducers) -> ProducersExpired:
         ids = command.producer_ids

@@ -232,6 +232,7 @@ def _put_redrive(message: pb.Command, command: Redrive) -> None:
 def _put_trim(message: pb.Command, command: Trim) -> None:
     message.trim.SetInParent()
     message.trim.first_offset = command.first_offset
+    message.trim.is_purge = command.is_purge
     message.trim.holes.extend(number for hole in command.holes for number in hole)
     message.machine_version = 2 if command.holes else 0
 
@@ -288,7 +289,7 @@ def _redrive(message: pb.Command, stamp: Stamp) -> Command:
 
 def _trim(message: pb.Command, stamp: Stamp) -> Command:
     holes = map(Hole, *[iter(message.trim.holes)] * 5)
-    return Trim(stamp, message.trim.first_offset, tuple(holes))
+    return Trim(stamp, message.trim.first_offset, tuple(holes), message.trim.is_purge)
 
 
 def _configure(message: pb.Command, stamp: Stamp) -> Command:
