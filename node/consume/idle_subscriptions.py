@@ -132,7 +132,9 @@ class IdleSubscriptions:
             _, leader = self._leading.queue_leader(local.group_id, subscription_id)
             # Pulls that found nothing are known to one leader only.
             marks = local.store.leader_term, leader.pull_count, queue.next_session
-            return pb.SubscriptionUse(is_used=bool(queue.sessions), marks=marks)
+            return pb.SubscriptionUse(
+                is_used=bool(queue.sessions or leader.supply.watchers), marks=marks
+            )
         if (position := machine.positions.get(subscription_id)) is None:
             return pb.SubscriptionUse()
         return pb.SubscriptionUse(

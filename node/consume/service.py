@@ -19,10 +19,12 @@ from node.consume.dead_letters.redriver import Redriver
 from node.consume.idle_subscriptions import IdleSubscriptions
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.consume.queue.receipts import subscription_of
+from node.consume.queue.session.heartbeats import HeartbeatRelay
 from node.consume.queue.session.node_link import LinkStream
 from node.consume.queue.session.pull import PullService, pull_request, sessions_of
 from node.consume.queue.session.session import ConsumeSession
 from node.consume.queue.session.settlements import SettlementForwarder
+from node.consume.queue.session.supply_feed import DemandPools
 from node.consume.stream.owners import PartitionOwners
 from node.consume.stream.session import StreamSession
 from node.metadata.catalog_access import CatalogAccess
@@ -81,7 +83,9 @@ class ConsumeService:
         redriver = Redriver(router, access, tasks, disk, counters)
         RedriveCoordinator(router, access, redriver, tasks)
         self._settling = SettlementForwarder(router, self.leading)
-        self._pulling = PullService(router, self.leading)
+        self._pools = DemandPools(router, self._open_link, tasks)
+        self._heartbeats = HeartbeatRelay(router, self.leading, tasks)
+        self._pulling = PullService(router, self.leading, self._pools)
         self.owners = PartitionOwners(router, tasks)
         IdleSubscriptions(router, access, self.leading, tasks)
         self._reading = reading
@@ -110,9 +114,8 @@ class ConsumeService:
             partitions=partitions,
             lacks_leader=partial(self._router.lacks_leader, topic),
         )
-        session: ConsumeSession | StreamSession
         if subscription.kind is SubscriptionKind.STREAM:
-            session = StreamSession(
+            member = StreamSession(
                 router=self._router,
                 owners=self.owners,
                 reading=self._reading,
@@ -123,10 +126,14 @@ class ConsumeService:
                 opened=opened,
                 stream=stream,
             )
-        else:
+            await self._run(member, requests)
+            return
+        with self._pools.join(topic, subscription.subscription_id, partitions) as pool:
             session = ConsumeSession(
                 router=self._router,
                 settling=self._settling,
+                pool=pool,
+                heartbeats=self._heartbeats,
                 open_link=self._open_link,
                 topic=topic,
                 consumer=consumer,
@@ -134,6 +141,11 @@ class ConsumeService:
                 partitions=partitions,
                 stream=stream,
             )
+            await self._run(session, requests)
+
+    async def _run(
+        self, session: ConsumeSession | StreamSession, requests: AsyncIterator[pb.ConsumeRequest]
+    ) -> None:
         self._counters.consume_streams_now += 1
         try:
             await session.run(requests)
@@ -239,6 +251,7 @@ class ConsumeService:
             node_id=self._router.node_id,
             opened_at_ms=self._clock.wall_ms(),
             priority=opened.priority,
+            is_pooled=True,
         )
 
     def _new_session_id(self) -> str:

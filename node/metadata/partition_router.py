@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from typing import Any, Generic
@@ -44,17 +45,20 @@ from quorumq.v1 import errors_pb2 as pb
 
 _RETRY_S = 0.02
 _ATTEMPT_S_MAX = 3.0
+_RELAY_RETRY_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionOperation(Generic[Q, R]):
     """`run(partition, request)` is called on the node that leads; it may raise what refused_of
     knows. NotLeader, ProposalLost and ProposalOutcomeUnknown make it be asked again. `changes`:
-    whether it may have done something when its answer was lost."""
+    whether it may have done something when its answer was lost. With `relays`, it goes through
+    another node while this one cannot reach the leader."""
 
     method: Method[Q, R]
     run: Callable[[LocalReplica, Q], Awaitable[R]]
     changes: bool = False
+    relays: bool = False
 
 
 class PartitionRouter:
@@ -205,11 +209,19 @@ class PartitionRouter:
         run: Callable[[LocalReplica, M], Awaitable[N]],
         *,
         changes: bool = False,
+        relays: bool = False,
     ) -> PartitionOperation[M, N]:
         """An operation that every node may `ask` for by what this returns."""
-        operation = PartitionOperation(method(path, Kind.UNARY, request, response), run, changes)
+        operation = PartitionOperation(
+            method(path, Kind.UNARY, request, response), run, changes, relays
+        )
 
         async def serve(asked: wire.OperationRequest) -> wire.OperationResponse:
+            if asked.relay and self.reaches_leader(asked.group_id):
+                deadline = Deadline(_ATTEMPT_S_MAX)
+                node_id, _ = await self.hold(asked.group_id, deadline)
+                relayed = operation.method.decode_request(asked.request)
+                return await self._ask_once(node_id, asked.group_id, operation, relayed, deadline)
             return await self._answer(asked.group_id, operation, asked.request)
 
         self._cluster.calls.serve(_peer_method(path), serve)
@@ -221,19 +233,24 @@ class PartitionRouter:
         """The leader's answer. Raises RequestRefused: what the leader refused, or NO_LEADER, or
         OUTCOME_UNKNOWN of an operation that changes something."""
         trouble, in_doubt = "the partition has no leader", False
+        attempts = 0
         while deadline.left_s() > 0:
             try:
-                leadership = await self.hold(group_id, deadline)
+                node_id, leadership = await self._route(group_id, operation, deadline, attempts)
             except RequestRefused as refused:
                 if refused.reason != "NO_LEADER":
                     raise
                 break
+            attempts += 1
             try:
-                answer = await self._ask_once(leadership[0], group_id, operation, request, deadline)
+                answer = await self._ask_once(
+                    node_id, group_id, operation, request, deadline, relay=leadership is None
+                )
             except PeerError as error:
                 if error.code == "UNIMPLEMENTED":
                     raise not_enabled(operation.method.path) from error
-                trouble, in_doubt = f"node {leadership[0]} leads, but: {error}", True
+                role = "leads" if leadership else "relays"
+                trouble, in_doubt = f"node {node_id} {role}, but: {error}", True
                 await asyncio.sleep(min(_RETRY_S, deadline.left_s()))
                 continue
             match answer.WhichOneof("outcome"):
@@ -243,12 +260,41 @@ class PartitionRouter:
                     raise RequestRefused.from_error(answer.error)
             trouble = answer.retry.message
             in_doubt |= answer.retry.reason == wire.RETRY_REASON_IN_DOUBT
-            if answer.retry.reason == wire.RETRY_REASON_NOT_LEADER:
+            if leadership and answer.retry.reason == wire.RETRY_REASON_NOT_LEADER:
                 self.lost(group_id, leadership)
             await asyncio.sleep(min(_RETRY_S, deadline.left_s()))
         if in_doubt and operation.changes:
             raise RequestRefused("OUTCOME_UNKNOWN", trouble, retriable=True)
         raise RequestRefused("NO_LEADER", trouble)
+
+    async def _route(
+        self, group_id: int, operation: PartitionOperation[Q, R], deadline: Deadline, attempts: int
+    ) -> tuple[int, Leadership | None]:
+        """Returns the node to ask, and its leadership unless it only relays. Raises as `hold`."""
+        if operation.relays and not self.reaches_leader(group_id):
+            if attempts:  # usually an election is under way, and no node knows a leader
+                with suppress(RequestRefused):
+                    await self.hold(group_id, Deadline(min(_RELAY_RETRY_S, deadline.left_s())))
+            relays = [
+                member.node_id
+                for member in self.catalog.members()
+                if member.node_id != self.node_id and self._reaches(member.node_id)
+            ]
+            is_useful = deadline.left_s() > _RELAY_RETRY_S and not self.is_deleted(group_id)
+            if relays and is_useful and not self.reaches_leader(group_id):
+                return relays[attempts % len(relays)], None
+        leadership = await self.hold(group_id, deadline)
+        return leadership[0], leadership
+
+    def reaches_leader(self, group_id: int) -> bool:
+        """Returns whether the partition's leader is known and this node is in contact with it."""
+        leadership = self.leadership(group_id)
+        return leadership is not None and self._reaches(leadership[0])
+
+    def _reaches(self, node_id: int) -> bool:
+        if node_id == self.node_id:
+            return True
+        return self._cluster.is_alive(node_id) and self._cluster.trouble(node_id) is None
 
     async def ask_all(
         self,
@@ -279,6 +325,8 @@ class PartitionRouter:
         operation: PartitionOperation[Q, R],
         request: Q,
         deadline: Deadline,
+        *,
+        relay: bool = False,
     ) -> wire.OperationResponse:
         timeout_s = min(deadline.left_s(), _ATTEMPT_S_MAX)
         body = operation.method.encode_request(request)
@@ -291,7 +339,7 @@ class PartitionRouter:
         return await self._cluster.calls.ask(
             node_id,
             _peer_method(operation.method.path),
-            wire.OperationRequest(group_id=group_id, request=body),
+            wire.OperationRequest(group_id=group_id, request=body, relay=relay),
             timeout_s=timeout_s,
         )
 

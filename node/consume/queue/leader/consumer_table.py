@@ -11,6 +11,8 @@ from node.partition.queue import Queue
 from node.partition.queue_rows import within
 from node.read.request import Taken
 
+_ENDED_PULLS_MAX = 1_000
+
 
 @dataclass(slots=True)
 class _BacklogGroup:
@@ -36,6 +38,9 @@ class ConsumerTable:
         self._by_id: dict[str, AttachedConsumer] = {}
         self._groups: dict[tuple[Taken, bool], _BacklogGroup] = {}
         self._changed: dict[AttachedConsumer, None] = {}  # since the last `notify_backlog`
+        self._pulls: dict[str, dict[str, None]] = {}  # session ids by caller; some have ended
+        self._pulls_added = 0
+        self._index_pulls()
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -53,6 +58,27 @@ class ConsumerTable:
         self._groups.setdefault(key, _BacklogGroup()).members[consumer] = None
         consumer.is_standby = self.active_session_id not in ("", consumer.session.session_id)
         consumer.credit_changed = self._credit_changed
+        if not consumer.session.session_timeout_ms:
+            self._add_pull(consumer.session.session_id)
+            self._pulls_added += 1
+            if self._pulls_added > len(self._queue.sessions) + _ENDED_PULLS_MAX:
+                self._index_pulls()
+
+    def sessions_of(self, caller: str) -> list[int]:
+        """Returns the open sessions of the pulls whose ids begin with `caller`, up to the slash."""
+        numbers, pulls = self._queue.session_numbers, self._pulls.get(caller, {})
+        for ended in [one for one in pulls if one not in numbers and one not in self._by_id]:
+            del pulls[ended]
+        return [numbers[session_id] for session_id in pulls if session_id in numbers]
+
+    def _index_pulls(self) -> None:
+        self._pulls, self._pulls_added = {}, 0
+        for session_id in (*self._queue.session_numbers, *self._by_id):
+            self._add_pull(session_id)
+
+    def _add_pull(self, session_id: str) -> None:
+        if caller := session_id[: session_id.find("/") + 1]:
+            self._pulls.setdefault(caller, {})[session_id] = None
 
     def remove(self, consumer: AttachedConsumer) -> None:
         """Removes the consumer, unless another one has already replaced it."""

@@ -6,11 +6,13 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Self
 
 from cluster.api import NotLeader
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.consume.queue.leader.queue_leader import QueueLeader
+from node.consume.queue.leader.supply import SupplyWatcher
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.messages import delivery_of
 from node.read.request import record_skipped
@@ -35,6 +37,8 @@ class LeaderLink:
         self._repair = repair
         self._attached: dict[int, AttachedPartition] = {}  # by partition
         self._changed: dict[AttachedConsumer, None] = {}  # have something to send
+        self._watches: dict[int, tuple[QueueLeader, SupplyWatcher]] = {}  # by partition
+        self._reports: dict[int, pb.SupplyReport] = {}  # only the latest one is worth sending
         self._answers: deque[pb.ConsumeLinkResponse] = deque()
         self._woken: asyncio.Future[None] | None = None
         self._sent_at_once = 0
@@ -48,6 +52,14 @@ class LeaderLink:
             self._consumer = request.open
             return
         match kind:
+            case "ack":
+                self._ack(request.ack)
+            case "watch":
+                self._watch(self._consumer, request.watch)
+            case "spare_credit":
+                partitions = set(request.spare_credit.partitions)
+                for partition, one in self._attached.items():
+                    one.consumer.set_spare_credit(partition in partitions)
             case "attach":
                 self._attach(self._consumer, request.attach)
             case "allow":
@@ -64,6 +76,8 @@ class LeaderLink:
         """The session stays, until it is silent for too long or opened again."""
         for partition in list(self._attached):
             self._detach(partition)
+        for partition in list(self._watches):
+            self._unwatch(partition)
 
     def __aiter__(self) -> Self:
         return self
@@ -77,6 +91,11 @@ class LeaderLink:
         while True:
             if self._answers:
                 return self._answers.popleft()
+            if self._reports:
+                partition = next(iter(self._reports))
+                report = pb.ConsumeLinkResponse(supply=self._reports.pop(partition))
+                report.supply.partition = partition
+                return report
             if self._changed:
                 consumer = next(iter(self._changed))
                 del self._changed[consumer]
@@ -96,12 +115,7 @@ class LeaderLink:
         try:
             local, leader = self._find(request.group_id, opened.subscription_id)
         except (NotLeader, RequestRefused) as error:
-            why = (
-                error
-                if isinstance(error, RequestRefused)
-                else RequestRefused("NOT_LEADER", str(error))
-            )
-            self._answer(detached=pb.Detached(partition=request.partition, error=why.error))
+            self._reject(request.partition, error)
             return
         consumer = AttachedConsumer(
             opened,
@@ -120,11 +134,56 @@ class LeaderLink:
             self._changed.pop(attached.consumer, None)
             attached.leader.detach(attached.consumer)
 
+    def _ack(self, ack: pb.LinkAck) -> None:
+        """A failure needs no answer: the consumer is detached, and its node repeats the request."""
+
+        def answer(outcomes: asyncio.Future[bytes]) -> None:
+            if outcomes.exception() is None:
+                result = pb.LinkAckResult(
+                    partition=ack.partition, number=ack.number, outcomes=outcomes.result()
+                )
+                self._answer(ack_result=result)
+
+        if (attached := self._attached.get(ack.partition)) is not None:
+            attached.leader.settle(
+                ack.request, attached.consumer, renews_credit=ack.renews_credit
+            ).add_done_callback(answer)
+
+    def _watch(self, opened: pb.OpenConsumer, request: pb.WatchSupply) -> None:
+        self._unwatch(request.partition)
+        try:
+            _, leader = self._find(request.group_id, opened.subscription_id)
+        except (NotLeader, RequestRefused) as error:
+            self._reject(request.partition, error)
+            return
+        watcher = partial(self._supply_changed, request.partition)
+        self._watches[request.partition] = leader, watcher
+        leader.supply.watch(watcher)
+        leader.wake()
+
+    def _unwatch(self, partition: int) -> None:
+        self._reports.pop(partition, None)
+        if partition in self._watches:
+            leader, watcher = self._watches.pop(partition)
+            leader.supply.watchers.pop(watcher, None)
+
     # --- what it is sent -------------------------------------------------------------------------
 
     def _answer(self, **response: Any) -> None:
         self._answers.append(pb.ConsumeLinkResponse(**response))
         self._wake()
+
+    def _reject(self, partition: int, why: NotLeader | RequestRefused) -> None:
+        refused = why if isinstance(why, RequestRefused) else RequestRefused("NOT_LEADER", str(why))
+        self._answer(detached=pb.Detached(partition=partition, error=refused.error))
+
+    def _supply_changed(self, partition: int, report: pb.SupplyReport | RequestRefused) -> None:
+        if isinstance(report, RequestRefused):
+            self._unwatch(partition)
+            self._reject(partition, report)
+        else:
+            self._reports[partition] = report
+            self._wake()
 
     def _has_changed(self, consumer: AttachedConsumer) -> None:
         self._changed[consumer] = None
@@ -140,7 +199,7 @@ class LeaderLink:
         if attached is None or attached.consumer is not consumer:
             return None
         if consumer.detached is not None:
-            del self._attached[partition]
+            self._detach(partition)
             detached = pb.Detached(partition=partition, error=consumer.detached.error)
             return pb.ConsumeLinkResponse(detached=detached)
         if consumer.skipped:

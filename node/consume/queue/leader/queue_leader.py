@@ -173,6 +173,10 @@ class QueueLeader:
             self.wake()
         return answer
 
+    def sessions_of(self, caller: str) -> list[int]:
+        """Returns the numbers of the sessions that a caller's pulls have opened."""
+        return self._consumers.sessions_of(caller)
+
     def serves(self, session_id: str) -> bool:
         """It has a stream here, perhaps before it has a session."""
         return self._consumers.get(session_id) is not None

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from node.consume.queue.leader.consumer_table import ConsumerTable
+from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.consumers import Supply
 from node.rpc.errors import RequestRefused
 from node.v1 import consume_pb2 as pb
@@ -27,13 +29,19 @@ class SupplyReporter:
     def __init__(self, consumers: ConsumerTable) -> None:
         self.current = Supply(is_partial=True)
         self.watchers: dict[SupplyWatcher, None] = {}
-        self.reserved_records = 0  # by pulls whose sessions are being opened
+        self.pulls: set[AttachedConsumer] = set()  # being served now
         self._consumers = consumers
         self._report = pb.SupplyReport()
         self._terms = 0, 0, ""
         self._granted_at_report = self._granted_at_tick = 0
         self._stalled_ms = 0
         self._updated = asyncio.Event()
+
+    @property
+    def is_taken(self) -> bool:
+        """Returns whether the pulls being served have credit for the whole reported supply."""
+        records = min(self.current.records, self._report.records)
+        return sum(pull.records_left for pull in self.pulls) >= records
 
     def watch(self, watcher: SupplyWatcher) -> None:
         self.watchers[watcher] = None
@@ -42,6 +50,22 @@ class SupplyReporter:
     async def next_update(self) -> None:
         self._updated.clear()
         await self._updated.wait()
+
+    async def wait_for_records(self, timeout_s: float, wake: Callable[[], None]) -> None:
+        """Returns when there is supply, the leader ends or the timeout passes."""
+        found = asyncio.Event()
+
+        def watcher(report: pb.SupplyReport | RequestRefused) -> None:
+            if isinstance(report, RequestRefused) or report.records:
+                found.set()
+
+        self.watch(watcher)
+        wake()
+        try:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(found.wait(), timeout_s)
+        finally:
+            self.watchers.pop(watcher, None)
 
     def update(self, supply: Supply) -> None:
         """Takes the supply that is left after the grants of a turn."""

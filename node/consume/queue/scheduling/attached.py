@@ -60,7 +60,11 @@ class AttachedConsumer:
         self.credit_changed: Callable[[AttachedConsumer], None] = lambda _consumer: None
         self.proposed_records = 0
         self._proposed: deque[tuple[int, int]] = deque()  # entry, records
-        self._state = pb.ConsumerState(partition=partition, is_pooled=session.is_pooled)
+        self._state = pb.ConsumerState(
+            partition=partition,
+            is_pooled=self.is_pooled,
+            backlog=_IDLE if self.is_pooled else _MORE_COMES,
+        )
         self._is_state_due = False
         # Renewed credit is valid from the entry that carries the acknowledgement until it applies.
         self._renewal_index = self._renewed_records = self._renewed_bytes = 0
@@ -126,7 +130,7 @@ class AttachedConsumer:
         state = self._state
         self._renewal_index = index
         self._renewed_records += records
-        self._renewed_bytes += records * (state.held_bytes // max(1, state.held_records) + 1)
+        self._renewed_bytes += records * max(1, -(-state.held_bytes // max(1, state.held_records)))
         self.credit_changed(self)
 
     def propose(self, index: int, records: int, size: int) -> None:
@@ -216,8 +220,8 @@ class AttachedConsumer:
         if has_more:
             backlog = _MORE_COMES if self._unused()[0] else _STARVED
         if backlog != self._state.backlog:
-            was_starved, self._state.backlog = self._state.backlog == _STARVED, backlog
-            if backlog == _STARVED or (backlog == _IDLE and (was_starved or not self.is_pooled)):
+            self._state.backlog = backlog
+            if backlog != _MORE_COMES:
                 self._report()
 
     def next_lease(self) -> int:

@@ -10,15 +10,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import zlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 from cluster.tasks import TaskGroup
 from node.consume.consumer_stream import check_session_timeout
 from node.consume.queue.leader.leader_link import AttachedPartition
+from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.consume.queue.receipts import receipts_of
 from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.consume.queue.session.demand import LOW_PRIORITY_EVERY
+from node.consume.queue.session.long_poll import LongPoll
+from node.consume.queue.session.supply_feed import DemandPools
 from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.subscription_settings import QueueSettings, check_lease
@@ -36,24 +42,50 @@ WAIT_MS_MAX = 60_000
 LEASE_MS = 30_000  # where the subscription leases as long as a session lasts
 _ID_BYTES_MAX = 200
 _LOOK_S = 2.0  # of one question: longer waits are asked again
+_COVERED_LOOKS = 5  # a poll that supply reports cover looks only once in so many intervals
+_CLASSIFY_S = 0.25  # how long a look waits for the leader to classify new records
 _PATIENCE_S = 1.0  # with partitions without a leader: elections take less
 _LATE_S = 0.25  # so long after its wait an answer may come: only then are all asked again
 _PAUSE_S = 0.05
 _GRANT_S = 1.0  # until what waits is granted, or somebody else has it
 
 
+@dataclass(slots=True)
+class _Search:
+    """Holds what one Pull knows about its partitions, which are in order of preference."""
+
+    topic: Topic
+    partitions: list[int]
+    look: own.PullLookRequest
+    deadline: Deadline
+    by_priority: bool
+    troubles: dict[int, RequestRefused] = field(default_factory=dict)
+    unreported: list[int] = field(default_factory=list)  # led by a release without supply reports
+
+
 class PullService:
     """Serves Pull requests by leasing records from the leaders of the requested partitions."""
 
-    def __init__(self, router: PartitionRouter, leading: DispatcherRegistry) -> None:
+    def __init__(
+        self, router: PartitionRouter, leading: DispatcherRegistry, pools: DemandPools
+    ) -> None:
+        self._pools = pools
         self._router = router
         self._leading = leading
         self._look = router.offer(
-            "queue.pull_look", own.PullLookRequest, own.PullLookResponse, self._look_here
+            "queue.pull_look",
+            own.PullLookRequest,
+            own.PullLookResponse,
+            self._look_here,
+            relays=True,
         )
         # Beside it, so that nodes that know no session timeouts refuse them.
         self._renew = router.offer(
-            "queue.pull_renew", own.PullLookRequest, own.PullLookResponse, self._renew_here
+            "queue.pull_renew",
+            own.PullLookRequest,
+            own.PullLookResponse,
+            self._renew_here,
+            relays=True,
         )
         self._pull = router.offer(
             "queue.pull",
@@ -61,6 +93,7 @@ class PullService:
             own.PullPartitionResponse,
             self._pull_here,
             changes=True,
+            relays=True,
         )
 
     async def pull(
@@ -87,75 +120,97 @@ class PullService:
             caller=caller,
             lease_ms=request.consumer.lease_ms,
         )
-        start = zlib.crc32(request.consumer.session_id.encode()) % len(partitions)
+        draw, start = divmod(zlib.crc32(request.consumer.session_id.encode()), len(partitions))
         order = [*partitions[start:], *partitions[:start]]
-        troubles: dict[int, RequestRefused] = {}
+        search = _Search(topic, order, look, deadline, by_priority=draw % LOW_PRIORITY_EVERY > 0)
         given = own.PullPartitionResponse()
-        while True:
-            for partition in await self._find(topic, order, look, deadline, troubles):
-                group_id = topic.group_ids[partition]
-                given = await self._router.ask(group_id, self._pull, request, deadline)
-                if given.deliveries or given.records_skipped:
-                    break
-            left_s = wait_until - loop.time()
-            if given.deliveries or given.records_skipped or left_s <= 0:
+        for partition in await self._find(search):
+            group_id = topic.group_ids[partition]
+            given = await self._router.ask(group_id, self._pull, request, deadline)
+            if given.deliveries or given.records_skipped:
                 break
-            look.wait_ms = max(1, int(min(left_s, _LOOK_S) * 1000))  # 0 would be: at once
+        else:
+            if loop.time() < wait_until:
+                with self._pools.join(topic, subscription.subscription_id, order) as pool:
+                    poll = LongPoll(pool, request, order)
+                    given = await self._wait(search, poll, request, wait_until)
         statuses = [
             wire.PartitionStatus(partition=partition, error=refused.error)
-            for partition, refused in sorted(troubles.items())
+            for partition, refused in sorted(search.troubles.items())
         ]
         return wire.PullResponse(
             deliveries=given.deliveries, records_skipped=given.records_skipped, statuses=statuses
         )
 
-    async def _find(
-        self,
-        topic: Topic,
-        partitions: Sequence[int],
-        look: own.PullLookRequest,
-        deadline: Deadline,
-        troubles: dict[int, RequestRefused],
-    ) -> list[int]:
-        """Where there are records: that which the session holds already, else all. With a wait, the
-        first one that has some. `troubles`: of partitions, as they are now."""
-        operation = self._renew if look.caller else self._look
-        # The records of the others do not wait for a partition that has no leader.
-        if look.wait_ms:
-            within = Deadline(min(look.wait_ms / 1000 + _LATE_S, deadline.left_s()))
+    async def _wait(
+        self, search: _Search, poll: LongPoll, request: own.PullPartitionRequest, until: float
+    ) -> own.PullPartitionResponse:
+        given = own.PullPartitionResponse()
+        async with TaskGroup("pull") as tasks:
+            tasks.start(self._look_periodically(search, poll), name="look")
+            for partition in search.unreported:
+                tasks.start(self._wait_at_leader(search, poll, partition), name=str(partition))
+            while (candidate := await poll.next_partition(until)) is not None:
+                partition, request.is_offered = candidate
+                group_id = search.topic.group_ids[partition]
+                given = await self._router.ask(group_id, self._pull, request, search.deadline)
+                search.troubles.pop(partition, None)
+                if given.deliveries or given.records_skipped:
+                    break
+            tasks.cancel()
+        return given
 
-            async def ask(partition: int) -> own.PullLookResponse:
-                group_id = topic.group_ids[partition]
-                return await self._router.ask(group_id, operation, look, within)
-
-            first = await _first(partitions, ask, troubles)
-            if len(troubles) == len(partitions):
-                refused = troubles[partitions[0]]
+    async def _look_periodically(self, search: _Search, poll: LongPoll) -> None:
+        """Renews the caller's leases, and finds what supply reports leave out: errors, records too
+        large for others, and leases that a concurrent copy of this request received."""
+        for interval in itertools.count(1):
+            await asyncio.sleep(_LOOK_S)
+            is_covered = poll.is_covered and not (search.look.caller or search.troubles)
+            if is_covered and interval % _COVERED_LOOKS:
+                continue
+            try:
+                for partition in await self._find(search):
+                    poll.wake(partition)
+            except RequestRefused as refused:
                 if not refused.error.retriable:
-                    raise refused  # the subscription was deleted
-                await asyncio.sleep(min(_PAUSE_S, deadline.left_s()))
-            return first
-        group_ids = [topic.group_ids[partition] for partition in partitions]
+                    raise  # the subscription was deleted
+
+    async def _wait_at_leader(self, search: _Search, poll: LongPoll, partition: int) -> None:
+        """Polls a leader of an earlier release, which sends no supply reports."""
+        look = own.PullLookRequest(wait_ms=int(_LOOK_S * 1000))
+        look.MergeFrom(search.look)
+        group_id = search.topic.group_ids[partition]
+        while partition in search.unreported:
+            with contextlib.suppress(RequestRefused):  # the periodic look reports it
+                within = Deadline(_LOOK_S + _LATE_S)
+                answer = await self._router.ask(group_id, self._look, look, within)
+                if answer.holds or answer.has_records:
+                    poll.wake(partition)
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _find(self, search: _Search) -> list[int]:
+        """Returns the partitions where the request already holds records, or else those that have
+        some, most urgent first. Raises RequestRefused if no partition answers."""
+        operation, deadline = self._renew if search.look.caller else self._look, search.deadline
+        group_ids = [search.topic.group_ids[partition] for partition in search.partitions]
         while True:
+            # The records of the others do not wait long for a partition that has no leader.
             within = Deadline(min(_PATIENCE_S, deadline.left_s() / 2))
-            answers = await self._router.ask_all(group_ids, operation, look, within)
-            for partition, answer in zip(partitions, answers, strict=True):
-                if isinstance(answer, RequestRefused):
-                    troubles[partition] = answer
-            if len(troubles) < len(answers):
+            answers = await self._router.ask_all(group_ids, operation, search.look, within)
+            pairs = list(zip(search.partitions, answers, strict=True))
+            search.troubles = {p: one for p, one in pairs if isinstance(one, RequestRefused)}
+            found = {p: one for p, one in pairs if isinstance(one, own.PullLookResponse)}
+            if found:
                 break
-            refused = troubles[partitions[0]]
+            refused = search.troubles[search.partitions[0]]
             if refused.reason != "NO_LEADER" or deadline.left_s() < _PAUSE_S:
                 raise refused
-            troubles.clear()
             await asyncio.sleep(_PAUSE_S)
-        found = [
-            (partition, answer)
-            for partition, answer in zip(partitions, answers, strict=True)
-            if isinstance(answer, own.PullLookResponse)
-        ]
-        held = [partition for partition, answer in found if answer.holds]
-        return held or [partition for partition, answer in found if answer.has_records]
+        search.unreported = [p for p, answer in found.items() if not answer.HasField("priority")]
+        ready = [partition for partition, answer in found.items() if answer.has_records]
+        if search.by_priority:
+            ready.sort(key=lambda partition: -found[partition].priority)
+        return [partition for partition, answer in found.items() if answer.holds] or ready
 
     # --- where the partition is led --------------------------------------------------------------
 
@@ -165,18 +220,15 @@ class PullService:
         _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
         leader.pull_count += 1
         holds = request.session_id in leader.queue.session_numbers
-        if request.wait_ms and not holds and not leader.has_records:
-            changed = asyncio.Event()
-            local.store.listeners.append(changed.set)
-            try:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(request.wait_ms / 1000):
-                        while not leader.has_records:
-                            changed.clear()
-                            await changed.wait()
-            finally:
-                local.store.listeners.remove(changed.set)
-        return own.PullLookResponse(holds=holds, has_records=leader.has_records)
+        if not holds:
+            await _refresh_supply(local, leader)
+        if request.wait_ms and not holds:  # only nodes of earlier releases wait here
+            await leader.supply.wait_for_records(request.wait_ms / 1000, leader.wake)
+        return own.PullLookResponse(
+            holds=holds,
+            has_records=leader.supply.current.records > 0 or leader.has_records,
+            priority=leader.supply.current.priority,
+        )
 
     async def _renew_here(
         self, local: LocalReplica, request: own.PullLookRequest
@@ -185,11 +237,10 @@ class PullService:
         _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
         queue, settle = leader.queue, own.SettleRequest()
         until_ms = local.store.stamp().log_time_ms + request.lease_ms
-        for session_id, number in queue.session_numbers.items():
-            if session_id.startswith(request.caller):
-                for lease_id in queue.leases_of[number]:
-                    if 0 < queue.leases[lease_id].expires_at_ms < until_ms:
-                        settle.extended.extend((lease_id, request.lease_ms))
+        for number in leader.sessions_of(request.caller):
+            for lease_id in queue.leases_of[number]:
+                if 0 < queue.leases[lease_id].expires_at_ms < until_ms:
+                    settle.extended.extend((lease_id, request.lease_ms))
         if settle.extended:
             answer = leader.settle(settle)
             leader.wake()
@@ -201,6 +252,9 @@ class PullService:
     ) -> own.PullPartitionResponse:
         session_id = request.consumer.session_id
         _, leader = self._leading.queue_leader(local.group_id, request.consumer.subscription_id)
+        is_repeat = session_id in leader.queue.session_numbers
+        if request.is_offered and not is_repeat and leader.supply.is_taken:
+            return own.PullPartitionResponse()
         changed = asyncio.Event()
         consumer = AttachedConsumer(
             request.consumer,
@@ -210,20 +264,21 @@ class PullService:
             wake=leader.wake,
         )
         attached = AttachedPartition(local, leader, consumer)
-        is_repeat = session_id in leader.queue.session_numbers
         leader.attach(consumer)
+        leader.supply.pulls.add(consumer)
         answer = own.PullPartitionResponse()
         try:
-            if not is_repeat:
+            if is_repeat:  # grants to the first attempt may still be in flight
+                await leader.settle(own.SettleRequest(), consumer)
+            if not consumer.unsent:
                 consumer.allow(own.Allow(records=request.records_max, bytes=request.bytes_max))
-            await _given(consumer, changed)
-            consumer.allow(own.Allow())  # no more: what is on its way comes with the next turn
-            await leader.settle(own.SettleRequest())
+                await _await_grants(consumer, changed)
             await self._take_deliveries(attached, answer)
             for offset in consumer.skipped:
                 skipped = record_skipped(consumer.taken, local.partition, offset)
                 answer.records_skipped.append(skipped)
         finally:
+            leader.supply.pulls.remove(consumer)
             leader.detach(consumer)
         if consumer.detached is not None:
             if consumer.detached.reason == "SESSION_EXPIRED":
@@ -258,9 +313,9 @@ def pull_request(
     request: pb.PullRequest, subscription_id: str, session_id: str, settings: QueueSettings
 ) -> own.PullPartitionRequest:
     """As the leaders are asked. Raises RequestRefused."""
-    for field, text in (("request_id", request.request_id), ("session_id", session_id)):
+    for name, text in (("request_id", request.request_id), ("session_id", session_id)):
         if not 1 <= len(text.encode()) <= _ID_BYTES_MAX:
-            raise bad_request(field, f"has 1 to {_ID_BYTES_MAX} bytes")
+            raise bad_request(name, f"has 1 to {_ID_BYTES_MAX} bytes")
     if request.max_records > RECORDS_MAX:
         raise bad_request("max_records", f"{request.max_records} is above {RECORDS_MAX}")
     check_within("wait_ms", request.wait_ms, 0, WAIT_MS_MAX)
@@ -291,41 +346,30 @@ def sessions_of(session_id: str) -> str:
     return session_id.replace("%", "%25").replace("/", "%2F") + "/"
 
 
-async def _given(consumer: AttachedConsumer, changed: asyncio.Event) -> None:
-    """Returns when it has been given records, or will not be."""
+async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:
+    """Lets the leader classify new and due records, which it does only lazily for an idle queue."""
+    supply, due_ms = leader.supply, leader.next_due_ms(local.store.stamp())
+    if supply.current.records and not (leader.is_idle or supply.current.is_partial):
+        return
+    if leader.has_records or (due_ms is not None and due_ms <= 0):
+        leader.wake()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CLASSIFY_S):
+                await supply.next_update()
+                if supply.current.is_partial:
+                    await supply.next_update()
+
+
+async def _await_grants(consumer: AttachedConsumer, changed: asyncio.Event) -> None:
+    """Returns when the consumer's leases are committed, or the leader has nothing for it."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_GRANT_S):
-            while not (consumer.unsent or consumer.skipped or consumer.detached):
+            while consumer.has_backlog and not (
+                consumer.unsent or consumer.skipped or consumer.detached
+            ):
                 changed.clear()
                 await changed.wait()
-
-
-async def _first(
-    partitions: Sequence[int],
-    ask: Callable[[int], Awaitable[own.PullLookResponse]],
-    troubles: dict[int, RequestRefused],
-) -> list[int]:
-    """The first partition that finds something; none when all have answered, or do not."""
-    found: list[int] = []
-    answered = asyncio.Event()
-    left = len(partitions)
-
-    async def one(partition: int) -> None:
-        nonlocal left
-        try:
-            answer = await ask(partition)
-            troubles.pop(partition, None)
-            if answer.holds or answer.has_records:
-                found.append(partition)
-        except RequestRefused as refused:
-            troubles[partition] = refused
-        left -= 1
-        if found or not left:
-            answered.set()
-
-    async with TaskGroup("pull") as tasks:
-        for partition in partitions:
-            tasks.start(one(partition), name=str(partition))
-        await answered.wait()
-        tasks.cancel()
-    return found
+    consumer.allow(own.Allow())
+    while consumer.is_in_flight and not consumer.detached:
+        changed.clear()
+        await changed.wait()

@@ -1,9 +1,9 @@
 """A consumer's stream, on the node that serves it: to whoever leads its partitions, and back.
 
-    consumer ◄──► ConsumeSession ──attach, allow──► LeaderLink of each node that leads partitions
+    consumer ◄──► ConsumeSession ──credit, acks───► LeaderLink of each node that leads partitions
                        │     ▲
                        │     └── deliveries, states
-                       └── settlements: asked from the leader, apart from all streams
+                       └── other settlements: asked from the leader, apart from all streams
 
 A partition without a link waits until somebody leads it, and is attached there with the last lease
 that arrived: so a change of leader is not seen here, and nothing is delivered twice.
@@ -19,9 +19,12 @@ from dataclasses import dataclass
 from cluster.api import Leadership
 from cluster.tasks import TaskGroup
 from node.consume.consumer_stream import WINDOW_BYTES, ConsumerStream, checked_window, unexpected
+from node.consume.queue.session.credit import CreditAllocator
+from node.consume.queue.session.demand import DemandPool
+from node.consume.queue.session.heartbeats import HeartbeatRelay
 from node.consume.queue.session.node_link import LinkStream, NodeLink
-from node.consume.queue.session.settlements import SettlementForwarder
-from node.consume.queue.session.window import Window
+from node.consume.queue.session.settlements import SettlementForwarder, SettlementPlan
+from node.consume.queue.session.window import CreditWindow
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
 from node.rpc.call import Deadline
@@ -37,7 +40,7 @@ _LOST_S_MAX = 5.0  # then the room of a partition without a leader goes to the o
 _SETTLE_S_MAX = 5.0  # others wait for the answer: who has no leader by then is told again
 _CLOSE_S_MAX = 2.0
 _ALIVE_S = 1.0
-_ROOM_HELD_BACK_S = 0.01  # until there is more of it
+_START_S_MAX = 0.25  # the first credit waits this long for all leaders, so that priorities hold
 
 
 @dataclass(slots=True, eq=False)
@@ -63,6 +66,8 @@ class ConsumeSession:
         *,
         router: PartitionRouter,
         settling: SettlementForwarder,
+        pool: DemandPool,
+        heartbeats: HeartbeatRelay,
         open_link: Callable[[int], LinkStream],
         topic: Topic,
         consumer: own.OpenConsumer,
@@ -72,18 +77,22 @@ class ConsumeSession:
     ) -> None:
         self._router = router
         self._settling = settling
+        self._heartbeats = heartbeats
         self._open_link = open_link
         self._topic = topic
         self._consumer = consumer
         self._stream = stream
-        self._is_new = not opened.HasField("session_id")
-        self._window = Window(
+        is_new = not opened.HasField("session_id")
+        self._window = CreditWindow(
             opened.window_records,
             opened.window_bytes or WINDOW_BYTES,
-            partitions=len(partitions),
-            may_hold=() if self._is_new else partitions,
+            send=self._send_credit,
+            may_hold=() if is_new else partitions,
         )
-        arrived = () if self._is_new else opened.last_lease_ids
+        self._credit = CreditAllocator(
+            self._window, pool, consumer, partitions, announce=self._announce_spare_credit
+        )
+        arrived = () if is_new else opened.last_lease_ids
         last_lease_ids = {last.partition: last.lease_id for last in arrived}
         self._partitions = {
             partition: ServedPartition(
@@ -93,12 +102,12 @@ class ConsumeSession:
         }
         self._links: dict[int, NodeLink] = {}  # by node id
         self._settles: dict[int, pb.Settle] = {}  # without an answer, numbered
+        self._link_acks: dict[int, SettlementPlan] = {}  # those of them that went over links
         self._last_settle = 0
         self._answered = asyncio.Event()  # some settlements, or a partition for the first time
         self._was_heard = False
         self._is_closing = False
         self._is_over = False
-        self._room_timer: asyncio.TimerHandle | None = None
         self._tasks = TaskGroup("consume")
 
     async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
@@ -113,12 +122,12 @@ class ConsumeSession:
             tasks.start(self._stream.break_silence(), name="heartbeat")
             for served in self._partitions.values():
                 self._place(served)
+            tasks.start(self._start_credit(), name="start")
             try:
                 await self._stream.write_all()
             finally:
                 self._is_over = True
-                if self._room_timer is not None:
-                    self._room_timer.cancel()
+                self._credit.stop()
                 tasks.cancel()
 
     # --- the consumer ----------------------------------------------------------------------------
@@ -142,19 +151,16 @@ class ConsumeSession:
                 settle = request.settle
                 while len(self._settles) >= SETTLES_MAX or self._must_wait(settle):
                     await self._answer()
-                self._last_settle += 1
-                self._settles[self._last_settle] = settle
-                self._tasks.start(self._settle(self._last_settle, settle), name="settle")
+                self._settle(settle)
+                await self._stream.room_for_answers()
             case "set_window":
                 self._window.records = checked_window(request.set_window.window_records)
                 if request.set_window.window_bytes:
                     self._window.size = request.set_window.window_bytes
-                self._share()
+                self._credit.rebalance()
             case "pause" | "resume" as command:
-                for partition in getattr(request, command).partitions or self._partitions:
-                    if partition in self._partitions:
-                        self._window.pause(partition, command == "pause")
-                self._share()
+                named = getattr(request, command).partitions or self._partitions
+                self._credit.pause(self._partitions.keys() & named, command == "pause")
             case "commit":
                 text = "a subscription of kind QUEUE has no positions: settle its records"
                 result = pb.CommitResult(
@@ -179,28 +185,55 @@ class ConsumeSession:
             _lease(one) in whole for before in self._settles.values() for one in before.settlements
         )
 
-    async def _settle(self, number: int, settle: pb.Settle) -> None:
-        try:
-            results = await self._settling.settle(
-                self._topic,
-                self._consumer.subscription_id,
-                settle.settlements,
-                Deadline(_SETTLE_S_MAX),
+    def _settle(self, settle: pb.Settle) -> None:
+        """Sends acknowledgements over the links, where they can carry credit, and forwards other
+        settlements. Raises RequestRefused if any is malformed."""
+        plan = self._settling.plan(self._topic, self._consumer.subscription_id, settle.settlements)
+        number = self._last_settle = self._last_settle + 1
+        self._settles[number] = settle
+        attached = self._window.credits
+        if not all(one.HasField("ack") for one in settle.settlements) or not all(
+            len(rounds) == 1 and partition in attached and attached[partition].state.is_pooled
+            for partition, rounds in plan.rounds.items()
+        ):
+            self._tasks.start(self._forward(number, plan), name="settle")
+            return
+        self._link_acks[number] = plan
+        for partition, (asked,) in plan.rounds.items():
+            ack = own.LinkAck(
+                partition=partition,
+                number=number,
+                request=asked.request,
+                renews_credit=self._credit.renew(partition),
             )
-            self._stream.say(settled=pb.Settled(settle_id=settle.settle_id, results=results))
-            await self._stream.room_for_answers()
-        except RequestRefused as refused:
-            # Malformed: the consumer can not know which records it is about.
-            self._stream.refuse(refused)
-        finally:
-            del self._settles[number]
-            self._answered.set()
+            self._link_of(partition).send(ack=ack)
+
+    async def _forward(self, number: int, plan: SettlementPlan) -> None:
+        await self._settling.forward(self._topic, plan, Deadline(_SETTLE_S_MAX))
+        self._settled(number, plan)
+
+    def _repeat_acks(self, numbers: list[int]) -> None:
+        """Forwards acknowledgements that a link has not answered. Repeating one is harmless."""
+        for number in numbers:
+            self._tasks.start(self._forward(number, self._link_acks.pop(number)), name="settle")
+
+    def _acked(self, result: own.LinkAckResult) -> None:
+        if (plan := self._link_acks.get(result.number)) is not None:
+            plan.record(result.partition, result.outcomes)
+            if not plan.rounds:
+                self._settled(result.number, self._link_acks.pop(result.number))
+
+    def _settled(self, number: int, plan: SettlementPlan) -> None:
+        settle_id = self._settles.pop(number).settle_id
+        self._stream.say(settled=pb.Settled(settle_id=settle_id, results=plan.results))
+        self._answered.set()
 
     async def _close(self) -> None:
         """What the consumer holds goes to others at once. A partition without a leader gives it
         back when the session has been silent for its timeout."""
         self._stream.close()
         self._is_closing = True
+        self._credit.stop()
         # What it settled before counts. And a session that is just being opened somewhere would
         # stay there, and keep records from others.
         with suppress(TimeoutError):
@@ -226,13 +259,32 @@ class ConsumeSession:
     async def _keep_alive(self) -> None:
         """Signs of life are the consumer's own: none is made here."""
         while True:
+            sent_before = self._last_settle
             await asyncio.sleep(_ALIVE_S)
+            self._repeat_acks([number for number in self._link_acks if number <= sent_before])
             if self._was_heard:
                 self._was_heard = False
                 for link in self._links.values():
                     link.send(alive=own.ConsumerAlive())
+                self._relay_heartbeat()
+
+    def _relay_heartbeat(self) -> None:
+        consumer, router = self._consumer, self._router
+        for served in self._partitions.values():
+            group_id = served.group_id
+            is_linked = served.is_answered and served.leadership == router.leadership(group_id)
+            if not (is_linked and router.reaches_leader(group_id)):
+                self._heartbeats.send(group_id, consumer.subscription_id, consumer.session_id)
 
     # --- the leaders -----------------------------------------------------------------------------
+
+    async def _start_credit(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_START_S_MAX):
+                while any(map(_is_attaching, self._partitions.values())):
+                    await self._answer()
+        if not self._is_closing:
+            self._credit.start()
 
     def _place(self, served: ServedPartition) -> None:
         self._tasks.start(self._attach(served), name=f"attach {served.partition}")
@@ -252,12 +304,11 @@ class ConsumeSession:
                 self._tell_trouble(served, refused)
             if loop.time() - lost_at >= _LOST_S_MAX:
                 self._window.forget(served.partition)
-                self._share()
+                self._credit.rebalance()
         if self._is_closing:
             return  # it would open the session again
         served.leadership, served.is_answered = leadership, False
         comes_back, served.was_attached = served.was_attached, True
-        self._window.attached(served.partition, holds_none=self._is_new and not comes_back)
         self._link(leadership[0]).send(
             attach=own.AttachPartition(
                 partition=served.partition,
@@ -266,7 +317,6 @@ class ConsumeSession:
                 comes_back=comes_back,
             )
         )
-        self._share()
 
     def _link(self, node_id: int) -> NodeLink:
         link = self._links.get(node_id)
@@ -281,17 +331,19 @@ class ConsumeSession:
     def _link_ended(self, link: NodeLink) -> None:
         if self._is_over:
             return
-        if self._links.get(link.node_id) is link:
-            del self._links[link.node_id]
         for served in self._partitions.values():
             if served.leadership is not None and served.leadership[0] == link.node_id:
                 self._lost(served)
+        if self._links.get(link.node_id) is link:
+            del self._links[link.node_id]
 
     def _lost(self, served: ServedPartition) -> None:
         """Its leader is gone, or leads no more."""
         served.leadership = None
         self._answered.set()
-        self._window.lost(served.partition)
+        self._credit.leader_lost(served.partition)
+        acks = self._link_acks.items()
+        self._repeat_acks([number for number, plan in acks if served.partition in plan.rounds])
         self._tasks.start(self._attach_again(served), name=f"pause {served.partition}")
 
     async def _attach_again(self, served: ServedPartition) -> None:
@@ -316,8 +368,9 @@ class ConsumeSession:
                 await self._stream.room()
             case "state":
                 self._tell_well(served)
-                self._window.told(event)
-                self._share()
+                self._credit.update(event)
+            case "ack_result":
+                self._acked(event)
             case "record_skipped":
                 self._stream.say(record_skipped=event)
             case "detached":
@@ -333,32 +386,17 @@ class ConsumeSession:
             self._tell_trouble(served, why)
         self._lost(served)
 
-    def _share(self, *, of_all: bool = False) -> None:
-        """Tell the leaders what they may give now."""
-        for allowance in self._window.allowances(of_all=of_all):
-            served = self._partitions[allowance.partition]
-            assert served.leadership is not None, f"an allowance for {served}"
-            self._links[served.leadership[0]].send(
-                allow=own.Allow(
-                    partition=allowance.partition,
-                    records=allowance.records,
-                    bytes=allowance.size,
-                    number=allowance.number,
-                )
-            )
-        if self._window.is_held_back and not self._is_over:
-            if self._room_timer is None:
-                loop = asyncio.get_running_loop()
-                self._room_timer = loop.call_later(_ROOM_HELD_BACK_S, self._share_all)
-        elif self._room_timer is not None:
-            self._room_timer.cancel()
-            self._room_timer = None
+    def _link_of(self, partition: int) -> NodeLink:
+        leadership = self._partitions[partition].leadership
+        assert leadership is not None, f"partition {partition} is not attached"
+        return self._links[leadership[0]]
 
-    def _share_all(self) -> None:
-        """Else who works on as many records as its window has would wait for the next one until a
-        good part of them is done."""
-        self._room_timer = None
-        self._share(of_all=True)
+    def _send_credit(self, allow: own.Allow) -> None:
+        self._link_of(allow.partition).send(allow=allow)
+
+    def _announce_spare_credit(self, partitions: frozenset[int]) -> None:
+        for link in self._links.values():
+            link.send(spare_credit=own.SpareCredit(partitions=partitions))
 
     def _tell_trouble(self, served: ServedPartition, why: RequestRefused) -> None:
         served.is_trouble_told = True

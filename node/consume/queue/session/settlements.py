@@ -62,6 +62,22 @@ class _Asked:
         return False
 
 
+@dataclass(slots=True)
+class SettlementPlan:
+    """Holds the results of a request, and the rounds that each partition has yet to answer."""
+
+    results: list[pb.SettlementResult]
+    rounds: dict[int, list[_Asked]]
+
+    def record(self, partition: int, outcomes: bytes) -> None:
+        """Takes the outcomes of the partition's next round."""
+        asked = self.rounds[partition].pop(0)
+        if not self.rounds[partition]:
+            del self.rounds[partition]
+        for place, outcome in zip(asked.in_order(), outcomes, strict=True):
+            self.results[place].outcome = outcome  # type: ignore[assignment]
+
+
 class SettlementForwarder:
     """Forwards settlements to the partition leader and retries after a leader change."""
 
@@ -69,7 +85,12 @@ class SettlementForwarder:
         self._router = router
         self._leading = leading
         self._settle = router.offer(
-            "queue.settle", own.SettleRequest, own.SettleResponse, self._settle_here, changes=True
+            "queue.settle",
+            own.SettleRequest,
+            own.SettleResponse,
+            self._settle_here,
+            changes=True,
+            relays=True,
         )
         self._close = router.offer(
             "queue.close_session",
@@ -77,6 +98,7 @@ class SettlementForwarder:
             own.CloseSessionResponse,
             self._close_here,
             changes=True,
+            relays=True,
         )
 
     async def settle(
@@ -88,6 +110,14 @@ class SettlementForwarder:
     ) -> list[pb.SettlementResult]:
         """One result for each range or receipt, in order; a settlement without any has one. Raises
         RequestRefused for what is malformed: then nothing was done."""
+        plan = self.plan(topic, subscription_id, settlements)
+        await self.forward(topic, plan, deadline)
+        return plan.results
+
+    def plan(
+        self, topic: Topic, subscription_id: str, settlements: Sequence[pb.Settlement]
+    ) -> SettlementPlan:
+        """Validates settlements and groups them by partition. Raises RequestRefused."""
         if not 1 <= len(settlements) <= SETTLEMENTS_MAX:
             raise bad_request(
                 "settlements", f"{len(settlements)} given, 1 to {SETTLEMENTS_MAX} are allowed"
@@ -113,25 +143,28 @@ class SettlementForwarder:
                     rounds.append(_Asked(partition, request))
                     rounds[-1].must_end_before(part)
                 _add(rounds[-1], part, name, results)
+        return SettlementPlan(results, by_partition)
 
-        async def ask(rounds: list[_Asked]) -> None:
-            group_id = topic.group_ids[rounds[0].partition]
-            for number, asked in enumerate(rounds):
+    async def forward(self, topic: Topic, plan: SettlementPlan, deadline: Deadline) -> None:
+        """Completes the plan's results with outcomes or errors."""
+
+        async def ask(partition: int) -> None:
+            group_id, rounds = topic.group_ids[partition], plan.rounds[partition]
+            while rounds:
+                request = rounds[0].request
                 try:
-                    answer = await self._router.ask(group_id, self._settle, asked.request, deadline)
+                    answer = await self._router.ask(group_id, self._settle, request, deadline)
                 except RequestRefused as refused:
-                    for place in (place for left in rounds[number:] for place in left.in_order()):
-                        results[place].error.CopyFrom(refused.error)
+                    for place in (place for left in rounds for place in left.in_order()):
+                        plan.results[place].error.CopyFrom(refused.error)
                     return
-                for place, outcome in zip(asked.in_order(), answer.outcomes, strict=True):
-                    results[place].outcome = outcome  # type: ignore[assignment]
+                plan.record(partition, answer.outcomes)
 
         await ask_all(
-            list(by_partition.values()),
+            list(plan.rounds),
             ask,
-            comes_last=lambda rounds: self._router.lacks_leader(topic, rounds[0].partition),
+            comes_last=lambda partition: self._router.lacks_leader(topic, partition),
         )
-        return results
 
     async def close_session(
         self,

@@ -1,0 +1,205 @@
+"""Matches the supply that leaders report with the consumers and long polls of one node."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+from node.v1 import consume_pb2 as pb
+
+# While priorities differ, one turn in this many goes to a lower one, so that none starves.
+LOW_PRIORITY_EVERY = 8
+# Credit stays at a partition for about this many acknowledgements while others have records too.
+_RENEWALS_PER_PARTITION = 8
+
+_GroupKey = tuple[int, frozenset[int]]  # consumer priority, partitions
+
+
+class Waiter(Protocol):
+    """Represents a consumer with room in its window, or a long poll."""
+
+    session_id: str
+    priority: int
+    partitions: frozenset[int]
+
+    def offer(self, partition: int, records: int, ways: int) -> int:
+        """Directs credit to records of a partition, which is one of `ways` equally urgent ones.
+
+        Returns for how many records it does so. It may call no method of the pool that dispatches.
+        """
+
+
+@dataclass(slots=True)
+class _PartitionSupply:
+    """Holds a report, and how many of its records no credit has been sent for."""
+
+    partition: int
+    records: int
+    priority: int
+    consumer_priority_min: int
+    session_id: str
+    unclaimed: int
+    served_in_turn: int
+
+    def is_for(self, waiter: Waiter) -> bool:
+        return (
+            self.partition in waiter.partitions
+            and waiter.priority >= self.consumer_priority_min
+            and self.session_id in ("", waiter.session_id)
+        )
+
+
+class DemandPool:
+    """Pools the demand for one subscription on one node.
+
+    Each reported record is offered to one waiter: higher priorities first, then the one that has
+    waited longest. Reports are only hints. The windows bound what is leased, so a stale report
+    costs no more than a wasted move of credit. After `on_claim` the owner must soon call
+    `expire_claims`, since a waiter may vanish before its credit arrives.
+    """
+
+    def __init__(self, on_claim: Callable[[], None]) -> None:
+        self.reporting: set[int] = set()  # partitions whose leaders send reports
+        self._on_claim = on_claim
+        self._supplies: dict[int, _PartitionSupply] = {}  # only partitions with records
+        # Grouping keeps waiters for other partitions out of the search.
+        self._groups: dict[_GroupKey, OrderedDict[Waiter, None]] = {}
+        self._keys: dict[Waiter, _GroupKey] = {}
+        self._by_session: dict[str, dict[Waiter, None]] = {}
+        # Waiters whose whole credit is at partitions with records. They return when that changes.
+        self._committed: dict[Waiter, None] = {}
+        self._turn = self._urgent_turns = self._joined = 0
+
+    def next_position(self) -> int:
+        """Returns consecutive numbers, by which consumers spread idle credit over partitions."""
+        self._joined += 1
+        return self._joined - 1
+
+    # --- supply ----------------------------------------------------------------------------------
+
+    def report(self, report: pb.SupplyReport) -> None:
+        self.reporting.add(report.partition)
+        before = self._supplies.pop(report.partition, None)
+        if report.records:
+            self._supplies[report.partition] = _PartitionSupply(
+                report.partition,
+                report.records,
+                report.priority,
+                report.consumer_priority_min,
+                report.session_id,
+                unclaimed=report.records,
+                served_in_turn=before.served_in_turn if before else self._turn,
+            )
+        for waiter in list(self._committed):
+            self._enqueue(waiter)
+        self._dispatch()
+
+    def leader_lost(self, partition: int) -> None:
+        self.report(pb.SupplyReport(partition=partition))
+        self.reporting.discard(partition)
+
+    def has_supply(self, partition: int, waiter: Waiter) -> bool:
+        supply = self._supplies.get(partition)
+        return supply is not None and supply.is_for(waiter)
+
+    def release_claim(self, partition: int, records: int) -> None:
+        """Offers records again for which a waiter could not provide credit after all."""
+        if (supply := self._supplies.get(partition)) is not None:
+            supply.unclaimed = min(supply.records, supply.unclaimed + records)
+            self._dispatch()
+
+    def expire_claims(self) -> None:
+        for supply in self._supplies.values():
+            supply.unclaimed = supply.records
+        self._dispatch()
+
+    # --- demand ----------------------------------------------------------------------------------
+
+    def add(self, waiter: Waiter) -> None:
+        """Queues the waiter, or lets it keep its place, and offers unclaimed records."""
+        self._enqueue(waiter)
+        self._dispatch()
+
+    def remove(self, waiter: Waiter) -> None:
+        self._committed.pop(waiter, None)
+        if (key := self._keys.pop(waiter, None)) is None:
+            return
+        del self._groups[key][waiter]
+        if not self._groups[key]:
+            del self._groups[key]
+        del self._by_session[waiter.session_id][waiter]
+        if not self._by_session[waiter.session_id]:
+            del self._by_session[waiter.session_id]
+
+    def renew(self, waiter: Waiter, partition: int, *, held: int, window: int) -> bool:
+        """Returns whether credit freed at a partition stays there, which counts as its turn.
+
+        It moves if another partition is more urgent or has waited too long, or if the `held`
+        records are more than this partition's share of the `window`.
+        """
+        own = self._supplies.get(partition)
+        rivals = [one for one in self._supplies.values() if one is not own and one.is_for(waiter)]
+        if own is None:
+            return not any(rival.unclaimed for rival in rivals)
+        if rivals:
+            equals = [rival for rival in rivals if rival.priority == own.priority]
+            overdue = self._turn - _RENEWALS_PER_PARTITION * len(equals)
+            if (
+                any(rival.priority > own.priority for rival in rivals)
+                or any(rival.served_in_turn <= overdue for rival in equals)
+                or held > -(-window // (len(equals) + 1))
+            ):
+                return False
+            if len(equals) < len(rivals):
+                if self._urgent_turns >= LOW_PRIORITY_EVERY - 1:
+                    return False
+                self._urgent_turns += 1
+        own.served_in_turn = self._turn = self._turn + 1
+        return True
+
+    def _enqueue(self, waiter: Waiter) -> None:
+        key = waiter.priority, waiter.partitions
+        if self._keys.get(waiter) != key:
+            self.remove(waiter)
+            self._keys[waiter] = key
+            self._groups.setdefault(key, OrderedDict())[waiter] = None
+            self._by_session.setdefault(waiter.session_id, {})[waiter] = None
+
+    def _dispatch(self) -> None:
+        if not self._supplies:
+            return
+        for supply in self._supplies.values():
+            for waiter in list(self._by_session.get(supply.session_id, ())):
+                while waiter in self._keys and self._offer(waiter, among=1):
+                    pass
+        for key in sorted(self._groups, key=lambda key: -key[0]):
+            group, turn = self._groups[key], self._turn
+            while group and self._offer(next(iter(group)), among=len(group)):
+                pass
+            if group and turn != self._turn:  # groups of one priority take turns at being first
+                self._groups[key] = self._groups.pop(key)
+
+    def _offer(self, waiter: Waiter, *, among: int) -> bool:
+        """Offers the waiter its share of the best supply. Returns False if there is none."""
+        supplies = [one for one in self._supplies.values() if one.unclaimed and one.is_for(waiter)]
+        if not supplies:
+            return False
+        top = max(supply.priority for supply in supplies)
+        lower = [supply for supply in supplies if supply.priority < top]
+        serves_lower = bool(lower) and self._urgent_turns >= LOW_PRIORITY_EVERY - 1
+        choices = lower if serves_lower else [one for one in supplies if one.priority == top]
+        supply = min(choices, key=lambda one: one.served_in_turn)
+        self._groups[self._keys[waiter]].move_to_end(waiter)
+        share = min(supply.unclaimed, -(-supply.records // among))
+        ways = LOW_PRIORITY_EVERY if serves_lower else len(choices)
+        if claimed := waiter.offer(supply.partition, share, ways):
+            supply.unclaimed = max(0, supply.unclaimed - claimed)
+            supply.served_in_turn = self._turn = self._turn + 1
+            self._urgent_turns = 0 if serves_lower else self._urgent_turns + bool(lower)
+            self._on_claim()
+        else:
+            self.remove(waiter)
+            self._committed[waiter] = None
+        return True
