@@ -88,6 +88,8 @@ def drain(seed: int, records: int, size: int) -> None:
         pool, records, size, len(leaders), lambda a: leaders[a.partition].to.append(a)
     )
     for step in range(100_000):
+        if step % 1_000 == 999:
+            pool.expire_claims()
         leader = random.choice(leaders)
         match random.randrange(5):
             case 0 if leader.to:

@@ -356,8 +356,10 @@ async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CLASSIFY_S):
                 await supply.next_update()
-                if supply.current.is_partial:
+                while supply.current.is_partial and not leader.has_ended:
                     await supply.next_update()
+                    if supply.current.records:
+                        break
 
 
 async def _await_grants(consumer: AttachedConsumer, changed: asyncio.Event) -> None:

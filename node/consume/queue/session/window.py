@@ -126,7 +126,7 @@ class CreditWindow:
         if records <= 0 or credit.is_recalling:
             return 0
         credit.is_recalling = True
-        size = credit.unused_size * records // credit.unused_records
+        size = -(-credit.unused_size * records // credit.unused_records)
         self._send_totals(credit, credit.records - records, credit.size - size)
         return records
 
