@@ -8,6 +8,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from node.consume.queue.leader.consumer_table import ConsumerTable
+from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.consume.queue.scheduling.budget import WorkBudget
@@ -41,7 +43,8 @@ class ScheduledQueue:
 
     def change_leader(self) -> None:
         self.reader = BatchReader(self.node.store, WorkBudget(), BatchCache())
-        self.scheduler = LeaseScheduler(self.queue, self.reader, self.settings)
+        isolation = SuspectIsolation(self.queue, ConsumerTable(self.queue))
+        self.scheduler = LeaseScheduler(self.queue, self.reader, self.settings, isolation)
 
     def stamp(self) -> Stamp:
         return Stamp(self.now_ms, self.now_ms)

@@ -51,6 +51,16 @@ class ConsumerTable:
     def get(self, session_id: str) -> AttachedConsumer | None:
         return self._by_id.get(session_id)
 
+    @property
+    def has_pooled(self) -> bool:
+        return any(is_pooled for _, is_pooled in self._groups)
+
+    def unpooled(self) -> Iterator[AttachedConsumer]:
+        """Yields the pulls, and the consumers on nodes of earlier releases."""
+        for (_, is_pooled), group in self._groups.items():
+            if not is_pooled:
+                yield from group.members
+
     def add(self, consumer: AttachedConsumer) -> None:
         self._by_id[consumer.session.session_id] = consumer
         self.opening[consumer] = None
@@ -156,7 +166,8 @@ class ConsumerTable:
         for consumer in changed:
             if consumer.number:
                 group = self._groups[consumer.taken, consumer.is_pooled]
-                consumer.set_backlog(group.has_backlog and not consumer.is_standby)
+                has_backlog = group.has_backlog or consumer.awaits_suspect
+                consumer.set_backlog(has_backlog and not consumer.is_standby)
 
     def _credit_changed(self, consumer: AttachedConsumer) -> None:
         self._changed[consumer] = None

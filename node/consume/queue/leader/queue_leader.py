@@ -18,6 +18,7 @@ from typing import Any
 from cluster.api import RandomSource
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.consume.queue.leader.consumer_table import ConsumerTable
+from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.leader.retry_times import with_due_times
 from node.consume.queue.leader.settle_calls import SettleCall, SettleCalls
 from node.consume.queue.leader.supply import SupplyReporter
@@ -69,8 +70,9 @@ class QueueLeader:
         self._gave_up = gave_up
         self._damaged = damaged
         self._damage: StorageError | None = None  # what the last turn came upon
-        self._scheduler = LeaseScheduler(queue, reader, settings())
         self._consumers = ConsumerTable(queue)
+        self._isolation = SuspectIsolation(queue, self._consumers)
+        self._scheduler = LeaseScheduler(queue, reader, settings(), self._isolation)
         self.supply = SupplyReporter(self._consumers)
         self._renewing: dict[SettleCall, AttachedConsumer] = {}
         self._affected: list[str] = []  # sessions that may lose records in the turn under way
@@ -152,6 +154,8 @@ class QueueLeader:
             if 0 < timeout_ms < self._silent_ms[number] and number not in self._closing:
                 self._closing[number] = session.timeout_ms > 0
                 self.wake()
+        if self._isolation.is_active:
+            self.wake()
         selector = self._consumers.selector
         is_holding_back = selector.priority_min > 0 and self.has_records
         if self.supply.is_stalled(elapsed_ms, is_holding_back=is_holding_back):
@@ -218,6 +222,7 @@ class QueueLeader:
                 consumer.give(lease_id)
         self._consumers.opening.pop(consumer, None)
         consumer.attached(number, self.queue.held_by[number], self._held_bytes(consumer, number))
+        self._isolation.attach(consumer)
         self._scheduler.reoffer_oversized()
 
     def _held_bytes(self, consumer: AttachedConsumer, number: int) -> int:
@@ -303,7 +308,7 @@ class QueueLeader:
     @property
     def is_caught_up(self) -> bool:
         """No record waits to be leased, unless for its time."""
-        return self._scheduler.is_caught_up
+        return self._scheduler.is_caught_up and not self._isolation.is_active
 
     @property
     def has_records(self) -> bool:
@@ -462,7 +467,9 @@ class QueueLeader:
             self._damaged(plan.damage)
         if plan.has_more_work:
             self.wake()
-        supply = self._scheduler.supply
+        supply, suspects = self._scheduler.supply, self._scheduler.ready_suspects
+        if suspects and not supply.records and not consumers.has_pooled:
+            supply = supply._replace(records=suspects)  # wakes long polls
         self.supply.update(supply)
         has_supply = supply.records > 0 or supply.is_partial
         consumers.notify_backlog(has_supply, self._scheduler.has_oversized_for)

@@ -66,6 +66,8 @@ class AttachedConsumer:
             backlog=_IDLE if self.is_pooled else _MORE_COMES,
         )
         self._is_state_due = False
+        self.awaits_suspect = False
+        self._isolation_count = self._confirmed_isolation = 0
         # Renewed credit is valid from the entry that carries the acknowledgement until it applies.
         self._renewal_index = self._renewed_records = self._renewed_bytes = 0
         self._changed = changed
@@ -73,7 +75,8 @@ class AttachedConsumer:
 
     @property
     def is_active(self) -> bool:
-        return bool(self.number) and not self.is_standby and self.detached is None
+        is_draining = self._state.isolation > self._confirmed_isolation
+        return bool(self.number) and not (self.is_standby or is_draining) and self.detached is None
 
     @property
     def is_congested(self) -> bool:
@@ -111,6 +114,7 @@ class AttachedConsumer:
         state = self._state
         is_recall = allow.records < state.allowed_records or allow.bytes < state.allowed_bytes
         state.allow_number = allow.number
+        self._confirmed_isolation = allow.isolation
         state.allowed_records = max(allow.records, state.given_records)
         state.allowed_bytes = max(allow.bytes, state.given_bytes)
         if is_recall or not self._unused()[0]:
@@ -185,6 +189,24 @@ class AttachedConsumer:
         self._renewal_index = self._renewed_records = self._renewed_bytes = 0
         if is_unspent:
             self.credit_changed(self)
+
+    # --- suspects --------------------------------------------------------------------------------
+
+    def begin_isolation(self) -> None:
+        """Asks for a window of one record. The consumer is inactive until its node confirms."""
+        self._state.isolation = self._isolation_count = self._isolation_count + 1
+        self._report()
+        self.credit_changed(self)
+
+    def end_isolation(self) -> None:
+        self._state.isolation, self.awaits_suspect = 0, False
+        self._report()
+        self.credit_changed(self)
+
+    def await_suspect(self, is_ready: bool) -> None:
+        """Records whether a suspect is ready, which counts as backlog for this consumer alone."""
+        self.awaits_suspect = is_ready and self.is_active
+        self.credit_changed(self)
 
     # --- outgoing messages -----------------------------------------------------------------------
 

@@ -35,6 +35,7 @@ class BacklogIndex:
         self._withdrawals = queue.withdrawals
         self._next_id = queue.next_id
         self.ready = ReadyRows()
+        self.suspects = ReadyRows()  # also ready, but only for isolated consumers
         self.classifier = Classifier(queue, reader, settings)
         self.delay = DelayPolicy(queue, reader, self.mark_changed)
         self.expiry = ExpiryPolicy(queue, reader.budget, self._stale.setdefault)
@@ -116,8 +117,9 @@ class BacklogIndex:
         row = self._queue.waiting.get(row_id)
         if row is None:
             self.ready.remove(row_id)
+            self.suspects.remove(row_id)
             return
         bits = row.bits
         for policy in self._policies:
             bits &= policy.eligible(row_id, row)
-        self.ready.put(row_id, row, bits)
+        (self.suspects if row.history.is_suspect else self.ready).put(row_id, row, bits)

@@ -79,9 +79,9 @@ class ConsumerSelector:
         """Moves on to the next consumer, of any priority, until the next grant."""
         self._skipped += 1
 
-    def charge(self, index: int, records: int, size: int) -> None:
-        """Charges the current consumer for a grant in the entry at `index`."""
-        consumer, self._skipped = self.current, 0
+    def charge(self, consumer: AttachedConsumer, index: int, records: int, size: int) -> None:
+        """Charges a consumer for a grant in the entry at `index`."""
+        self._skipped = 0
         self.granted_records += records
         self.in_flight[consumer] = None
         self._ranks[consumer.priority].move_to_end(consumer)

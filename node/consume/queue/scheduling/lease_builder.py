@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.batch_sizes import LOOKED_BYTES_MAX, BatchSizes
 from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.partition.offset_bits import first_bit, lowest, run_bits, runs
@@ -48,19 +49,19 @@ class LeaseBuilder:
     def is_open(self) -> bool:
         return self.capacity > 0 and bool(self.consumers) and not self.is_full
 
-    def records_max(self, batch_bytes: int, batch_records: int) -> int:
-        """Returns how many records of such a batch the current consumer may receive."""
-        consumer = self.consumers.current
+    def records_max(self, consumer: AttachedConsumer, batch_bytes: int, batch_records: int) -> int:
+        """Returns how many records of such a batch the consumer may receive."""
         by_bytes = max(1, consumer.bytes_left * batch_records // max(1, batch_bytes))
         return min(consumer.records_left, self.capacity, self._share, by_bytes)
 
     def lease_range(self, first: int, count: int, size_bytes: int) -> None:
         """Leases records at the cursor that are known to fit."""
-        self.granted += (*self._charge(count, size_bytes), 0, first, count)
+        self.granted += (*self._charge(self.consumers.current, count, size_bytes), 0, first, count)
 
     def lease_new(self, stored: RecordRow, first: int) -> int:
         """Leases records at the cursor. Returns their number, or 0 if the first is too large."""
-        bits, size_bytes = self._fit(stored, first, run_bits(0, stored.next_offset - first))
+        offered = run_bits(0, stored.next_offset - first)
+        bits, size_bytes = self._fit(self.consumers.current, stored, first, offered)
         if bits:
             self.lease_range(first, bits.bit_length(), size_bytes)
         return bits.bit_length()
@@ -70,18 +71,24 @@ class LeaseBuilder:
 
         Returns the leased bits, or 0 if the first record is too large for all consumers.
         """
+        for _ in range(len(self.consumers)):
+            if bits := self.lease_to(self.consumers.current, stored, row_id, row, offered):
+                return bits
+            self.consumers.current.skip(row.base_offset + first_bit(offered))
+            self.consumers.skip()
+        self.count += 1
+        return 0
+
+    def lease_to(
+        self, consumer: AttachedConsumer, stored: RecordRow, row_id: int, row: Waiting, offered: int
+    ) -> int:
+        """Leases as many of the lowest offered bits as the consumer can take, and returns them."""
         first = row.base_offset + first_bit(offered)
         offered &= run_bits(0, stored.next_offset - row.base_offset)
-        for _ in range(len(self.consumers)):
-            bits, size_bytes = self._fit(stored, row.base_offset, offered)
-            if bits:
-                break
-            self.consumers.current.skip(first)
-            self.consumers.skip()
-        else:
-            self.count += 1
+        bits, size_bytes = self._fit(consumer, stored, row.base_offset, offered)
+        if not bits:
             return 0
-        session, lease_ms = self._charge(bits.bit_count(), size_bytes)
+        session, lease_ms = self._charge(consumer, bits.bit_count(), size_bytes)
         count = row.base_offset + bits.bit_length() - first
         # Ranges are cheaper, but are applied before selections and must not overtake them.
         if not self.selected and within(row, first, count) == bits:
@@ -90,11 +97,13 @@ class LeaseBuilder:
             self.selected.append(Selection(session, lease_ms, row_id, bits))
         return bits
 
-    def _fit(self, stored: RecordRow, base_offset: int, bits: int) -> tuple[int, int]:
-        """Returns the lowest bits that the current consumer can receive, and their size."""
-        taken = self.consumers.current.taken
+    def _fit(
+        self, consumer: AttachedConsumer, stored: RecordRow, base_offset: int, bits: int
+    ) -> tuple[int, int]:
+        """Returns the lowest bits that the consumer can receive, and their size."""
+        taken = consumer.taken
         batch_bytes = self._sizes.whole(stored, taken)
-        count = self.records_max(batch_bytes, stored.record_count)
+        count = self.records_max(consumer, batch_bytes, stored.record_count)
         if self._sizes.fits_whole(stored, taken):
             bits = lowest(bits, count)
         else:
@@ -103,10 +112,9 @@ class LeaseBuilder:
             bits = run_bits(first - base_offset, count)
         return bits, bits.bit_count() * batch_bytes // stored.record_count
 
-    def _charge(self, records: int, size_bytes: int) -> tuple[int, int]:
+    def _charge(self, consumer: AttachedConsumer, records: int, size_bytes: int) -> tuple[int, int]:
         """Returns the session number and the lease time of the consumer that was charged."""
-        consumer = self.consumers.current
-        self.consumers.charge(self._index, records, size_bytes)
+        self.consumers.charge(consumer, self._index, records, size_bytes)
         self.capacity -= records
         self.count += 1
         session = consumer.session

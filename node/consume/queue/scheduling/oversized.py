@@ -50,6 +50,9 @@ class OversizedRecords:
         self._withheld.setdefault(limits, OrderedDict())[row_id, place] = None
         self._withheld_bits[row_id] = self._withheld_bits.get(row_id, 0) | 1 << place
 
+    def has_exceeded(self, row_id: int, place: int, taken: Taken) -> bool:
+        return taken in self._exceeded.get(row_id, {}).get(place, ())
+
     def has_any_for(self, taken: Taken) -> bool:
         return any(taken not in limits for limits in self._withheld)
 

@@ -25,11 +25,12 @@ class ProposedAppend:
         """Leases records from `position` on, and returns the position after them."""
         end = base_offset + self.record_count
         while self.is_plain and position < end and leases.is_open:
-            taken = leases.consumers.current.taken
+            consumer = leases.consumers.current
+            taken = consumer.taken
             size = self.size_bytes if taken.accepts_zstd else self.decompressed_bytes
             if size is None or not fits_whole(size, self.record_count, taken):
                 break
-            count = min(end - position, leases.records_max(size, self.record_count))
+            count = min(end - position, leases.records_max(consumer, size, self.record_count))
             leases.lease_range(position, count, count * size // self.record_count)
             position += count
         return position

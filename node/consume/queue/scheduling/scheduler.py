@@ -20,6 +20,7 @@ from node.consume.queue.scheduling.classification import needs_classification
 from node.consume.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.consume.queue.scheduling.lease_builder import LeaseBuilder
 from node.consume.queue.scheduling.pending_appends import PendingAppends, ProposedAppend
+from node.consume.queue.scheduling.suspects import IsolatedConsumers, SuspectPolicy
 from node.metadata.subscription_settings import EXPIRY_VERSION, QueueSettings
 from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
 from node.partition.offset_bits import first_bit, lowest
@@ -54,7 +55,13 @@ class LeaseScheduler:
     what further credit could have leased in the last turn.
     """
 
-    def __init__(self, queue: Queue, reader: BatchReader, settings: QueueSettings) -> None:
+    def __init__(
+        self,
+        queue: Queue,
+        reader: BatchReader,
+        settings: QueueSettings,
+        isolation: IsolatedConsumers,
+    ) -> None:
         self.supply = Supply()
         self.sizes = BatchSizes(reader.store)
         self._queue = queue
@@ -62,6 +69,7 @@ class LeaseScheduler:
         self._store = reader.store
         self._epoch = queue.seeks, reader.store.machine.machine_version
         self._backlog = BacklogIndex(queue, reader, settings)
+        self._suspects = SuspectPolicy(queue, reader, isolation)
         self._appends = PendingAppends()
         self._plan = TurnPlan()
 
@@ -85,12 +93,18 @@ class LeaseScheduler:
         backlog = self._backlog
         return bool(
             backlog.ready
+            or backlog.suspects
             or backlog.oversized
             or backlog.has_work
             or self._plan.is_partial
             or self._plan.plain_records
             or (self._queue.cursor < self._store.machine.next_offset and self._can_classify())
         )
+
+    @property
+    def ready_suspects(self) -> int:
+        """How many suspects wait only for an isolated consumer. `supply` leaves them out."""
+        return max(0, min(self._backlog.suspects.records, self._plan.capacity))
 
     def has_oversized_for(self, taken: Taken) -> bool:
         """Returns whether a record that was too large for others may fit these limits."""
@@ -195,14 +209,18 @@ class LeaseScheduler:
         end = self._store.machine.next_offset
         if backlog.expiry.has_expired_rows:
             plan.dropped = tuple(backlog.expiry.rows_to_drop(self._droppable_records(settings)))
+        # A single active consumer expects its predecessor's records before newer ones.
+        if self._suspects.begin_turn(backlog, now_ms) or settings.single_active_consumer:
+            self._lease_suspects(leases, now_ms)
         self._lease_ready(leases)
         self._promote(now_ms)
         position = queue.cursor
         if position < end:
             plan.has_more_work |= not backlog.classifier.scan_ahead() and bool(queue.sessions)
             position = self._advance_cursor(leases, now_ms)
+        self._lease_suspects(leases, now_ms)
         plan.has_more_work |= leases.is_full or bool(plan.dropped)
-        is_drained = not (backlog.ready or plan.sorted or backlog.key_order)
+        is_drained = not (backlog.ready or backlog.suspects or plan.sorted or backlog.key_order)
         if position == end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
             plan.ahead = self._appends.lease_ahead(leases, queue.cursor, end)
 
@@ -212,6 +230,10 @@ class LeaseScheduler:
         if self._store.machine.machine_version < EXPIRY_VERSION:
             return 0
         return DEAD_LETTERS_MAX - self._queue.dead_letter_records
+
+    def _lease_suspects(self, leases: LeaseBuilder, now_ms: int) -> None:
+        for row_id in self._suspects.lease(self._backlog, leases, now_ms):
+            self._plan.leased_rows[row_id] = None
 
     def _lease_ready(self, leases: LeaseBuilder) -> None:
         backlog, ready, stored = self._backlog, self._backlog.ready, None

@@ -101,6 +101,7 @@ class CreditAllocator:
         for partition in window.credits if window.free_records < 0 else self._paused:
             if (credit := window.credits.get(partition)) is not None:
                 window.recall(partition, credit.unused_records)
+        window.confirm_isolation()
         if self._promised:
             self._keep_promises()
         if window.has_room:

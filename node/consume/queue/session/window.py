@@ -27,6 +27,7 @@ class PartitionCredit:
     is_recalling: bool = False
     unused_records: int = 0
     unused_size: int = 0
+    confirmed_isolation: int = 0
 
     def set_totals(self, records: int, size: int) -> None:
         self.records, self.size = records, size
@@ -53,6 +54,7 @@ class CreditWindow:
         self.size = size
         self.credits: dict[int, PartitionCredit] = {}
         self._send = send
+        self._isolations = 0  # leaders that have reduced the window to one record
         self._may_hold = set(may_hold)
         self._lost: dict[int, PartitionCredit] = {}
         self._held_records = self._held_size = self._unused_records = self._unused_size = 0
@@ -60,7 +62,8 @@ class CreditWindow:
     @property
     def free_records(self) -> int:
         """Returns the credit that no leader has. It is negative after the window has shrunk."""
-        records = self.records - self._held_records - self._unused_records
+        limit = min(1, self.records) if self._isolations else self.records
+        records = limit - self._held_records - self._unused_records
         has_bytes = self.size > self._held_size + self._unused_size
         return records if has_bytes and not self._may_hold else min(records, 0)
 
@@ -130,13 +133,31 @@ class CreditWindow:
         self._send_totals(credit, credit.records - records, credit.size - size)
         return records
 
+    def confirm_isolation(self) -> None:
+        """Notifies the leaders that asked for a window of one record, once it is in effect."""
+        if not self._isolations or self._may_hold or self.free_records < 0:
+            return
+        for credit in self.credits.values():
+            if credit.state.isolation > credit.confirmed_isolation and not credit.is_recalling:
+                credit.confirmed_isolation = credit.state.isolation
+                self._send_totals(credit, credit.records, credit.size)
+
     def _send_totals(self, credit: PartitionCredit, records: int, size: int) -> None:
         credit.number += 1
         partition = credit.state.partition
-        self._send(pb.Allow(partition=partition, records=records, bytes=size, number=credit.number))
+        self._send(
+            pb.Allow(
+                partition=partition,
+                records=records,
+                bytes=size,
+                number=credit.number,
+                isolation=credit.confirmed_isolation,
+            )
+        )
 
     def _count(self, credit: PartitionCredit, sign: int) -> None:
         self._held_records += sign * credit.state.held_records
+        self._isolations += sign * bool(credit.state.isolation)
         self._held_size += sign * credit.state.held_bytes
         self._unused_records += sign * credit.unused_records
         self._unused_size += sign * credit.unused_size
