@@ -9,14 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import NamedTuple
 
 from node.partition.machine import PartitionMachine
-from node.partition.offset_bits import BLOCK_OFFSETS, run_bits
+from node.partition.offset_bits import BLOCK_OFFSETS, by_block
 
 # One step stops after this much work, in index rows. A delayed batch costs one more row for every
 # _DUE_TIMES_PER_ROW records.
-ROWS_PER_STEP = 4_000
+ROWS_PER_STEP = 1_000
 _DUE_TIMES_PER_ROW = 32
 
 
@@ -55,17 +56,14 @@ class DelayedBatches:
             self.scanned_end, self._blocks = 0, {}
         self._cutoff_ms, self._rows_left = cutoff_ms, ROWS_PER_STEP
         self.scanned_end = max(self.scanned_end, first_offset)
-        while self.scanned_end < end and self._rows_left > 0:
-            number = self.scanned_end // BLOCK_OFFSETS
-            stop = min(end, (number + 1) * BLOCK_OFFSETS)
-            self._scan(scan, self.scanned_end, stop, self._blocks.get(number))
-            self.scanned_end = stop
+        if self.scanned_end < end:
+            self._scan_ahead(scan, end)
         for number, block in list(self._blocks.items()):
             stop = min(self.scanned_end, (number + 1) * BLOCK_OFFSETS)
             if stop <= first_offset:
                 del self._blocks[number]
             elif block.due_at_ms < cutoff_ms and self._rows_left > 0:
-                self._scan(scan, max(first_offset, number * BLOCK_OFFSETS), stop, None)
+                self._rescan(scan, max(first_offset, number * BLOCK_OFFSETS), stop)
 
     def needed(self, machine: PartitionMachine, first_offset: int) -> dict[int, int]:
         """Returns the kept offsets from `first_offset` on, as bits by block number.
@@ -85,20 +83,30 @@ class DelayedBatches:
                 needed[number] = bits ^ settled
         return needed
 
-    def _scan(self, scan: ScanBatches, first: int, end: int, block: _Block | None) -> None:
-        """Stores `block` together with the kept offsets of a range that lies in that block."""
-        for batch in scan(first):
-            self._rows_left -= 1
-            if batch.due_at_ms:
-                self._rows_left -= (batch.next_offset - batch.base_offset) // _DUE_TIMES_PER_ROW
-            if batch.base_offset >= end:
-                break
-            if batch.due_at_ms and batch.due_at_ms >= self._cutoff_ms:
-                begin = max(first, batch.base_offset)
-                block = block or _Block(0, batch.due_at_ms)
-                block.bits |= run_bits(begin % BLOCK_OFFSETS, min(end, batch.next_offset) - begin)
+    def _scan_ahead(self, scan: ScanBatches, end: int) -> None:
+        for batch in takewhile(lambda batch: batch.base_offset < end, scan(self.scanned_end)):
+            if self._rows_left <= 0:
+                return
+            self._check(batch, batch.base_offset, batch.next_offset)
+            self.scanned_end = batch.next_offset
+        self.scanned_end = max(self.scanned_end, end)
+
+    def _rescan(self, scan: ScanBatches, first: int, end: int) -> None:
+        """Rebuilds one block. That moves it behind the others, so rescans take turns."""
+        # Read first: a damaged row must not leave the block's records unprotected.
+        batches = list(takewhile(lambda batch: batch.base_offset < end, scan(first)))
+        del self._blocks[first // BLOCK_OFFSETS]
+        for batch in batches:
+            self._check(batch, max(first, batch.base_offset), min(end, batch.next_offset))
+
+    def _check(self, batch: BatchDue, first: int, end: int) -> None:
+        """Keeps the given range of the batch unless its due time is before the cutoff."""
+        self._rows_left -= 1
+        if not batch.due_at_ms:
+            return
+        self._rows_left -= (batch.next_offset - batch.base_offset) // _DUE_TIMES_PER_ROW
+        if batch.due_at_ms >= self._cutoff_ms:
+            for number, bits in by_block(first, end):
+                block = self._blocks.setdefault(number, _Block(0, batch.due_at_ms))
+                block.bits |= bits
                 block.due_at_ms = min(block.due_at_ms, batch.due_at_ms)
-        # Reinserting moves the block to the end, so that rescans take turns.
-        self._blocks.pop(first // BLOCK_OFFSETS, None)
-        if block is not None:
-            self._blocks[first // BLOCK_OFFSETS] = block

@@ -37,7 +37,7 @@ class DueTrims:
         )
         self._delayed.advance(self._scan, machine.first_offset, end, cutoff_ms)
         self.is_partial = self._delayed.scanned_end < end
-        return _batch_start(batch_at, self._delayed.scanned_end) if self.is_partial else end
+        return min(self._delayed.scanned_end, end)
 
     def next(
         self,
