@@ -64,3 +64,16 @@ def test_expired_and_exhausted_records_are_counted(run: Run) -> None:
         assert [lag[f"{cause}_dropped_records"] for cause in causes] == [0, 4, 2]
 
     run(scenario)
+
+
+def test_renewing_a_pull_session_does_not_shorten_an_extension(run: Run) -> None:
+    async def scenario(work: Work) -> None:
+        await work.set_up(records=2, lease_ms=5_000)
+        pulled = await work.pull("a", max_records=2, wait_ms=5_000, session_timeout_ms=5_000)
+        receipts = pulled.deliveries[0].receipts
+        await work.settle(pb.Settlement(receipts=receipts[:1], extend=pb.Extend(lease_ms=60_000)))
+        await asyncio.sleep(2)
+        await work.pull("b", session_timeout_ms=5_000)
+        assert await next_offsets(work, "c") == [1]
+
+    run(scenario)

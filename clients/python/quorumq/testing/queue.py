@@ -242,8 +242,9 @@ class MemoryQueue(MemorySubscription):
                 )
             elif row.lease_ends_at <= now:
                 self._give_back(place, row, why="the lease expired")
-            has_expired = not row.lease_id and row.expires_at <= now
-            if has_expired and self._backlogs[place[0]].rows.pop(place[1], None):
+            rows = self._backlogs[place[0]].rows
+            if not row.lease_id and row.expires_at <= now and place[1] in rows:
+                del rows[place[1]]
                 self._dropped[place[0]].ttl_dropped_records += 1
 
     def _come_back(self, session: MemorySession, opening: pb.OpenSession) -> None:

@@ -28,6 +28,8 @@ from node.consume.queue.session.supply_feed import DemandPools
 from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.subscription_settings import QueueSettings, check_lease
+from node.partition.lease_deadlines import overdue
+from node.partition.offset_bits import runs
 from node.read.request import accepts_zstd, check_message_bytes, record_skipped
 from node.replica.local import LocalReplica
 from node.rpc.call import Deadline
@@ -239,7 +241,11 @@ class PullService:
         until_ms = local.store.stamp().log_time_ms + request.lease_ms
         for number in leader.sessions_of(request.caller):
             for lease_id in queue.leases_of[number]:
-                if 0 < queue.leases[lease_id].expires_at_ms < until_ms:
+                lease, entry = queue.leases[lease_id], len(settle.extended) // 2
+                if bits := overdue(lease, until_ms - 1):
+                    # Records that were extended further keep their deadlines.
+                    for first, last in runs(lease.base_offset, bits) if bits != lease.bits else ():
+                        settle.extended_ranges.extend((entry, first, last - first + 1))
                     settle.extended.extend((lease_id, request.lease_ms))
         if settle.extended:
             answer = leader.settle(settle)
