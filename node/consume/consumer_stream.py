@@ -24,7 +24,8 @@ _OUT_ANSWERS_MAX = 1_000  # and other messages
 class ConsumerStream:
     """`draining`: the node goes away, and the consumer has to go elsewhere. `count_error` is given
     the reason of each trouble that the consumer is told of. `hold_ms`: how long the consumer keeps
-    its records without being heard. `lacks_leader` is asked of its `partitions`."""
+    its records without being heard. `lacks_leader` is asked of its `partitions`. A Settled shares
+    the message of the delivery after it if both fit into `attach_within_bytes`."""
 
     def __init__(
         self,
@@ -37,7 +38,9 @@ class ConsumerStream:
         hold_ms: int,
         partitions: Sequence[int],
         lacks_leader: Callable[[int], bool],
+        attach_within_bytes: int = 0,
     ) -> None:
+        self._attach_within_bytes = attach_within_bytes
         self.call = call
         self._send = send
         self._draining = draining
@@ -63,6 +66,11 @@ class ConsumerStream:
         response = wire.ConsumeResponse(**event)
         if "status" in event:
             self._note(response.status)
+        elif self._out and "delivery" in event and self._out[-1].HasField("settled"):
+            limit = self._attach_within_bytes
+            if limit and self._out[-1].ByteSize() + response.ByteSize() <= limit:
+                self._count(self._out[-1], -1)
+                response.attached_settled.CopyFrom(self._out.pop().settled)
         self._count(response, 1)
         self._out.append(response)
         self._woken.set()

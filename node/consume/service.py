@@ -113,6 +113,7 @@ class ConsumeService:
             hold_ms=_hold_ms(consumer, subscription),
             partitions=partitions,
             lacks_leader=partial(self._router.lacks_leader, topic),
+            attach_within_bytes=consumer.message_bytes_max if opened.accept_attached_settled else 0,
         )
         if subscription.kind is SubscriptionKind.STREAM:
             member = StreamSession(

@@ -130,10 +130,27 @@ def cut(batch: bytes, *, first: int, last: int, uncompressed_bytes_max: int) -> 
 def select(batch: bytes, places: Sequence[int], *, uncompressed_bytes_max: int) -> bytes:
     """The batch of the records at these places, which rise; its base offset is that of the first
     one. Not compressed."""
-    opened = _open(batch, uncompressed_bytes_max)
-    if not opened.offset_deltas and places[-1] - places[0] >= len(places):
-        opened.offset_deltas.extend(range(opened.record_count))
-    return _select(opened, places)
+    return BatchCutter(batch, uncompressed_bytes_max=uncompressed_bytes_max).select(places)
+
+
+class BatchCutter:
+    """Parses a batch once for many selections."""
+
+    def __init__(self, batch: bytes, *, uncompressed_bytes_max: int) -> None:
+        self._opened = _open(batch, uncompressed_bytes_max)
+
+    def select(self, places: Sequence[int]) -> bytes:
+        """Returns an uncompressed batch of the records at these ascending places."""
+        opened = self._opened
+        if opened.offset_deltas or places[-1] - places[0] < len(places):
+            return _select(opened, places)
+        selected = wire.OpaqueRecordBatch.FromString(_select(opened, places))
+        selected.offset_deltas.extend(place - places[0] for place in places)
+        return selected.SerializeToString()
+
+    @property
+    def size_bytes(self) -> int:
+        return self._opened.ByteSize()
 
 
 def records_of(batch: bytes, *, uncompressed_bytes_max: int) -> Sequence[bytes]:

@@ -185,6 +185,7 @@ class ConsumeLink:
     def _opening_now(self) -> messaging_pb2.OpenSession:
         opening = messaging_pb2.OpenSession()
         opening.CopyFrom(self._opening)
+        opening.accept_attached_settled = True
         if opening.session_id:
             opening.last_lease_ids.extend(self._inbox.last_leases())
             opening.last_offsets.extend(self.settler.positions.last_offsets())
@@ -207,6 +208,9 @@ class ConsumeLink:
         loop = asyncio.get_running_loop()
         all_told_at = loop.time() + TROUBLE_TOLD_S
         while (response := await responses.next()) is not None:
+            if response.HasField("attached_settled"):
+                self.settler.answered(response.attached_settled)
+                self._inbox.tell()
             event = response.WhichOneof("event")
             if event == "delivery":
                 if response.delivery.lease_id:

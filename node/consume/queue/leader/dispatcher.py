@@ -81,6 +81,10 @@ class Dispatcher:
         local.store.granters.append(self.grant_appended)
         self.wake()
 
+    @property
+    def is_in_use(self) -> bool:
+        return bool(self._busy) and not self.has_ended
+
     def queue(self, subscription_id: str) -> QueueLeader:
         """Raises NotLeader, RequestRefused SUBSCRIPTION_NOT_FOUND."""
         if self._has_lost():
@@ -243,7 +247,7 @@ class Dispatcher:
             leader.look()
             if leader.is_caught_up:
                 self._set_timer(leader, now)
-            else:
+            elif not leader.acks.is_lingering:
                 self._pending[leader.queue.number] = None
 
     def _tried_again(self) -> None:

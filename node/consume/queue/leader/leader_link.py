@@ -15,6 +15,8 @@ from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.leader.supply import SupplyWatcher
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.messages import delivery_of
+from node.partition.offset_bits import first_bit
+from node.partition.queue_rows import Lease
 from node.read.request import record_skipped
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused, refused_of
@@ -41,7 +43,7 @@ class LeaderLink:
         self._reports: dict[int, pb.SupplyReport] = {}  # only the latest one is worth sending
         self._answers: deque[pb.ConsumeLinkResponse] = deque()
         self._woken: asyncio.Future[None] | None = None
-        self._sent_at_once = 0
+        self._sent_at_once = self._open_acks = 0
 
     async def write(self, request: pb.ConsumeLinkRequest) -> None:
         """What the serving node says. Raises RequestRefused unless it begins with `open`."""
@@ -107,6 +109,10 @@ class LeaderLink:
                 self._sent_at_once = 1
                 self._woken = asyncio.get_running_loop().create_future()
                 await self._woken
+                if self._open_acks and not self._answers:
+                    # The result of an entry follows its leases by one iteration of the loop. If it
+                    # is sent first, both can reach the consumer in one message.
+                    await asyncio.sleep(0)
 
     # --- what the serving node says --------------------------------------------------------------
 
@@ -138,6 +144,7 @@ class LeaderLink:
         """A failure needs no answer: the consumer is detached, and its node repeats the request."""
 
         def answer(outcomes: asyncio.Future[bytes]) -> None:
+            self._open_acks -= 1
             if outcomes.exception() is None:
                 result = pb.LinkAckResult(
                     partition=ack.partition, number=ack.number, outcomes=outcomes.result()
@@ -145,6 +152,7 @@ class LeaderLink:
                 self._answer(ack_result=result)
 
         if (attached := self._attached.get(ack.partition)) is not None:
+            self._open_acks += 1
             attached.leader.settle(
                 ack.request, attached.consumer, renews_credit=ack.renews_credit
             ).add_done_callback(answer)
@@ -229,30 +237,35 @@ class AttachedPartition:
         consumer = self.consumer
         lease_id = consumer.next_lease()
         while (lease := self.leader.queue.leases.get(lease_id)) is not None:
-            replica = self.local.store
             try:
-                stored = replica.read(lease.base_offset, bytes_max=0)
+                return self._delivery(lease_id, lease)
             except (CorruptEntry, CorruptRow) as error:
                 if await repair(self.local, error):
                     continue
                 consumer.detach(refused_of(error))
                 return None
-            if not stored:
-                return None  # trimmed
-            if lease.history.delivery_count == 1:
-                replica.count_delivery(stored[0].row)
-            expires_at_ms = None
-            if lease.expires_at_ms and replica.leader_term:
-                now = replica.stamp()
-                expires_at_ms = now.wall_time_ms + lease.expires_at_ms - now.log_time_ms
-            return delivery_of(
-                lease_id,
-                lease,
-                stored[0],
-                consumer.taken,
-                partition=consumer.partition,
-                topic_id=self.leader.topic_id,
-                leader_term=self.local.group.term,
-                expires_at_ms=expires_at_ms,
-            )
         return None
+
+    def _delivery(self, lease_id: int, lease: Lease) -> wire.Delivery | None:
+        consumer, replica, reader = self.consumer, self.local.store, self.leader.reader
+        stored = reader.find_leased(lease.base_offset + first_bit(lease.bits))
+        if stored is None:
+            return None  # trimmed
+        expires_at_ms = None
+        if lease.expires_at_ms and replica.leader_term:
+            now = replica.stamp()
+            expires_at_ms = now.wall_time_ms + lease.expires_at_ms - now.log_time_ms
+        delivery = delivery_of(
+            lease_id,
+            lease,
+            stored,
+            reader,
+            consumer.taken,
+            partition=consumer.partition,
+            topic_id=self.leader.topic_id,
+            leader_term=self.local.group.term,
+            expires_at_ms=expires_at_ms,
+        )
+        if lease.history.delivery_count == 1:
+            replica.count_delivery(stored)
+        return delivery

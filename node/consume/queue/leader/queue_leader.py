@@ -17,6 +17,7 @@ from typing import Any
 
 from cluster.api import RandomSource
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
+from node.consume.queue.leader.ack_batching import AckBatcher
 from node.consume.queue.leader.consumer_table import ConsumerTable
 from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.leader.retry_times import with_due_times
@@ -74,6 +75,7 @@ class QueueLeader:
         self._isolation = SuspectIsolation(queue, self._consumers)
         self._scheduler = LeaseScheduler(queue, reader, settings(), self._isolation)
         self.supply = SupplyReporter(self._consumers)
+        self.acks = AckBatcher(wake)
         self._renewing: dict[SettleCall, AttachedConsumer] = {}
         self._affected: list[str] = []  # sessions that may lose records in the turn under way
         self._withdrawals = queue.withdrawals
@@ -253,6 +255,8 @@ class QueueLeader:
         is_credit_needed = consumer is not None and not (renews_credit and consumer.records_left)
         if self.is_caught_up and not is_credit_needed:
             self._wake_later()
+        elif consumer is not None and renews_credit:
+            self.acks.add(consumer.number)
         else:
             self.wake()
         return answer
@@ -330,6 +334,7 @@ class QueueLeader:
         other until `turn_ended` or `turn_failed`."""
         settings = self.settings()
         self._calls.begin_turn()
+        self.acks.reset()
         if self._calls.waiting:
             self.wake()
         due = partial(
@@ -416,6 +421,7 @@ class QueueLeader:
         self._closed_calls = []
         self._tell_recorded()
         self.supply.end(why)
+        self.acks.reset()
         for consumer in self._consumers:
             self._consumers.remove(consumer)
             consumer.detach(why)

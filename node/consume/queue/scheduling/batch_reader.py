@@ -10,7 +10,9 @@ from zlib import crc32
 from node.consume.queue.scheduling.budget import BATCH_US, BYTES_PER_US, RECORD_US, WorkBudget
 from node.metadata.subject_filter import SubjectTrie
 from node.partition.offset_bits import first_bit, run_bits
+from node.records.batches import BatchCutter
 from node.records.compression import decompressed
+from node.records.ingest import BYTES_LIMIT
 from node.replica.store import PartitionStore, row_columns
 from node.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
@@ -18,6 +20,7 @@ from quorumq.v1.records_pb2 import Record, RecordBatch
 
 CACHE_BYTES_MAX = 32 << 20
 _BATCH_OVERHEAD_BYTES, _RECORD_OVERHEAD_BYTES = 2_000, 150
+_CUTTER_RECORD_BYTES = 48  # an array slot, with room for the array's growth
 _SEEK_BATCHES = 8  # a seek in the record index costs about as much as this many steps
 
 
@@ -37,6 +40,7 @@ class DecodedBatch:
     size_bytes: int = 0
     columns: Columns | None = None
     body: RecordBatch | None = None
+    cutter: BatchCutter | None = None
     matches: _SubjectMatches | None = None
 
 
@@ -77,12 +81,30 @@ class BatchReader:
         self.budget = budget
         self.subjects = SubjectTrie()
         self._cache = cache
+        self._delivered: RecordRow | None = None
         self._owner = object()  # unlike `self`, this does not keep the replica alive in the cache
 
     def find(self, offset: int) -> RecordRow:
         stored = self.store.find(offset)
         assert stored is not None, f"record {offset} is unsettled but not stored"
         return stored
+
+    def find_leased(self, offset: int) -> RecordRow | None:
+        """Returns the batch of a leased record. Consecutive leases mostly share one."""
+        stored = self._delivered
+        if stored is None or not stored.base_offset <= offset < stored.next_offset:
+            stored = self._delivered = self.store.find(offset)
+        return stored
+
+    def select(self, stored: RecordRow, places: Sequence[int]) -> bytes:
+        """Returns a batch of the records at these ascending places."""
+        batch = self._cache.get(self._owner, stored.base_offset)
+        if batch.cutter is None:
+            batch.cutter = BatchCutter(self.store.batch(stored), uncompressed_bytes_max=BYTES_LIMIT)
+            self._cache.grow(
+                batch, batch.cutter.size_bytes + _CUTTER_RECORD_BYTES * stored.record_count
+            )
+        return batch.cutter.select(places)
 
     def scan(self, offset: int) -> Iterator[RecordRow]:
         """Yields the applied batches from the one that holds `offset`."""

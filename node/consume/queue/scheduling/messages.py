@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.partition.offset_bits import runs
 from node.partition.queue_rows import Lease
 from node.read.request import Taken
-from node.records.batches import RECORD_OVERHEAD_BYTES, records_of, select
+from node.records.batches import RECORD_OVERHEAD_BYTES, records_of
 from node.records.compression import COMPRESSED, decompressed
 from node.records.ingest import BYTES_LIMIT
-from node.replica.store import StoredBatch, row_features
+from node.replica.store import row_features
+from node.storage.record_index import RecordRow
 from node.v1 import wire_pb2 as wire
 
 # A message around the batch: numbers, the topic's identity, ranges, tags and lengths.
@@ -42,7 +44,8 @@ def fitting_records(sizes: Sequence[int], place: int, count: int, taken: Taken) 
 def delivery_of(
     lease_id: int,
     lease: Lease,
-    stored: StoredBatch,
+    row: RecordRow,
+    reader: BatchReader,
     taken: Taken,
     *,
     partition: int,
@@ -52,14 +55,14 @@ def delivery_of(
 ) -> wire.Delivery:
     """The whole batch as it was stored if at least half of its records are leased, else those
     alone. `expires_at_ms`: by this node's wall clock."""
-    row, batch = stored.row, stored.batch
-    if row_features(row) & COMPRESSED and not taken.accepts_zstd:
-        batch = decompressed(batch)
     leased = list(runs(lease.base_offset, lease.bits))
     base_offset, is_whole = row.base_offset, 2 * lease.bits.bit_count() >= row.record_count
+    batch = reader.store.batch(row) if is_whole else b""
+    if is_whole and row_features(row) & COMPRESSED and not taken.accepts_zstd:
+        batch = decompressed(batch)
     if not (is_whole and fits_whole(len(batch), row.record_count, taken)):
         places = [n - base_offset for first, last in leased for n in range(first, last + 1)]
-        batch = select(batch, places, uncompressed_bytes_max=BYTES_LIMIT)
+        batch = reader.select(row, places)
         base_offset = leased[0][0]
     return wire.Delivery(
         partition=partition,

@@ -40,6 +40,7 @@ _LOST_S_MAX = 5.0  # then the room of a partition without a leader goes to the o
 _SETTLE_S_MAX = 5.0  # others wait for the answer: who has no leader by then is told again
 _CLOSE_S_MAX = 2.0
 _ALIVE_S = 1.0
+_RELAY_TICKS = 2  # of _ALIVE_S; an older heartbeat is not relayed
 _START_S_MAX = 0.25  # the first credit waits this long for all leaders, so that priorities hold
 
 
@@ -258,6 +259,8 @@ class ConsumeSession:
 
     async def _keep_alive(self) -> None:
         """Signs of life are the consumer's own: none is made here."""
+        unrelayed: list[ServedPartition] = []
+        quiet_ticks = 0
         while True:
             sent_before = self._last_settle
             await asyncio.sleep(_ALIVE_S)
@@ -266,15 +269,20 @@ class ConsumeSession:
                 self._was_heard = False
                 for link in self._links.values():
                     link.send(alive=own.ConsumerAlive())
-                self._relay_heartbeat()
+                unrelayed, quiet_ticks = list(self._partitions.values()), 0
+            elif (quiet_ticks := quiet_ticks + 1) > _RELAY_TICKS:
+                continue
+            # A link is found broken only after a while, so the last heartbeat may have been lost.
+            unrelayed = [served for served in unrelayed if not self._relay_heartbeat(served)]
 
-    def _relay_heartbeat(self) -> None:
-        consumer, router = self._consumer, self._router
-        for served in self._partitions.values():
-            group_id = served.group_id
-            is_linked = served.is_answered and served.leadership == router.leadership(group_id)
-            if not (is_linked and router.reaches_leader(group_id)):
-                self._heartbeats.send(group_id, consumer.subscription_id, consumer.session_id)
+    def _relay_heartbeat(self, served: ServedPartition) -> bool:
+        """Relays a heartbeat unless the link reaches the leader, and returns whether it did."""
+        consumer, router, group_id = self._consumer, self._router, served.group_id
+        is_linked = served.is_answered and served.leadership == router.leadership(group_id)
+        if is_linked and router.reaches_leader(group_id):
+            return False
+        self._heartbeats.send(group_id, consumer.subscription_id, consumer.session_id)
+        return True
 
     # --- the leaders -----------------------------------------------------------------------------
 
