@@ -1,13 +1,25 @@
-"""Tests the bounds of suspects, per-record deadlines and dead letters in machine version 5."""
+"""Tests suspects, per-record deadlines and dead letters in machine version 5."""
 
 from __future__ import annotations
 
-from node.partition.commands import DEAD_LETTERS_MAX, Redrive, SetMachineVersion, Trim
+from collections import Counter
+from random import Random
+
+from node.partition.commands import (
+    DEAD_LETTERS_MAX,
+    Deliver,
+    Delivered,
+    Redrive,
+    SetMachineVersion,
+    Trim,
+)
 from node.partition.lease_deadlines import DEADLINES_MAX, overdue
-from node.partition.queue_turn import GiveUp, SettlementOutcome
+from node.partition.queue import Queue
+from node.partition.queue_turn import GiveUp, QueueTurn, SessionOpening, SettlementOutcome
 from node.partition.suspects import SUSPECTS_AT_FIRST_LOSS_MAX
 from tests.unit.partition.test_properties import Checkpoint
 from tests.unit.partition.test_queues import Partition, assert_replay_is_equal
+from tests.unit.queue_model import QueueModel, seen
 
 
 def leased(records: int, lease_ms: int = 0) -> Partition:
@@ -71,3 +83,58 @@ def test_dead_letters_deleted_by_an_operator_do_not_count_as_dropped() -> None:
     assert (p.machine.first_offset, p.queue.dropped.retention) == (4, 0)
     p.apply(Trim(p.stamp(), 10))
     assert p.queue.dropped.retention == 6
+
+
+def failure_turn(random: Random, queue: Queue, attempts_max: int) -> QueueTurn:
+    """Returns a turn that extends, expires and loses live leases, and leases the records again."""
+
+    def some_ranges(share: float) -> list[tuple[int, int, int]]:
+        return [
+            (lease_id, lease.base_offset + random.randrange(4), random.randrange(1, 3))
+            for lease_id, lease in queue.leases.items()
+            if random.random() < share
+        ]
+
+    def grant(source: int, first: int) -> tuple[int, ...]:
+        session = random.choice([*queue.sessions] or [1])
+        return session, random.choice((0, 20)), source, first, random.choice((1, 5))
+
+    extended = some_ranges(0.4)
+    sources = [(0, queue.cursor), *((n, row.base_offset) for n, row in queue.waiting.items())]
+    return QueueTurn(
+        queue.number,
+        attempts_max,
+        opened=(SessionOpening(random.choice("ab"), 5_000),),
+        settled=sum(some_ranges(0.1), ()),
+        returned=sum(((*run, random.randrange(2), 0) for run in some_ranges(0.1)), ()),
+        extended=sum(((run[0], random.choice((0, 5, 50))) for run in extended), ()),
+        extended_ranges=sum(((entry, *run[1:]) for entry, run in enumerate(extended)), ()),
+        closed=sum(((n, 1) for n in queue.sessions if random.random() < 0.15), ()),
+        expired=tuple(queue.leases),
+        disconnected=tuple(n for n in queue.sessions if random.random() < 0.3),
+        is_only_partition=random.random() < 0.5,
+        granted=sum((grant(*source) for source in sources), ()),
+    )
+
+
+def test_lost_and_partly_expired_leases_match_the_model() -> None:
+    reached: Counter[str] = Counter()
+    for seed in range(60):
+        random, p, model, checkpoint = Random(seed), Partition(20), QueueModel(0, 20), Checkpoint()
+        p.apply(SetMachineVersion(p.stamp(), 5))
+        model.is_version_5 = True
+        for step in range(25):
+            p.now_ms += 10
+            turn, now = failure_turn(random, p.queue, seed % 4), p.stamp()
+            outcomes = model.apply(turn, log_time_ms=now.log_time_ms, wall_time_ms=now.wall_time_ms)
+            assert p.apply(Deliver(now, (turn,))) == Delivered((bytes(outcomes),)), seed
+            assert seen(p.queue, 20, p.machine.holes) == model.records, seed
+            assert p.queue.dropped == model.dropped, seed
+            if step in (5, 12):
+                checkpoint.take(p.machine)
+            for lease in p.queue.leases.values():
+                reached["deadlines"] += bool(lease.deadlines)
+                reached["expired"] += bool(lease.expired)
+                reached["suspects"] += lease.history.is_suspect
+        assert_replay_is_equal(p, checkpoint)
+    assert min(reached.values()) > 100, reached

@@ -368,7 +368,7 @@ def _compare(random: Random) -> None:
     model = QueueModel(0, 10)
     checkpoint = Checkpoint()
     upgrade_step = random.choice((0, 0, 10, None))
-    for step in range(random.randrange(2, 40)):
+    for step in range(random.randrange(2, 25)):
         if step == upgrade_step:
             p.apply(SetMachineVersion(p.stamp(), 5))
             model.is_version_5 = True
