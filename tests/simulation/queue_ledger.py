@@ -92,11 +92,11 @@ class QueueLedger:
         self.facts[piece.action] += piece.last - piece.first + 1
 
     def died(self, worker: str) -> None:
-        """What it held goes to others, unless it was settled by the last that it said."""
+        """What it held goes to others, unless it was settled by the last that it said. The loss
+        need not count as a failed attempt: records held together become suspects instead."""
         for known in self.records.values():
             if known.holder == worker:
                 known.holder = ""
-                known.failed_attempts += not known.is_asked
                 self.facts["abandoned"] += 1
 
     def check(self, values: Mapping[Place, bytes], dead_letters: Iterable[bytes]) -> None:

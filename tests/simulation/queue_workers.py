@@ -353,6 +353,8 @@ def left_of_queues(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:
     consuming = node.services._consuming
     if node.broker.counters.consume_streams_now:
         yield f"{node.broker.counters.consume_streams_now} streams of consumers"
+    if consuming._pools._feeds or consuming._heartbeats._pending:
+        yield "a demand pool or a relayed heartbeat"
     if consuming._dead_letters._moving:
         yield "a task that moves dead letters"
     for group_id in group_ids:
@@ -363,7 +365,7 @@ def left_of_queues(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:
         dispatcher = consuming.leading._dispatchers.get(group_id)
         if dispatcher is None:
             continue
-        if dispatcher._timer is not None or dispatcher._under_way is not None:
+        if dispatcher._timers or dispatcher._under_way is not None:
             yield f"a timer or a turn of group {group_id}"
         for leader in dispatcher._queues.values():
             kept = (leader._consumers, leader._calls.waiting, leader._closing, leader._silent_ms)
