@@ -26,6 +26,8 @@ class Known:
     is_settled: bool = False
     delivery_count: int = 0
     failed_attempts: int = 0
+    lease_id: int = 0
+    retried_by: str = ""  # a worker whose retry has no answer yet
 
 
 @dataclass(slots=True)
@@ -67,6 +69,7 @@ class QueueLedger:
                 self.facts["redelivered"] += told.delivery_count > 1
                 self.records[place] = Known(
                     holder=worker,
+                    lease_id=delivery.lease_id,
                     delivery_count=told.delivery_count,
                     failed_attempts=told.failed_attempts,
                 )
@@ -77,6 +80,7 @@ class QueueLedger:
         for place in piece.places:
             known = self.records[place]
             if piece.action in ("release", "retry"):
+                known.retried_by = known.holder if piece.action == "retry" else ""
                 known.holder = ""
                 known.failed_attempts += piece.action == "retry"
             known.is_asked = piece.action == "ack"
@@ -89,12 +93,19 @@ class QueueLedger:
         if piece.action in ("ack", "dead_letter"):
             for place in piece.places:
                 self.records[place].is_settled = True
+        if piece.action == "retry" and outcome in _DONE:
+            for place in piece.places:
+                if self.records[place].lease_id == piece.lease_id:
+                    self.records[place].retried_by = ""
         self.facts[piece.action] += piece.last - piece.first + 1
 
     def died(self, worker: str) -> None:
         """What it held goes to others, unless it was settled by the last that it said. The loss
         need not count as a failed attempt: records held together become suspects instead."""
         for known in self.records.values():
+            if known.retried_by == worker:
+                known.retried_by = ""
+                known.failed_attempts -= 1  # the retry may never have arrived
             if known.holder == worker:
                 known.holder = ""
                 self.facts["abandoned"] += 1

@@ -63,7 +63,8 @@ class SupplyReporter:
         wake()
         try:
             with suppress(TimeoutError):
-                await asyncio.wait_for(found.wait(), timeout_s)
+                async with asyncio.timeout(timeout_s):
+                    await found.wait()
         finally:
             self.watchers.pop(watcher, None)
 

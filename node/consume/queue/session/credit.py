@@ -94,7 +94,7 @@ class CreditAllocator:
         return claimed
 
     def rebalance(self, freed: tuple[int, int] | None = None) -> None:
-        """Places free credit. `freed` names a partition and the records just settled there."""
+        """Distributes free credit. `freed` names a partition and the records just settled there."""
         if not self.is_running:
             return
         window = self.window
