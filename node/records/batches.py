@@ -127,12 +127,6 @@ def cut(batch: bytes, *, first: int, last: int, uncompressed_bytes_max: int) -> 
     return _select(_open(batch, uncompressed_bytes_max), range(first, last + 1))
 
 
-def select(batch: bytes, places: Sequence[int], *, uncompressed_bytes_max: int) -> bytes:
-    """The batch of the records at these places, which rise; its base offset is that of the first
-    one. Not compressed."""
-    return BatchCutter(batch, uncompressed_bytes_max=uncompressed_bytes_max).select(places)
-
-
 class BatchCutter:
     """Parses a batch once for many selections."""
 

@@ -248,7 +248,7 @@ class AttachedPartition:
 
     def _delivery(self, lease_id: int, lease: Lease) -> wire.Delivery | None:
         consumer, replica, reader = self.consumer, self.local.store, self.leader.reader
-        stored = reader.find_leased(lease.base_offset + first_bit(lease.bits))
+        stored = reader.lookup(lease.base_offset + first_bit(lease.bits))
         if stored is None:
             return None  # trimmed
         expires_at_ms = None

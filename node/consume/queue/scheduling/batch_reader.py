@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from zlib import crc32
 
-from node.consume.queue.scheduling.budget import BATCH_US, BYTES_PER_US, RECORD_US, WorkBudget
+from node.consume.queue.scheduling.budget import (
+    BATCH_US,
+    BYTES_PER_US,
+    RECORD_US,
+    ROW_US,
+    WorkBudget,
+)
 from node.metadata.subject_filter import SubjectTrie
 from node.partition.offset_bits import first_bit, run_bits
 from node.records.batches import BatchCutter
@@ -19,6 +26,7 @@ from node.v1.command_pb2 import Columns
 from quorumq.v1.records_pb2 import Record, RecordBatch
 
 CACHE_BYTES_MAX = 32 << 20
+_ROWS_BYTES_MAX, _ROW_OVERHEAD_BYTES = 8 << 20, 400
 _BATCH_OVERHEAD_BYTES, _RECORD_OVERHEAD_BYTES = 2_000, 150
 _CUTTER_RECORD_BYTES = 48  # an array slot, with room for the array's growth
 _SEEK_BATCHES = 8  # a seek in the record index costs about as much as this many steps
@@ -45,11 +53,28 @@ class DecodedBatch:
 
 
 class BatchCache:
-    """Keeps the most recently used decoded batches of a node."""
+    """Keeps the most recently used decoded batches of a node, and recently read index rows."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
         self._batches: OrderedDict[tuple[object, int], DecodedBatch] = OrderedDict()
+        self._rows: dict[object, tuple[list[int], list[RecordRow]]] = {}  # sorted by base offset
+        self._rows_bytes = 0
+
+    def row_at(self, owner: object, offset: int) -> RecordRow | None:
+        offsets, rows = self._rows.get(owner) or ([], [])
+        at = bisect_right(offsets, offset)
+        return rows[at - 1] if at and offset < rows[at - 1].next_offset else None
+
+    def add_row(self, owner: object, row: RecordRow) -> None:
+        if self._rows_bytes > _ROWS_BYTES_MAX:  # rows are too cheap to be worth an LRU order
+            self._rows, self._rows_bytes = {}, 0
+        offsets, rows = self._rows.setdefault(owner, ([], []))
+        at = bisect_right(offsets, row.base_offset)
+        if not at or offsets[at - 1] != row.base_offset:
+            offsets.insert(at, row.base_offset)
+            rows.insert(at, row)
+            self._rows_bytes += _ROW_OVERHEAD_BYTES + len(row.columns)
 
     def get(self, owner: object, base_offset: int) -> DecodedBatch:
         """Returns the batch's entry, which is empty after a miss."""
@@ -81,19 +106,19 @@ class BatchReader:
         self.budget = budget
         self.subjects = SubjectTrie()
         self._cache = cache
-        self._delivered: RecordRow | None = None
         self._owner = object()  # unlike `self`, this does not keep the replica alive in the cache
 
-    def find(self, offset: int) -> RecordRow:
-        stored = self.store.find(offset)
-        assert stored is not None, f"record {offset} is unsettled but not stored"
+    def lookup(self, offset: int) -> RecordRow | None:
+        """Returns the batch that holds the offset, or None if it was trimmed."""
+        stored = self._cached_row(offset)
+        if stored is None and (stored := self.store.find(offset)) is not None:
+            self._cache.add_row(self._owner, stored)
         return stored
 
-    def find_leased(self, offset: int) -> RecordRow | None:
-        """Returns the batch of a leased record. Consecutive leases mostly share one."""
-        stored = self._delivered
-        if stored is None or not stored.base_offset <= offset < stored.next_offset:
-            stored = self._delivered = self.store.find(offset)
+    def find(self, offset: int) -> RecordRow:
+        """Returns the batch of an unsettled record."""
+        stored = self.lookup(offset)
+        assert stored is not None, f"record {offset} is unsettled but not stored"
         return stored
 
     def select(self, stored: RecordRow, places: Sequence[int]) -> bytes:
@@ -109,10 +134,15 @@ class BatchReader:
     def scan(self, offset: int) -> Iterator[RecordRow]:
         """Yields the applied batches from the one that holds `offset`."""
         end = self.store.machine.next_offset
+        while (cached := self._cached_row(offset)) is not None:
+            self.budget.spend(ROW_US)
+            yield cached
+            offset = cached.next_offset
         for stored in self.store.index.rows(offset) if offset < end else ():
             if stored.base_offset >= end:
                 return
             self.budget.spend(BATCH_US)
+            self._cache.add_row(self._owner, stored)
             yield stored
             if stored.next_offset >= end:
                 return
@@ -174,6 +204,12 @@ class BatchReader:
                 break
         self._cache.grow(batch, (len(matches.bits) - known) * (64 + stored.record_count // 8))
         return matches.bits.get(pattern, 0), min(end, matches.end)
+
+    def _cached_row(self, offset: int) -> RecordRow | None:
+        machine = self.store.machine
+        if offset < machine.first_offset or machine.holes.skip(offset) != offset:
+            return None
+        return self._cache.row_at(self._owner, offset)
 
     def _body(self, stored: RecordRow) -> RecordBatch:
         batch = self._cache.get(self._owner, stored.base_offset)
