@@ -285,11 +285,16 @@ class LeaseScheduler:
             if position < stored.next_offset or position == end or not leases.is_open:
                 plan.plain_records = end - position
                 return position
-        if self._can_classify():
+        if self._can_classify() and not self._can_postpone_classifying(leases):
             plan.is_partial = True
             if position == queue.cursor:
                 plan.sorted += classifier.classify(now_ms)
         return position
+
+    def _can_postpone_classifying(self, leases: LeaseBuilder) -> bool:
+        """Saves a Raft entry while consumers are busy. With key order, no new record overtakes."""
+        is_saturated = bool(self._backlog.ready and self._queue.leases) and not leases.count
+        return is_saturated and self._backlog.key_order is not None
 
     def _can_classify(self) -> bool:
         """Keeps half of the rows for leases and retries, or a tenth if nothing else is ready."""
