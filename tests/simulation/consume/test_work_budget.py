@@ -1,0 +1,59 @@
+"""Tests that the subscriptions of a node share its scheduling budget and its decoded batches."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+
+import pytest
+
+from node.consume.queue.scheduling import budget
+from node.metadata.subject_filter import SubjectTrie
+from tests.simulation.cluster import SimCluster
+from tests.simulation.consuming_harness import SimConsumer, create_queue
+from tests.simulation.produce.test_produce_seams import lead
+from tests.simulation.reading_harness import batch_of, group_of, play, record, store
+
+QUEUES, RECORDS = 20, 200
+
+
+def test_filtered_queues_share_the_budget_and_match_each_subject_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    spend, match = budget.WorkBudget.spend, SubjectTrie.match
+    spent_us: list[int] = []
+    matched: list[str] = []
+
+    def record_spending(self: budget.WorkBudget, cost_us: int) -> None:
+        spend(self, cost_us)
+        spent_us.append(self.spent_us)
+
+    def record_match(self: SubjectTrie, subject: str) -> tuple[list[str], int]:
+        matched.append(subject)
+        return match(self, subject)
+
+    monkeypatch.setattr(budget, "ITERATION_US", 500)
+    monkeypatch.setattr(budget, "SLICE_US", 250)
+    monkeypatch.setattr(budget.WorkBudget, "spend", record_spending)
+    monkeypatch.setattr(SubjectTrie, "match", record_match)
+
+    async def scenario(cluster: SimCluster) -> None:
+        consumers = [
+            SimConsumer(cluster, 1, name=f"q{n}", window_records=99) for n in range(QUEUES)
+        ]
+        batch = batch_of([record(b"", subject=f"user.{n % QUEUES}") for n in range(RECORDS)])
+        async with AsyncExitStack() as stack:
+            for number, consumer in enumerate(consumers):
+                await create_queue(cluster, f"q{number}", subject_filter=f"*.{number}")
+                await stack.enter_async_context(consumer)
+            for partition in (0, 1):
+                await lead(cluster, group_of(cluster, partition), node_id=1)
+            for partition in (0, 1):
+                await store(cluster, batch, partition=partition)
+            for number, consumer in enumerate(consumers):
+                for partition in (0, 1):
+                    await consumer.until(RECORDS // QUEUES, partition)
+                    assert consumer.offsets(partition) == list(range(number, RECORDS, QUEUES))
+
+    play(scenario, partitions=2)
+    assert 500 <= max(spent_us) < 1_000
+    assert len(matched) == 2 * RECORDS
