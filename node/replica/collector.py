@@ -20,7 +20,8 @@ def spare() -> None:
     (Measured: 3 % of a busy leader's time.)"""
     gc.collect(1)  # what is young and garbage would stay for ever, too
     gc.freeze()
-    gc.set_threshold(20_000, 20, 20)
+    # The middle generation stays small: with 400,000 objects, collecting it stalls a node 0.27 s.
+    gc.set_threshold(20_000, 1, 150)
 
 
 async def spare_replicas(opened: Callable[[], int]) -> None:
