@@ -142,6 +142,38 @@ async def test_other_keys_pass_a_hot_key(tmp_path: Path, monkeypatch: pytest.Mon
     assert await q.turn(10, ack=[0, 30_000]) == [1, 30_001], "leased by the entry of the ack"
 
 
+async def test_due_records_enter_the_key_index_only_up_to_its_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(key_order, "KEY_GROUPS_MAX", 1_000)
+    q = ScheduledQueue(tmp_path, ordered_by_key=True)
+    for first in range(0, 12_000, 1_000):
+        q.produce(Record(key=b"%d" % n, delay_ms=1_000) for n in range(first, first + 1_000))
+    await q.drain()
+    q.now_ms += 1_000
+    leased = await q.drain()
+    assert 1_000 <= len(leased) <= 6_000
+    while leased:
+        leased = await q.turn(ack=leased) + await q.turn() + await q.drain()
+    assert q.queue.settled.floor == 12_000
+
+
+async def test_expiry_resumes_when_dead_letters_have_been_moved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.consume.queue.scheduling.scheduler.DEAD_LETTERS_MAX", 2)
+    q = ScheduledQueue(tmp_path, dead_letter_expired=True)
+    q.produce(Record(ttl_ms=1_000 * n) for n in (1, 2, 3))
+    await q.drain(0)
+    q.now_ms += 3_000
+    await q.turn(dropped_reason="expired")
+    await q.turn(dead_lettered_below=3)
+    assert q.queue.waiting_records == 1
+    assert not q.scheduler.is_caught_up
+    await q.turn(dropped_reason="expired")
+    assert (q.queue.waiting_records, q.queue.dead_letter_records) == (0, 1)
+
+
 async def test_a_rejected_ack_does_not_release_its_key(tmp_path: Path) -> None:
     q = ScheduledQueue(tmp_path, ordered_by_key=True)
     q.produce([Record(key=b"a")] * 2)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from zlib import crc32
 
@@ -34,10 +34,11 @@ _SEEK_BATCHES = 8  # a seek in the record index costs about as much as this many
 
 @dataclass(slots=True)
 class _SubjectMatches:
-    """Holds the matching records below `end`, for the patterns of one generation of the trie."""
+    """Holds the matching places from `first` to `end`, for one generation of the trie."""
 
     generation: int
-    end: int = 0
+    first: int
+    end: int
     bits: dict[str, int] = field(default_factory=dict)
 
 
@@ -181,19 +182,22 @@ class BatchReader:
         records = map(body.records.records.__getitem__, places)
         return [crc32(record.key) if record.HasField("key") else None for record in records]
 
-    def match(
-        self, stored: RecordRow, pattern: str, end: int, has_time: Callable[[], bool]
-    ) -> tuple[int, int]:
-        """Matches subjects up to place `end` against all patterns in `subjects`.
+    def match(self, stored: RecordRow, pattern: str, first: int, end: int) -> tuple[int, int]:
+        """Matches the subjects from place `first` to `end` against all patterns in `subjects`.
 
-        Returns the bits that match `pattern` and the place reached, which is below `end` if time
-        ran out.
+        Returns the bits that match `pattern` and the place reached, which is below `end` if one
+        time slice was not enough.
         """
         trie, records = self.subjects, self.records(stored)
         batch = self._cache.get(self._owner, stored.base_offset)
-        if batch.matches is None or batch.matches.generation < trie.generation_of(pattern):
-            batch.matches = _SubjectMatches(trie.generation)
-        matches, known = batch.matches, len(batch.matches.bits)
+        matches, has_time = batch.matches, self.budget.time_slice()
+        if (
+            matches is None
+            or matches.generation < trie.generation_of(pattern)
+            or not matches.first <= first <= matches.end
+        ):
+            matches = batch.matches = _SubjectMatches(trie.generation, first, first)
+        known = len(matches.bits)
         while matches.end < end:
             patterns, steps = trie.match(records[matches.end].subject)
             for found in patterns:

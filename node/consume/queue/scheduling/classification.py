@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -137,7 +137,7 @@ class Classifier:
                 last, count = found[-1], min(stored.next_offset - position, ROW_OFFSETS_MAX)
                 if last.first + last.count != position or last.count + count > ROW_OFFSETS_MAX:
                     found.append(last := Classification(position))
-                wanted, count = self._filter(stored, position - stored.base_offset, count, has_time)
+                wanted, count = self._filter(stored, position - stored.base_offset, count)
                 last.unwanted_bits |= (run_bits(0, count) ^ wanted) << last.count
                 if wanted:
                     self._group(last, stored, wanted << last.count, now_ms)
@@ -160,7 +160,7 @@ class Classifier:
             if row_features(stored) & _ATTRIBUTES or self._settings.tenant_header:
                 self._group(found, stored, share, now_ms)
             else:
-                found.add(_PLAIN, share)
+                self._add_plain(found, share)
             bits ^= share
             if not has_time():
                 break
@@ -168,22 +168,20 @@ class Classifier:
         sorting.source, sorting.source_due_at_ms = row_id, row.due_at_ms if bits else rest_due_ms
         return sorting
 
-    def _filter(
-        self, stored: RecordRow, first: int, count: int, has_time: Callable[[], bool]
-    ) -> tuple[int, int]:
+    def _filter(self, stored: RecordRow, first: int, count: int) -> tuple[int, int]:
         """Returns the wanted bits from place `first` on, and how many records were examined."""
         reader, settings, wanted = self._reader, self._settings, run_bits(0, count)
         if row_features(stored) & ADDRESSED:  # a redriven batch bypasses its subscription's filters
             is_own = reader.columns(stored).subscription_id == self._queue.subscription_id
             return wanted if is_own else 0, count
         if settings.subject_filter:
-            matches, end = reader.match(stored, settings.subject_filter, first + count, has_time)
-            count = max(0, end - first)
+            matches, end = reader.match(stored, settings.subject_filter, first, first + count)
+            count = end - first
             wanted = matches >> first & run_bits(0, count)
         if settings.filter and wanted:
             is_wanted, records = record_filter(settings.filter), reader.records(stored)
             cost_us = _HEADERS_US + len(settings.filter) // _FILTER_CHARACTERS_PER_US
-            has_time = reader.budget.time_slice() if settings.subject_filter else has_time
+            has_time = reader.budget.time_slice()
             for place in offsets_of(0, wanted):
                 if not is_wanted(records[first + place]):
                     wanted ^= 1 << place
@@ -192,12 +190,15 @@ class Classifier:
                     return wanted & run_bits(0, place + 1), place + 1
         return wanted, count
 
+    def _add_plain(self, found: Classification, bits: int) -> None:
+        found.add(_PLAIN, bits)
+        if self._settings.ordered_by_key:  # keeps pace with the key index
+            self._reader.budget.spend(RECORD_US * bits.bit_count())
+
     def _group(self, found: Classification, stored: RecordRow, bits: int, now_ms: int) -> None:
         """Adds records of one batch under their scheduling keys."""
         if not row_features(stored) & SCHEDULED and not self._settings.tenant_header:
-            found.add(_PLAIN, bits)
-            if self._settings.ordered_by_key:  # keeps pace with the key index
-                self._reader.budget.spend(RECORD_US * bits.bit_count())
+            self._add_plain(found, bits)
             return
         shift = found.first - stored.base_offset
         places, columns = offsets_of(shift, bits), self._reader.columns(stored)

@@ -10,6 +10,7 @@ from node.consume.queue.scheduling.policy import Invalidate
 from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting
 
+_RETRY_MS = 1_000
 _STALE_MAX = 1_000
 
 
@@ -29,7 +30,10 @@ class ExpiryPolicy:
     def next_at_ms(self) -> int | None:
         while self._timers and self._timers[0][1] not in self._timer_of:
             heappop(self._timers)
-        return self._timers[0][0] if self._timers else None
+        times = [at_ms for at_ms, _ in self._timers[:1]]
+        if self._expired:  # a new setting or machine version may allow dropping them
+            times.append(self._now_ms + _RETRY_MS)
+        return min(times, default=None)
 
     @property
     def has_expired_rows(self) -> bool:

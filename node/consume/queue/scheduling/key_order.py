@@ -82,10 +82,18 @@ class KeyOrderPolicy:
     def has_work(self) -> bool:
         return bool(self._new_leases or self._new_rows or self._changed_keys or self._postponed)
 
+    @property
+    def is_indexing(self) -> bool:
+        return bool(self._new_rows)
+
+    @property
+    def is_full(self) -> bool:
+        return self.group_count >= KEY_GROUPS_MAX
+
     def has_capacity(self, *, is_starved: bool) -> bool:
         """Returns whether more records should be classified."""
         groups_max = KEY_GROUPS_MAX if is_starved else KEY_GROUPS_MAX // 5
-        return not self._new_rows and self.group_count < groups_max
+        return not self.is_indexing and self.group_count < groups_max
 
     def track_lease(self, lease_id: int) -> None:
         self._new_leases.append(lease_id)

@@ -85,7 +85,9 @@ class LeaseScheduler:
     def is_caught_up(self) -> bool:
         """Whether all due records are leased, or will be by entries that are proposed."""
         is_at_end = self._queue.cursor == self._store.machine.next_offset
-        return self._appends.is_caught_up and is_at_end and not self._backlog.has_work
+        if not (self._appends.is_caught_up and is_at_end):
+            return False
+        return not (self._backlog.has_work or self._backlog.expiry.has_expired_rows)
 
     @property
     def has_records(self) -> bool:
@@ -258,6 +260,8 @@ class LeaseScheduler:
         backlog, plan = self._backlog, self._plan
         if backlog.delay.overdue_from is None or not self._can_promote():
             return
+        if backlog.key_order is not None and backlog.key_order.is_indexing:
+            return
         for due in backlog.delay.release(self._reader.budget.time_slice()):
             plan.sorted.append(backlog.classifier.promote(*due, now_ms, plan.leased_rows))
         plan.is_partial |= backlog.delay.overdue_from is not None
@@ -306,6 +310,8 @@ class LeaseScheduler:
     def _can_promote(self) -> bool:
         """Allows more rows than `_can_classify`, so that new records cannot starve due ones."""
         queue, backlog = self._queue, self._backlog
+        if backlog.key_order is not None and backlog.key_order.is_full:
+            return False
         if backlog.ready:
             return queue.row_count <= QUEUE_ROWS_MAX * 6 // 10
         # If nothing else could free a row, promoting is the only way forward.
