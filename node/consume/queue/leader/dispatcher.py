@@ -245,7 +245,7 @@ class Dispatcher:
         now = self.local.store.stamp()
         for leader in leaders:
             leader.look()
-            if leader.is_caught_up:
+            if leader.is_caught_up or leader.awaits_credit:
                 self._set_timer(leader, now)
             elif not leader.acks.is_lingering:
                 self._pending[leader.queue.number] = None

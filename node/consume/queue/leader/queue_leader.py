@@ -76,6 +76,7 @@ class QueueLeader:
         self._scheduler = LeaseScheduler(queue, reader, settings(), self._isolation)
         self.supply = SupplyReporter(self._consumers)
         self.acks = AckBatcher(wake)
+        self._scheduled_at: tuple[int, int] | None = None  # see `awaits_credit`
         self._renewing: dict[SettleCall, AttachedConsumer] = {}
         self._affected: list[str] = []  # sessions that may lose records in the turn under way
         self._withdrawals = queue.withdrawals
@@ -315,6 +316,16 @@ class QueueLeader:
         return self._scheduler.is_caught_up and not self._isolation.is_active
 
     @property
+    def awaits_credit(self) -> bool:
+        """Whether a turn would be wasted: no consumer has credit, and since the supply was reported
+        records have only been leased and acknowledged."""
+        return (
+            self._scheduled_at == (self._store.machine.next_offset, self.queue.withdrawals)
+            and self.supply.current.records > 0
+            and not self._consumers.selector
+        )
+
+    @property
     def has_records(self) -> bool:
         """Some that may be leased now; others may be waiting for them."""
         return self._scheduler.has_records
@@ -344,6 +355,9 @@ class QueueLeader:
         plan = self._schedule(now, settings, index, said.settled)
         expired = self._expiring = self._lease_ends.over(now.log_time_ms)
         self._note_affected(expired)
+        self._scheduled_at = None
+        if not (said.returned or said.given_up or expired or self._closing):
+            self._scheduled_at = self._store.machine.next_offset, self.queue.withdrawals
         keeps_attempts = self._store.machine.machine_version >= _ATTEMPTS_VERSION and bool(
             said.returned or said.given_up or expired or self._closing
         )
