@@ -1,0 +1,1 @@
+"""Installs the distributions into empty environments outside the checkout."""

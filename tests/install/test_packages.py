@@ -1,0 +1,93 @@
+"""Every documented way to install gives a working client or server."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.install.checks import check_client, check_server
+from tests.install.environments import Environment, download, find_python, run
+from tests.install.projects import CLIENT, SERVER, Project, lowest
+from tests.tidy.source import ROOT
+
+pytestmark = pytest.mark.timeout(600)
+each_project = pytest.mark.parametrize("project", [CLIENT, SERVER], ids=["client", "server"])
+
+# In this release, the server's wheel depended on the client's instead of containing it.
+SEPARATE_WHEELS_RELEASE = "5c4ed57"
+
+
+def artifact(dist: Path, project: Project, suffix: str) -> Path:
+    (found,) = dist.glob(f"{project.name.replace('-', '_')}-*{suffix}")
+    return found
+
+
+def check(project: Project, environment: Environment) -> None:
+    (check_server if project is SERVER else check_client)(environment)
+
+
+@pytest.fixture(scope="module")
+def old_wheels(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
+    if run("git", "rev-parse", "--is-shallow-repository", cwd=ROOT).strip() == "true":
+        pytest.skip(f"needs the git history back to {SEPARATE_WHEELS_RELEASE}")
+    tree = tmp_path_factory.mktemp("release")
+    run("git", "archive", "--output", tree / "source.tar", SEPARATE_WHEELS_RELEASE, cwd=ROOT)
+    run("tar", "-xf", "source.tar", cwd=tree)
+    for target in ("generate", "wheels"):
+        run("make", "--assume-old=setup", target, f"PY={sys.executable}", cwd=tree)
+    return [artifact(tree / "dist", project, ".whl") for project in (CLIENT, SERVER)]
+
+
+@each_project
+@pytest.mark.parametrize("suffix", [".whl", ".tar.gz"], ids=["wheel", "sdist"])
+def test_a_built_distribution(
+    environment: Environment, dist: Path, project: Project, suffix: str
+) -> None:
+    environment.install(artifact(dist, project, suffix))
+    check(project, environment)
+
+
+def test_the_client_from_a_git_url(environment: Environment, clone: Path) -> None:
+    environment.install(f"git+{clone.as_uri()}#subdirectory={CLIENT.folder}")
+    check_client(environment)
+
+
+def test_an_upgrade_from_a_git_url(
+    environment: Environment, old_wheels: list[Path], clone: Path
+) -> None:
+    environment.install(*old_wheels)
+    environment.install(f"git+{clone.as_uri()}")
+    check_server(environment)
+
+
+@pytest.mark.parametrize(
+    "order", [(CLIENT, SERVER), (SERVER, CLIENT)], ids=["client-first", "server-first"]
+)
+def test_an_upgrade_with_both_wheels(
+    environment: Environment, old_wheels: list[Path], dist: Path, order: tuple[Project, ...]
+) -> None:
+    environment.install(*old_wheels)
+    environment.install(*(artifact(dist, project, ".whl") for project in order))
+    check_server(environment)
+
+
+def test_the_lowest_declared_versions(tmp_path: Path, clone: Path) -> None:
+    """The server's requirements include all of the client's, so this covers both."""
+    pins = [lowest(declared) for declared in SERVER.dependencies]
+    build_pins = [lowest(declared) for declared in SERVER.build_requirements]
+    environment = Environment(tmp_path, download(pins + build_pins, tmp_path / "wheelhouse"))
+    environment.install(clone, *pins)
+    check_server(environment)
+
+
+@each_project
+def test_the_newest_declared_python(tmp_path: Path, clone: Path, project: Project) -> None:
+    python = find_python(project.newest_python, tmp_path / "python")
+    requirements = project.dependencies + project.build_requirements
+    wheelhouse = download(requirements, tmp_path / "wheelhouse", python)
+    environment = Environment(tmp_path, wheelhouse, python)
+    assert environment.run("python", "-V").startswith(f"Python {project.newest_python}.")
+    environment.install(clone / project.folder)
+    check(project, environment)
