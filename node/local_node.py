@@ -24,6 +24,7 @@ from node.cli.serve import PARENT_VARIABLE
 SERVICE = "quorumq.v1.MessagingService"  # its health = sees a controller's leader, holds no drain
 _LAST_LINES = 12
 _EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+PORT_SHARE_VARIABLE = "QUORUMQ_TEST_PORT_SHARE"
 _LOWEST_PORT = 10_000
 
 
@@ -43,6 +44,11 @@ def free_ports(count: int) -> list[int]:
         if highest > _LOWEST_PORT + 1_000
         else range(_LOWEST_PORT, 65_536)
     )
+    # A port stays unbound until its node has started, so concurrent launchers could pick the same
+    # one. With the variable set to "I/N", this process uses only the I-th of N ranges, from 0.
+    index, shares = map(int, os.environ.get(PORT_SHARE_VARIABLE, "0/1").split("/"))
+    size = len(candidates) // shares
+    candidates = candidates[index * size : (index + 1) * size]
     ports: list[int] = []
     source = random.SystemRandom()
     for _ in range(100 * count):
