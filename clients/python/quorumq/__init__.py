@@ -13,7 +13,11 @@ async with quorumq.connect("a:9000,b:9000,c:9000") as client:
 #   reading     reader.py, fetching.py, read_batch.py
 #   consuming   consumer.py, consume_link.py, inbox.py, consumed.py, settling.py
 #   blocking    blocking.py, loop_thread.py
+#   exit, fork  client_guard.py, forking.py, h2_channel.py, h2_connection.py
 
+from quorumq import grpc_setup  # noqa: F401  # must precede every import of grpc
+
+# isort: split
 from quorumq import blocking as blocking
 from quorumq.admin import Admin as Admin
 from quorumq.arguments import Duration as Duration

@@ -237,6 +237,14 @@ class Batch:
         first = next(failed, None)
         return None if first is None else from_message(first)
 
+    def failed_records(self) -> int:
+        """Returns how many of its records have an error."""
+        if self.error is not None:
+            return self.count
+        if self.pieces:
+            return sum(piece.failed_records() for piece in self.pieces)
+        return sum(result.HasField("error") for result in self.results)
+
     def _done(self) -> None:
         self.state = BatchState.DONE
         self.is_open = False

@@ -44,6 +44,7 @@ from quorumq.records import (
     RecordMetadata,
     RecordOptions,
 )
+from quorumq.servers import bootstrap_endpoints
 from quorumq.settling import Settler
 
 FETCHED_TOGETHER = 500  # records
@@ -135,7 +136,7 @@ class BlockingProducer(Blocking[Producer]):
 
     @property
     def closed(self) -> bool:
-        return self._there.closed
+        return self._there.closed and not self._can_reopen()
 
     @property
     def opened(self) -> Mapping[int, OpenedPartition]:
@@ -165,6 +166,19 @@ class BlockingProducer(Blocking[Producer]):
         return SentRecord(future, self._thread)
 
     put = send
+
+    def _created_by(self, create: Callable[[], Self]) -> None:
+        def reopen() -> BlockingProducer:
+            fresh = create()
+            fresh.start()
+            return fresh
+
+        if self._there.name is None:  # reopening a name would fence the parent's producer
+            self._reopen = reopen
+
+    def _can_reopen(self) -> bool:
+        refusal = self._there._refusal
+        return super()._can_reopen() and refusal is not None and refusal.reason == "FORKED"
 
     def __enter__(self) -> Self:
         self.start()
@@ -423,6 +437,12 @@ class BlockingClient(Blocking[Client]):
     def __init__(self, there: Client, thread: LoopThread) -> None:
         super().__init__(there, thread)
         self.admin = BlockingAdmin(there.admin, thread)
+        self.admin._reopen = self._reopen_admin
+
+    def _reopen_admin(self) -> BlockingAdmin:
+        thread = self._own_thread()
+        self._there.admin.timeout_ms = self.admin.timeout_ms
+        return BlockingAdmin(self._there.admin, thread)
 
     def close(self) -> None:
         self.__exit__(None, None, None)
@@ -446,14 +466,18 @@ class BlockingClient(Blocking[Client]):
 def connect(
     servers: str | Sequence[str] | None = None, *, timeout_ms: Duration = 10_000
 ) -> BlockingClient:
-    """See `quorumq.connect`."""
+    """See `quorumq.connect`. In a forked child, the client and its unnamed producers reconnect on
+    first use. Its readers, consumers and named producers raise Closed there."""
+    endpoints = bootstrap_endpoints(servers)
     thread = LoopThread()
     try:
-        client = thread.run(_connected(servers, timeout_ms))
+        client = thread.run(_connected(endpoints, timeout_ms))
     except BaseException:
         thread.close()
         raise
-    return BlockingClient(client, thread)
+    blocking = BlockingClient(client, thread)
+    blocking._reopen = lambda: connect(endpoints, timeout_ms=timeout_ms)
+    return blocking
 
 
 async def _connected(servers: str | Sequence[str] | None, timeout_ms: Duration) -> Client:

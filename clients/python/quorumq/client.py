@@ -16,13 +16,15 @@ from quorumq.arguments import (
     names_arguments,
     seconds,
 )
-from quorumq.channel import Channel, ChannelFactory
+from quorumq.channel import ChannelFactory
+from quorumq.client_guard import ClientGuard
 from quorumq.connection import Connection
 from quorumq.consumed import ConsumedRecord
 from quorumq.consumer import WINDOW_BYTES, Consumer
 from quorumq.errors import QuorumqError, Unavailable
+from quorumq.forking import inherited_error, open_channel
 from quorumq.offsets import Start
-from quorumq.producer import BATCH_BYTES_MAX, BUFFER_BYTES_MAX, Producer
+from quorumq.producer import BATCH_BYTES_MAX, BUFFER_BYTES_MAX, EXIT_FLUSH_TIMEOUT_S, Producer
 from quorumq.pulling import Outcome, PulledRecord, pull, settle
 from quorumq.reader import MAX_MESSAGE_BYTES, Reader
 from quorumq.records import Headers, Record, RecordMetadata, RecordOptions
@@ -294,7 +296,7 @@ class Client:
                 except QuorumqError as error:
                     failed = failed or error
         finally:
-            await self._end()
+            await self._end("close() was interrupted")
         if failed is not None:
             raise failed
 
@@ -307,14 +309,45 @@ class Client:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """`close`; when the block raised, producers are aborted, not flushed, and the block's error
-        is the only one."""
+        """Closes the client. If the block raised, producers end as in `Producer.__aexit__`, and the
+        block's error is the only one raised."""
         if kind is None:
             await self.close()
-        else:
-            await self._end()
+            return
+        try:
+            if issubclass(kind, SystemExit):
+                await self._flush_for_exit()
+        finally:
+            await self._end(f"a `with` block raised {kind.__name__}")
 
-    async def _end(self) -> None:
+    async def _flush_for_exit(self) -> None:
+        deadline = asyncio.get_running_loop().time() + EXIT_FLUSH_TIMEOUT_S
+        for producer in self._producers:
+            producer._send_buffered()  # one unavailable topic must not delay the others
+        for producer in self._producers:
+            await producer._flush_until(deadline)
+        for consumer in self._consumers:
+            await consumer._flush_until(deadline)
+
+    def _warn_of_losses(self, cause: str) -> None:
+        for producer in self._producers:
+            producer._warn_of_losses(cause)
+
+    def _disown(self) -> None:
+        """Makes the copy in a forked child raise, without touching the parent's event loop."""
+        error = self.connection.inherited = inherited_error()
+        self.connection.closed = True
+        for producer in self._producers:
+            producer._disown(error)
+        for reader in self._readers:
+            reader._disown()
+        for consumer in self._consumers:
+            consumer._disown()
+
+    async def _end(self, cause: str) -> None:
+        if self.connection.inherited:
+            return
+        self._warn_of_losses(cause)
         await self._requests.close()
         for producer in self._producers:
             producer.abort()
@@ -323,6 +356,8 @@ class Client:
         for reader in self._readers:
             await reader.close()
         await self.connection.close()
+        if isinstance(self.connection.guard, ClientGuard):
+            await self.connection.guard.stop()
 
 
 class Connecting:
@@ -368,13 +403,13 @@ def connect(
     to chance: a simulation gives both."""
     endpoints = bootstrap_endpoints(servers)
     timeout_s = seconds("timeout_ms", timeout_ms)
-    return Connecting(_connected(endpoints, timeout_s, channels or _grpc, rng or Random()))
+    return Connecting(_connected(endpoints, timeout_s, channels, rng or Random()))
 
 
 async def _connected(
-    endpoints: Sequence[str], timeout_s: float, channels: ChannelFactory, rng: Random
+    endpoints: Sequence[str], timeout_s: float, channels: ChannelFactory | None, rng: Random
 ) -> Client:
-    connection = Connection(endpoints, channels=channels, rng=rng)
+    connection = Connection(endpoints, channels=channels or open_channel, rng=rng)
     try:
         await connection.metadata([], timeout_s=timeout_s)
     except BaseException as error:
@@ -386,10 +421,7 @@ async def _connected(
             f"none of {asked} answered within {timeout_s * 1000:.0f} ms: {error}"
             f"{unreachable_hint(endpoints)}"
         ) from None
-    return Client(connection)
-
-
-def _grpc(endpoint: str) -> Channel:
-    from quorumq.grpc_channel import GrpcChannel
-
-    return GrpcChannel(endpoint)
+    client = Client(connection)
+    if channels is None:  # an in-process broker or a simulation does not outlive its event loop
+        await ClientGuard(client).start()
+    return client

@@ -8,8 +8,9 @@ for those that come again.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from itertools import islice
-from typing import Self
+from typing import Any, NoReturn, Self
 
 from quorumq.admin import Admin
 from quorumq.arguments import (
@@ -24,6 +25,7 @@ from quorumq.connection import Connection, report
 from quorumq.consume_link import ConsumeLink
 from quorumq.consumed import ConsumedRecord
 from quorumq.errors import Closed, InternalError, QuorumqError
+from quorumq.forking import inherited_error
 from quorumq.handling import ErrorHandler, RecordHandler, RecordHandling
 from quorumq.inbox import Inbox
 from quorumq.lease_keeper import keep_leases
@@ -103,7 +105,7 @@ class Consumer:
         """Open the session. Iterating does it if need be. Returns itself. Raises TopicNotFound,
         NotFound, Unavailable, Closed."""
         if self.closed:
-            raise Closed(f"the consumer of {self.topic} is closed")
+            raise self._connection.inherited or Closed(f"the consumer of {self.topic} is closed")
         if self._running is None:
             name = f"consumer of {self.topic}/{self.subscription}"
             self._running = self._tasks.start(self._run(), name=name)
@@ -188,6 +190,8 @@ class Consumer:
         """`stop`, tell what was settled, and give back what is still held; that counts as no
         attempt. Takes at most `timeout_ms`, by default the consumer's: then the session ends by its
         own timeout."""
+        if self._connection.inherited:
+            return
         self.stop()
         self.closed = True
         if self._running is not None and self._link.is_open:
@@ -208,6 +212,25 @@ class Consumer:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    async def _flush_until(self, deadline: float) -> None:
+        """Sends pending settlements when the program exits without closing the consumer."""
+        if self.closed or self._running is None or not self._link.is_open:
+            return
+        if self._running.cancelled():  # by the end of asyncio.run
+            self.stop()
+            self._running = self._tasks.start(self._run(), name=self._running.get_name())
+        with suppress(TimeoutError, QuorumqError):  # the records are then delivered again
+            async with asyncio.timeout_at(deadline):
+                await self.flush()
+
+    def _disown(self) -> None:
+        """Disables the copy in a forked child. Prefetched records stay with the parent."""
+        self.closed = True
+        self.failure = self._connection.inherited
+        self._inbox = Inbox(self.topic)
+        for held in self._link.settler.held:
+            held.settler, held.is_waiting = _InheritedSettler(), False
 
     async def _next(self) -> ConsumedRecord:
         inbox = self._inbox
@@ -289,6 +312,15 @@ class Consumer:
             message = f"the handler of {self.topic}/{self.subscription} failed at {where}"
         context = {"message": message, "exception": error}
         asyncio.get_running_loop().call_exception_handler(context)
+
+
+class _InheritedSettler:
+    """Rejects settlements in a forked child, from where they would never reach a node."""
+
+    def wait(self, *_: Any, **__: Any) -> NoReturn:
+        raise inherited_error()
+
+    extend = settled = give_again = wait
 
 
 def _ignore(_partition: int) -> None:

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from functools import partial, wraps
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from quorumq.errors import Closed
+from quorumq.forking import inherited_error
 
 A = TypeVar("A")
 B = TypeVar("B")
 P = ParamSpec("P")
 R = TypeVar("R")
+W = TypeVar("W", bound="Blocking[Any]")
 
 _END_S = 1.0
+# By process id, because a child may inherit a lock that another thread holds.
+_reopen_locks: dict[int, threading.RLock] = {}
 
 
 class LoopThread:
@@ -25,6 +30,7 @@ class LoopThread:
 
     def __init__(self) -> None:
         self.is_closed = False
+        self._pid = os.getpid()
         # Else a call could reach the loop behind the last ones that it carries out, and wait for
         # ever. A signal handler may come in between.
         self._lock = threading.RLock()
@@ -32,12 +38,20 @@ class LoopThread:
         self._thread = threading.Thread(target=self.loop.run_forever, name="quorumq", daemon=True)
         self._thread.start()
 
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a forked child, in which the thread does not exist."""
+        return self._pid != os.getpid()
+
     def run(
         self, coroutine: Coroutine[Any, Any, R], *, stop: Callable[[], object] | None = None
     ) -> R:
         """Its result. If the caller is interrupted, it is cancelled. With `stop` that is called
         first, to let it come to its end, and only another interrupt cancels it. Raises Closed;
         RuntimeError where the loop runs, which would wait for itself."""
+        if self.is_inherited and not self.is_closed:
+            coroutine.close()
+            raise inherited_error()
         if threading.current_thread() is self._thread:
             coroutine.close()
             raise RuntimeError("on_assigned and on_revoked can not use the client: it calls them")
@@ -79,6 +93,9 @@ class LoopThread:
 
     def close(self) -> None:
         """What other threads wait for comes to its end: for them nobody else would end it."""
+        if self.is_inherited:
+            self.is_closed = True
+            return
         with self._lock:
             if self.is_closed:
                 return
@@ -106,6 +123,22 @@ class Blocking(Generic[A]):
     def __init__(self, there: A, thread: LoopThread) -> None:
         self._there = there
         self._thread = thread
+        self._reopen: Callable[[], Blocking[A]] | None = None  # creates a forked child's own copy
+
+    def _own_thread(self) -> LoopThread:
+        """Returns the thread to call. In a forked child, first reopens the object if possible."""
+        if self._reopen is not None and self._thread.is_inherited:
+            with _reopen_locks.setdefault(os.getpid(), threading.RLock()):
+                if self._can_reopen():
+                    fresh = self._reopen()
+                    self._there, self._thread = fresh._there, fresh._thread
+        return self._thread
+
+    def _can_reopen(self) -> bool:
+        return self._reopen is not None and self._thread.is_inherited and not self._thread.is_closed
+
+    def _created_by(self, create: Callable[[], Self]) -> None:
+        """Receives the call that created this object. Subclasses may repeat it after a fork."""
 
 
 def waiting(
@@ -115,7 +148,7 @@ def waiting(
 
     @wraps(method)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._thread.run(method(self._there, *args, **kwargs))
+        return self._own_thread().run(method(self._there, *args, **kwargs))
 
     return call
 
@@ -127,6 +160,9 @@ def closing(
 
     @wraps(method)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        if self._thread.is_inherited:
+            self._reopen = None
+            return
         try:
             self._thread.run(method(self._there, *args, **kwargs))
         except Closed:
@@ -141,19 +177,22 @@ def calling(method: Callable[Concatenate[A, P], R]) -> Callable[Concatenate[Bloc
 
     @wraps(method)
     def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._thread.call(method, self._there, *args, **kwargs)
+        return self._own_thread().call(method, self._there, *args, **kwargs)
 
     return call
 
 
 def making(
-    method: Callable[Concatenate[A, P], B], kind: Callable[[B, LoopThread], R]
-) -> Callable[Concatenate[Blocking[A], P], R]:
+    method: Callable[Concatenate[A, P], B], kind: Callable[[B, LoopThread], W]
+) -> Callable[Concatenate[Blocking[A], P], W]:
     """What it makes, as a `kind`."""
 
     @wraps(method)
-    def make(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return kind(self._thread.call(method, self._there, *args, **kwargs), self._thread)
+    def make(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> W:
+        thread = self._own_thread()
+        made = kind(thread.call(method, self._there, *args, **kwargs), thread)
+        made._created_by(lambda: make(self, *args, **kwargs))
+        return made
 
     return make
 
@@ -169,8 +208,9 @@ def iterating(
             except StopAsyncIteration:
                 return []
 
+        thread = self._own_thread()
         there = method(self._there, *args, **kwargs)
-        while found := self._thread.run(following()):
+        while found := thread.run(following()):
             yield from found
 
     return iterate

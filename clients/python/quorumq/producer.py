@@ -8,7 +8,9 @@ object. Everything else happens once per batch (accumulator.py).
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from types import TracebackType
 from typing import Self
 from zlib import crc32
@@ -43,6 +45,9 @@ BATCH_BYTES_CEILING = RECORD_BYTES_MIN * RECORDS_MAX
 BUFFER_BYTES_MAX = 32 * 1024 * 1024
 PUTS_BETWEEN_TURNS = 256
 UNREAD_MAX = 1000  # failed batches kept for flush to report
+EXIT_FLUSH_TIMEOUT_S = 10.0
+
+_log = logging.getLogger("quorumq")
 
 
 class Producer:
@@ -102,6 +107,7 @@ class Producer:
         self._starting = asyncio.Lock()
         self._is_aborted = False  # what became of its records is the program's own doing
         self._unread: list[Batch] = []  # failed since the last flush
+        self._reported_records = 0  # several exit hooks may find the same loss
         self._puts = 0  # since the loop could run
         self._room = asyncio.Event()  # set and cleared at once: wakes those who wait
 
@@ -173,12 +179,17 @@ class Producer:
         try:
             if self._accumulator is not None:
                 await self.flush()
+        except asyncio.CancelledError:
+            self._warn_of_losses("close() was interrupted")
+            raise
         finally:
             self.abort()
 
     def abort(self) -> None:
         """Stop at once. Records that were never sent fail with NotSent, others not yet acknowledged
         with OutcomeUnknown."""
+        if self._is_aborted:
+            return
         self._is_aborted = True
         closed = Closed(f"producer of {self.topic} is closed")
         self._stop(closed)
@@ -194,11 +205,54 @@ class Producer:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """`close`, or `abort` when the block raised."""
+        """Closes the producer. After `sys.exit()` it flushes for at most 10 s, and after any other
+        exception it aborts. In both cases it logs the number of unacknowledged records."""
         if kind is None:
             await self.close()
-        else:
+            return
+        try:
+            if issubclass(kind, SystemExit):
+                await self._flush_until(asyncio.get_running_loop().time() + EXIT_FLUSH_TIMEOUT_S)
+        finally:
+            self._warn_of_losses(f"a `with` block raised {kind.__name__}")
             self.abort()
+
+    def _send_buffered(self) -> list[Batch]:
+        """Ends the linger and returns the unresolved batches."""
+        if self._accumulator is None or self._is_aborted:
+            return []
+        self._accumulator.send_all()
+        return list(self._accumulator.batches)
+
+    async def _flush_until(self, deadline: float) -> None:
+        """Flushes without raising. Failures remain for `_warn_of_losses`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline):
+                for batch in self._send_buffered():
+                    if not batch.resolved:
+                        await batch.wait()
+
+    def _warn_of_losses(self, cause: str) -> None:
+        """Logs the records that are pending or that failed unnoticed. Needs no event loop."""
+        if self._accumulator is None or self._is_aborted:
+            return
+        failed = [batch for batch in self._unread if not batch.error_read]
+        count = sum(batch.count for batch in list(self._accumulator.batches))
+        count += sum(batch.failed_records() for batch in failed)
+        if count and count != self._reported_records:
+            self._reported_records = count
+            _log.warning(
+                "%d record(s) sent to %s were not acknowledged and may be lost: %s%s",
+                count,
+                self.topic,
+                cause,
+                f". First error: {failed[0].first_error()}" if failed else "",
+            )
+
+    def _disown(self, error: Closed) -> None:
+        """Disables the copy in a forked child. The parent sends what is buffered."""
+        self._refusal = self._refusal or error
+        self._is_aborted, self._accumulator = True, None
 
     # ---------------------------------------------------------------------------------- sending
 

@@ -185,6 +185,8 @@ class Reader:
     async def close(self) -> None:
         """Stop reading. Iterating raises Closed from here on; `positions` stay, and `commit` can
         still store them."""
+        if self._connection.inherited:
+            return
         self.closed = True
         self._leave_batch()
         await self._tasks.close()
@@ -246,9 +248,14 @@ class Reader:
         self._positions[batch.partition] = batch.offsets[0]
         return batch
 
+    def _disown(self) -> None:
+        """Disables the copy in a forked child."""
+        self.closed = True
+        self._records_left = iter(())
+
     def _check_open(self) -> None:
         if self.closed:
-            raise Closed(f"the reader of {self.topic} is closed")
+            raise self._connection.inherited or Closed(f"the reader of {self.topic} is closed")
 
     async def _begin(self) -> None:
         route = await self._connection.topic(self.topic, timeout_s=self._timeout_s)

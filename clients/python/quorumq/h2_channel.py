@@ -1,0 +1,139 @@
+"""A Channel in pure Python, for forked processes in which grpc.aio cannot run (see forking.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+
+from grpc import StatusCode
+
+from quorumq.channel import CallFailed, Method, Q, R, RequestStream, ResponseStream
+from quorumq.cluster_pin import ClusterPin
+from quorumq.connection import report
+from quorumq.h2_connection import Http2Call, Http2Connection
+from quorumq.methods import GET_METADATA
+from quorumq.tasks import Tasks
+from quorumq.v1.admin_pb2 import GetMetadataRequest
+
+HANDSHAKE_TIMEOUT_S = 10.0
+_TIMEOUT_MS_MAX = 99_999_999  # the grpc-timeout header has at most eight digits
+
+
+class Http2Channel:
+    """Keeps one connection to one `host:port`, opened on first use and after every failure.
+
+    It checks the cluster id as GrpcChannel does. It does not use HTTP proxies."""
+
+    def __init__(self, endpoint: str) -> None:
+        self._endpoint = endpoint
+        self._pin = ClusterPin()
+        self._connection = Http2Connection(endpoint)
+        self._opening: asyncio.Task[None] | None = None
+        self._tasks = Tasks(report)
+        self._closed = False
+
+    @property
+    def endpoint(self) -> str:
+        return self._endpoint
+
+    def use_pin(self, pin: ClusterPin) -> None:
+        self._pin = pin
+
+    async def ready(self, timeout_s: float) -> None:
+        connection = self._current()
+        opening = self._opening
+        if opening is not None and not opening.done():
+            await asyncio.wait([opening], timeout=timeout_s)  # it outlives this caller's timeout
+            if not opening.done():
+                raise CallFailed(StatusCode.UNAVAILABLE, f"no connection to {self._endpoint}")
+        if (failure := connection.failure) is not None:
+            raise CallFailed(failure.code, failure.details, failure.trailers)
+
+    async def unary(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
+        timeout_ms = math.ceil(min(max(timeout_s * 1000, 1), _TIMEOUT_MS_MAX))
+        call = self._pinned_call(method)
+        call.headers.append(("grpc-timeout", f"{timeout_ms}m"))
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await _only_response(call, request)
+        except TimeoutError:
+            pass
+        except CallFailed as failure:
+            # The node resets the stream at the deadline, possibly before the timer fires here.
+            if failure.trailers or asyncio.get_running_loop().time() < deadline:
+                raise
+        raise CallFailed(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
+
+    def server_stream(self, method: Method[Q, R], request: Q) -> ResponseStream[R]:
+        call = self._pinned_call(method)
+        call.enqueue(request, is_last=True)
+        return call
+
+    def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]:
+        call = self._pinned_call(method)
+        self._connection.schedule(call)
+        return call
+
+    async def close(self) -> None:
+        self._closed = True
+        self._connection.fail("the channel is closed", StatusCode.CANCELLED)
+        await self._tasks.close()
+
+    def _current(self) -> Http2Connection:
+        if not self._closed and (self._opening is None or self._connection.failure is not None):
+            self._connection = Http2Connection(self._endpoint)
+            name = f"connection to {self._endpoint}"
+            self._opening = self._tasks.start(self._open(self._connection), name=name)
+        return self._connection
+
+    async def _open(self, connection: Http2Connection) -> None:
+        try:
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                await self._connect(connection)
+                await connection.handshake_ended.wait()
+                if self._pin.cluster_id:
+                    await self._verify(connection)
+        except CallFailed as failure:
+            if failure.code is StatusCode.ABORTED:
+                connection.failure = failure  # keeps the reason, such as WRONG_CLUSTER
+            connection.fail(failure.details)
+        # At exit, resolving a name raises RuntimeError, because that needs a new thread.
+        except (OSError, RuntimeError, OverflowError, UnicodeError) as error:
+            connection.fail(str(error) or "timed out")
+
+    async def _connect(self, connection: Http2Connection) -> None:
+        host, _, port = self._endpoint.rpartition(":")
+        loop = asyncio.get_running_loop()
+        await loop.create_connection(lambda: connection, host.strip("[]"), int(port))
+
+    async def _verify(self, connection: Http2Connection) -> None:
+        # Without the cluster id header, nodes of every version answer with their own id.
+        response = await _only_response(self._call(connection, GET_METADATA), GetMetadataRequest())
+        self._pin.check(self._endpoint, response.cluster_id)
+        if not response.cluster_id:
+            connection.fail("it has not joined a cluster yet")
+
+    def _pinned_call(self, method: Method[Q, R]) -> Http2Call[Q, R]:
+        call = self._call(self._current(), method)
+        call.headers += self._pin.metadata or ()
+        return call
+
+    def _call(self, connection: Http2Connection, method: Method[Q, R]) -> Http2Call[Q, R]:
+        headers = [
+            (":method", "POST"),
+            (":scheme", "http"),
+            (":path", method.path),
+            (":authority", self._endpoint),
+            ("te", "trailers"),
+            ("content-type", "application/grpc"),
+        ]
+        return Http2Call(connection, method, headers)
+
+
+async def _only_response(call: Http2Call[Q, R], request: Q) -> R:
+    call.enqueue(request, is_last=True)
+    responses = [response async for response in call]
+    if len(responses) != 1:
+        raise CallFailed(StatusCode.INTERNAL, f"{len(responses)} responses to a unary call")
+    return responses[0]
