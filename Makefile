@@ -4,8 +4,9 @@
 PYTHON ?= python3
 PY := .venv/bin/python
 PROTOS := $(shell find proto -name '*.proto' | LC_ALL=C sort)
-TESTS := $(wildcard tests/tidy tests/unit tests/scenarios tests/conformance tests/simulation tests/integration)
+IN_PROCESS_TESTS := tests/simulation tests/conformance tests/unit tests/scenarios tests/tidy
 TYPED := cluster node clients/python jepsen
+TYPED += $(wildcard bench/soak*.py bench/scenarios/soak*.py)
 GENERATOR := clients/python/hatch_build.py
 
 .DEFAULT_GOAL := setup
@@ -59,19 +60,27 @@ format: setup ## Format the code and apply lint fixes
 	.venv/bin/ruff check --quiet --fix .
 	.venv/bin/ruff format --quiet .
 
-# On all cores, but for tests with real nodes: these use them all by themselves.
-test: setup lint ## Run lint and the tests that every change must pass
-	$(PY) -m pytest -q --numprocesses auto --maxprocesses 8 --dist loadfile $(filter-out tests/integration,$(TESTS))
-	$(PY) -m pytest -q -m 'not longer' $(filter tests/integration,$(TESTS))
+# In-process tests are bound by the CPU, so they get one worker per core.
+PYTEST_IN_PROCESS = $(PY) -m pytest -q --numprocesses auto --maxprocesses 8 --dist worksteal
+# Tests of real nodes often wait for elections and timeouts, so a few run at once even on two
+# cores. Each worker shares one cluster between its tests, and a file stays on one worker.
+CLUSTERS ?= 3
+PYTEST_REAL_NODES = $(PY) -m pytest -q --numprocesses $(CLUSTERS) --dist loadfile
 
-# Longer than `make test`: faults on real processes, many simulated seeds (tests/stress), and what takes
-# longest of tests/integration.
+test: setup lint ## Run lint and the tests that every change must pass
+	$(PYTEST_IN_PROCESS) -m 'not longer' $(IN_PROCESS_TESTS)
+	$(PYTEST_REAL_NODES) -m 'not longer' tests/integration
+
+# These tests load their clusters more heavily.
+stress: CLUSTERS = 2
 stress: setup ## Run the long tests: more seeds, and faults on real processes
-	$(PY) -m pytest -q -m longer tests/integration
-	$(PY) -m pytest -q tests/stress
+	$(PYTEST_IN_PROCESS) -m longer $(IN_PROCESS_TESTS)
+	$(PYTEST_IN_PROCESS) -m simulated tests/stress
+	$(PYTEST_REAL_NODES) -m longer tests/integration
+	$(PYTEST_REAL_NODES) -m 'not simulated' tests/stress
 
 test-install: setup ## Test installation into empty environments (needs a package index)
-	$(PY) -m pytest -q tests/install
+	$(PY) -m pytest -q --numprocesses 2 --dist worksteal tests/install
 
 test-compatibility: setup ## Test data and programs of earlier releases (needs the git history)
 	$(PY) -m pytest -q tests/compatibility

@@ -61,16 +61,15 @@ async def leader_of(cluster: LocalCluster, topic: str, partition: int) -> int:
         return int(described.partitions[partition].leader.node_id)
 
 
-async def test_getting_started() -> None:
+async def test_getting_started(cluster: LocalCluster) -> None:
     text = (ROOT / "docs/getting-started.md").read_text(encoding="utf-8")
     before, after = text.split("## Kill a leader")
-    async with LocalCluster() as cluster:
-        printed = list(run_blocks(before, cluster))
-        assert len(printed[3].splitlines()) == 3
-        cluster.kill(await leader_of(cluster, "orders", 2))
-        printed = list(run_blocks(after, cluster))
-        assert len(printed) == 8
-        assert printed[3].endswith("\n5 b'payment 5'\n")
+    printed = list(run_blocks(before, cluster))
+    assert len(printed[3].splitlines()) == 3
+    cluster.kill(await leader_of(cluster, "orders", 2))
+    printed = list(run_blocks(after, cluster))
+    assert len(printed) == 8
+    assert printed[3].endswith("\n5 b'payment 5'\n")
 
 
 def page_for(cluster: LocalCluster, page: str) -> str:

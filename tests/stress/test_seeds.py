@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 
 import pytest
 
-from tests.simulation import (
-    test_cluster,
+from tests.simulation import brokers
+from tests.simulation.admin import test_operating_queues
+from tests.simulation.consume import (
     test_consuming_by_key,
     test_consuming_streams_random,
     test_dead_letters,
-    test_membership,
-    test_operating_queues,
-    test_operators_random,
-    test_producing,
 )
+from tests.simulation.produce import test_producing
+from tests.simulation.replication import test_cluster, test_membership, test_operators_random
+
+pytestmark = [pytest.mark.simulated, pytest.mark.timeout(900)]
 
 COUNT = int(os.environ.get("QUORUMQ_STRESS_SEEDS", "20"))
 FIRST = 1000 * int(os.environ.get("QUORUMQ_STRESS_SEED", "1"))
@@ -25,16 +24,9 @@ SEEDS = range(FIRST, FIRST + COUNT)
 FEWER_SEEDS = SEEDS[: max(1, COUNT // 5)]
 
 
-@pytest.mark.timeout(1_500)
-def test_whole_brokers_with_callers_of_every_kind() -> None:
-    last = FIRST + 4 * COUNT - 1
-    played = subprocess.run(
-        [sys.executable, "-m", "tests.simulation", "--seeds", f"{FIRST}..{last}"],
-        stdout=subprocess.PIPE,
-        text=True,
-        check=False,
-    )
-    assert played.returncode == 0, played.stdout
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + 4 * COUNT))
+def test_whole_brokers_with_callers_of_every_kind(seed: int) -> None:
+    brokers.run(seed)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

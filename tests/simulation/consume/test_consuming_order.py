@@ -171,6 +171,7 @@ def test_records_with_delays_of_all_lengths_hold_up_no_other() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("config", [{}, {"ordered_by_key": True}])
 def test_each_of_many_delayed_records_comes_when_it_is_due(config: dict[str, Any]) -> None:
     """Also those that share a row, and after a change of leader."""

@@ -144,6 +144,7 @@ def random_run(seed: int) -> None:
     play(scenario, seed=seed, partitions=PARTITIONS)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(2))
 def test_a_storm_repeats_nothing_and_loses_nothing(seed: int) -> None:
     random_run(seed)

@@ -438,6 +438,7 @@ def random_run(seed: int) -> None:
         raise AssertionError(f"seed {seed}: {error}\n  {happened}") from error
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(2))
 def test_each_subscription_gets_all_that_it_has_to(seed: int) -> None:
     random_run(seed)

@@ -25,6 +25,7 @@ def test_random_schedules_keep_the_invariants(seeds: range) -> None:
     assert min(facts.values()) > 0, facts
 
 
+@pytest.mark.longer
 def test_a_long_storm_keeps_the_invariants() -> None:
     assert run(REAL, 1, steps=20_000).invariants.facts["leaders"] > 10
 
