@@ -13,6 +13,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from node.observability.counters import NodeCounters
+from node.protocols.grpc.legacy_clients import with_legacy_clients
 from node.rpc.call import Handler
 from node.rpc.errors import RequestRefused, bad_request, reason_of, refused_of, status_of
 from node.rpc.methods import PRODUCE, PRODUCE_STREAM
@@ -42,7 +43,7 @@ class GrpcAdapter:
     def generic_handlers(self, handlers: Mapping[str, Handler]) -> list[grpc.GenericRpcHandler]:
         """One of each service in `handlers`, which are by path."""
         services: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
-        for path, handler in handlers.items():
+        for path, handler in with_legacy_clients(handlers).items():
             _, service, name = path.split("/")
             services.setdefault(service, {})[name] = self._method_handler(handler)
         return [
