@@ -40,6 +40,13 @@ class NewerFormat(StartupError):
     reason = "NEWER_FORMAT"
 
 
+class MigrationRequired(StartupError):
+    """The data folder must be converted with `quorumq migrate` first."""
+
+    exit_code = NewerFormat.exit_code  # installed service units do not restart on this code
+    reason = "MIGRATION_REQUIRED"
+
+
 class NoDiskRoom(StartupError):
     """Not even the room to start in."""
 

@@ -22,6 +22,7 @@ from node.cli.groups import CommandGroup
 COMMANDS = {
     "serve": ("node.cli.serve", "Run a node."),
     "dev": ("node.cli.dev", "Run a local development cluster."),
+    "migrate": ("node.cli.migrate", "Convert a data folder written before the first release."),
     "topic": ("node.cli.topics", "Create, list, describe, alter and delete topics."),
     "produce": ("node.cli.produce", "Produce the lines of a file or of standard input."),
     "read": ("node.cli.read", "Read records from a topic."),

@@ -9,6 +9,7 @@ from cluster.controller.apply_operations import start_replication_change
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
 from cluster.controller.model import identity
 from node.metadata.commands import (
+    AdvanceVersion,
     AllocateProducerIds,
     AlterSubscription,
     AlterTopic,
@@ -238,6 +239,11 @@ def open_named_producer(tables: TopicTables, command: OpenNamedProducer) -> Cata
         )
     )
     return NamedProducerOpened(producer_id=producer_id, epoch=epoch)
+
+
+def advance_version(tables: TopicTables, command: AdvanceVersion) -> CatalogReply:
+    tables.put(tables.counters)
+    return Done()
 
 
 def _existing_topic(topic: Topic, command: CreateTopic) -> CatalogReply:

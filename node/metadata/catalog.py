@@ -23,6 +23,7 @@ class TopicCatalog(TopicTables, Catalog):
         t.AlterSubscription: apply_topics.alter_subscription,
         t.DeleteSubscription: apply_topics.delete_subscription,
         t.AllocateProducerIds: apply_topics.allocate_producer_ids,
+        t.AdvanceVersion: apply_topics.advance_version,
         t.OpenNamedProducer: apply_topics.open_named_producer,
     }
 

@@ -88,6 +88,12 @@ class AllocateProducerIds(CatalogCommand):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AdvanceVersion(CatalogCommand):
+    """Raises the catalog version and changes nothing else. It is never proposed: `quorumq migrate`
+    writes it in place of a command that no longer exists."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class OpenNamedProducer(CatalogCommand):
     """The name's id, its epoch raised by one. Again: raised once more, harmless."""
 

@@ -201,6 +201,12 @@ class DurableMark:
         os.close(self._file)
 
 
+def has_legacy_layout(path: Path) -> bool:
+    """Returns whether the mark was created one sector long, even if it was extended since."""
+    content = path.read_bytes()
+    return len(content) == _SECTOR_BYTES or _number(content, _FORMER_OFFSET) is not None
+
+
 def _slot(number: int) -> bytes:
     crc = zlib.crc32(_MAGIC + number.to_bytes(8, "little"))
     return _SLOT.pack(_MAGIC, number, crc)

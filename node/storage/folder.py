@@ -20,6 +20,7 @@ import json
 import logging
 import os
 import secrets
+import shlex
 import shutil
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -30,25 +31,28 @@ from node.config import default_of
 from node.startup import (
     DataFolderInUse,
     DataFolderUnusable,
+    MigrationRequired,
     NewerFormat,
     NoDiskRoom,
     WrongDataFolder,
 )
-from node.storage.durability import sync_directory
+from node.storage.durability import has_legacy_layout, sync_directory
 from node.storage.engine import EngineSettings, RocksEngine
 
 _log = logging.getLogger(__name__)
 
-FORMAT_VERSION = 1
-_LOCK, _IDENTITY, _ENGINE, _MARK = "lock", "identity.json", "engine", "durable.mark"
+# Format 1 names two layouts: that of b8c6abc, which needs a migration, and that of the releases up
+# to 5c4ed57, which opens as it is. Format 2 is the latter, plus the command AdvanceVersion.
+FORMAT_VERSION = 2
+_LOCK, _IDENTITY, ENGINE, MARK = "lock", "identity.json", "engine", "durable.mark"
 _LOGS, _BALLAST, _SET_ASIDE = "logs-before-open", "ballast", "set-aside-"
 _TEMPORARY = ".new"
 _OURS = (
     _LOCK,
     _IDENTITY,
     _IDENTITY + _TEMPORARY,
-    _ENGINE,
-    _MARK,
+    ENGINE,
+    MARK,
     _LOGS,
     _BALLAST,
     _BALLAST + _TEMPORARY,
@@ -71,13 +75,16 @@ class FolderLimits:
 class FolderIdentity:
     """`incarnation` is drawn whenever the folder is initialised. `former_cluster_id`: the cluster
     that data set aside belonged to; such a node may join that one and found none. `ready`: the
-    engine was created; before that nothing was promised by this incarnation."""
+    engine was created; before that nothing was promised by this incarnation. `migrating`: `quorumq
+    migrate` has begun and not finished. `format_version`: that of the file when it was read."""
 
     node_id: int
     incarnation: str
     cluster_id: str | None = None
     former_cluster_id: str | None = None
     ready: bool = False
+    migrating: bool = False
+    format_version: int = FORMAT_VERSION
 
 
 class DataFolder:
@@ -109,7 +116,8 @@ class DataFolder:
         try:
             _make(path)
             _refuse_foreign(path)
-            lock = _take_lock(path)
+            _refuse_unmigrated(path)
+            lock = take_lock(path)
         except OSError as error:
             raise DataFolderUnusable(f"cannot write in {path}: {error}") from error
         folder = cls(path, lock, limits, settings)
@@ -222,12 +230,12 @@ class DataFolder:
         """A new folder, or one whose initialisation was cut short: it promised nothing. Engine
         files without an identity are somebody's data all the same."""
         fresh = FolderIdentity(node_id, "") if identity is None else identity
-        if identity is None and (self.path / _MARK).exists():
+        if identity is None and (self.path / MARK).exists():
             self._identity = fresh
             self._set_aside(f"{self.path / _IDENTITY} is missing")
         elif identity is not None:
-            shutil.rmtree(self.path / _ENGINE, ignore_errors=True)
-            (self.path / _MARK).unlink(missing_ok=True)
+            shutil.rmtree(self.path / ENGINE, ignore_errors=True)
+            (self.path / MARK).unlink(missing_ok=True)
         self._initialise(fresh)
 
     def _initialise(self, identity: FolderIdentity) -> None:
@@ -236,7 +244,7 @@ class DataFolder:
         self._write_identity(identity)
         try:
             self.engine = RocksEngine.create(
-                self.path / _ENGINE, mark_path=self.path / _MARK, settings=self._settings
+                self.path / ENGINE, mark_path=self.path / MARK, settings=self._settings
             )
         except StorageError as error:
             raise DataFolderUnusable(str(error)) from error
@@ -245,7 +253,7 @@ class DataFolder:
     def _open_engine(self) -> None:
         try:
             self.engine = RocksEngine.open(
-                self.path / _ENGINE, mark_path=self.path / _MARK, settings=self._settings
+                self.path / ENGINE, mark_path=self.path / MARK, settings=self._settings
             )
         except LostDurableData as error:
             self._set_aside(str(error))
@@ -260,7 +268,7 @@ class DataFolder:
             number += 1
         aside.mkdir()
         (aside / "reason.txt").write_text(reason + "\n")
-        for name in (_ENGINE, _MARK, _LOGS, _IDENTITY):
+        for name in (ENGINE, MARK, _LOGS, _IDENTITY):
             if (self.path / name).exists():
                 (self.path / name).rename(aside / name)
         sync_directory(aside)
@@ -294,26 +302,8 @@ class DataFolder:
             )
 
     def _read_identity(self, node_id: int) -> FolderIdentity | None:
-        path = self.path / _IDENTITY
-        try:
-            text = path.read_bytes()
-        except FileNotFoundError:
-            return None
-        try:
-            content = json.loads(text)
-            version = int(content.pop("format_version"))
-            if version > FORMAT_VERSION:
-                raise NewerFormat(
-                    f"{self.path} has format {version}, and this version of quorumq knows"
-                    f" {FORMAT_VERSION}: use the newer one"
-                )
-            identity = _identity(content)
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise DataFolderUnusable(
-                f"{path} is damaged ({error}): restore it, or move the folder away to let the node"
-                " rejoin empty"
-            ) from error
-        if identity.node_id != node_id:
+        identity = read_identity(self.path)
+        if identity is not None and identity.node_id != node_id:
             raise WrongDataFolder(
                 f"{self.path} belongs to node {identity.node_id}, not to {node_id}: check node_id"
                 " and the folder configured"
@@ -321,17 +311,66 @@ class DataFolder:
         return identity
 
     def _write_identity(self, identity: FolderIdentity) -> None:
-        """Whole or not at all, and durable on return."""
-        path = self.path / _IDENTITY
-        temporary = path.with_name(_IDENTITY + _TEMPORARY)
-        content = {"format_version": FORMAT_VERSION, **asdict(identity)}
-        with temporary.open("w") as file:
-            file.write(json.dumps(content, indent=2) + "\n")
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.rename(path)
-        sync_directory(self.path)
+        write_identity(self.path, identity)
         self._identity = identity
+
+
+def read_identity(folder: Path) -> FolderIdentity | None:
+    """Returns None if the folder has no identity file. Raises StartupError and OSError."""
+    path = folder / _IDENTITY
+    try:
+        text = path.read_bytes()
+    except FileNotFoundError:
+        return None
+    try:
+        content = json.loads(text)
+        version = int(content.pop("format_version"))
+        if version > FORMAT_VERSION:
+            raise NewerFormat(
+                f"{folder} has format {version}, and this version of quorumq knows"
+                f" {FORMAT_VERSION}: use the newer one"
+            )
+        return replace(_identity(content), format_version=version)
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise DataFolderUnusable(
+            f"{path} is damaged ({error}): restore it, or move the folder away to let the node"
+            " rejoin empty"
+        ) from error
+
+
+def write_identity(folder: Path, identity: FolderIdentity) -> None:
+    """Replaces the identity file atomically and durably, with the current format version."""
+    path = folder / _IDENTITY
+    temporary = path.with_name(_IDENTITY + _TEMPORARY)
+    content = asdict(replace(identity, format_version=FORMAT_VERSION))
+    with temporary.open("w") as file:
+        file.write(json.dumps(content, indent=2) + "\n")
+        file.flush()
+        os.fsync(file.fileno())
+    temporary.rename(path)
+    sync_directory(folder)
+
+
+def needs_migration(folder: Path) -> bool:
+    """Returns whether b8c6abc wrote the folder, or its migration is unfinished. Writes nothing.
+
+    Opening the engine would modify it, so the two layouts of format 1 are distinguished by the
+    durable mark, whose layout changed before the first release.
+    """
+    identity, mark = read_identity(folder), folder / MARK
+    if identity is None or not identity.ready:
+        return False
+    is_legacy = identity.format_version == 1 and mark.is_file() and has_legacy_layout(mark)
+    return is_legacy or identity.migrating
+
+
+def _refuse_unmigrated(path: Path) -> None:
+    if needs_migration(path):
+        raise MigrationRequired(
+            f"{path} was written before the first release (commit b8c6abc), or its migration was"
+            " interrupted. Nothing was changed. Stop all nodes and migrate each of them:"
+            f" quorumq migrate --data-dir {shlex.quote(str(path))}"
+        )
 
 
 def _identity(content: dict[str, Any]) -> FolderIdentity:
@@ -365,7 +404,7 @@ def _refuse_foreign(path: Path) -> None:
         )
 
 
-def _take_lock(path: Path) -> int:
+def take_lock(path: Path) -> int:
     """An open file that holds the lock as long as it, or the process, lives."""
     lock = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:

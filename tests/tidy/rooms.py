@@ -214,6 +214,13 @@ ROOMS = (
         ),
         SERVING,
     ),
+    # The migration rewrites stored rows of cluster/, so it needs their encodings.
+    Room(
+        "migration",
+        ("node.migration",),
+        ("node", *DOORWAY, "cluster.founding", "cluster.v1"),
+        PROTOBUF,
+    ),
     # The composition root and the command line see everything; nothing below may import them.
     Room(
         "node",

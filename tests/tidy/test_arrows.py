@@ -78,7 +78,7 @@ def test_every_room_is_in_the_table_once_and_exists() -> None:
     there = [source.module for source in product_sources()]
     named = [*modules, *(name for room in ROOMS for name in room.may_import)]
     missing = {name for name in named if not any(within(module, (name,)) for module in there)}
-    assert missing == {"node.v1", "quorumq.v1"}, "which are generated"
+    assert missing == {"cluster.v1", "node.v1", "quorumq.v1"}, "which are generated"
 
 
 def test_the_arrow_rule_can_fail() -> None:
