@@ -5,9 +5,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -15,12 +12,12 @@ from node.local_cluster import LocalCluster
 from node.partition.commands import MACHINE_VERSION, MACHINE_VERSION_MIN
 from node.startup import EXIT_OK, WrongVersion
 from quorumq import Client, connect
+from tests.compatibility.releases import REPOSITORY, Release, Releases
 from tests.integration.metrics import metrics
 from tests.integration.queue_load import QueueLoad
 from tests.integration.watching import in_sync, until_none
 from tests.stress.chaos import PARTITIONS, Traffic
 
-REPOSITORY = Path(__file__).parents[2]
 SETTINGS = {"checkpoint_entries_max": 100, "tail_bytes_max": "4KiB"}  # much is in checkpoints
 BATCHES = 250  # of a partition, so that its log no longer begins with its first entry
 BATCH_BYTES = 64
@@ -38,29 +35,9 @@ def old_code(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
         text, count = known.subn("MACHINE_VERSION = 1", (folder / path).read_text())
         assert count == 1, f"{path} does not say which machine versions it knows"
         (folder / path).write_text(text)
-    return running_from(folder)
+    return Release(folder).environment
 
 
-@pytest.fixture
-def released_code(tmp_path: Path) -> dict[str, str]:
-    """The same for the last release: the commit that ran `make released`."""
-
-    def git(*arguments: str) -> bytes:
-        return subprocess.check_output(["git", *arguments], cwd=REPOSITORY)
-
-    if not (REPOSITORY / ".git").exists() or b"true" in git("rev-parse", "--is-shallow-repository"):
-        pytest.skip("needs the git history back to the last release")
-    release = git("rev-list", "-1", "HEAD", "--", "proto/released.binpb").decode().strip()
-    subprocess.run(["tar", "-x"], cwd=tmp_path, input=git("archive", release), check=True)
-    subprocess.run(["make", "-s", "generate", f"PY={sys.executable}"], cwd=tmp_path, check=True)
-    return running_from(tmp_path)
-
-
-def running_from(folder: Path) -> dict[str, str]:
-    return {"PYTHONPATH": f"{folder}:{folder / 'clients/python'}", "PYTHONSAFEPATH": "1"}
-
-
-@pytest.mark.timeout(180)
 async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
     old_code: dict[str, str],
 ) -> None:
@@ -86,12 +63,12 @@ async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
         assert await cluster.nodes[3].wait_ended(timeout_s=20.0) == WrongVersion.exit_code
 
 
-@pytest.mark.timeout(180)
-async def test_consumers_keep_what_they_hold_through_an_upgrade_from_the_last_release(
-    released_code: dict[str, str],
+@pytest.mark.parametrize("commit", ["3060666", "5c4ed57"])
+async def test_consumers_keep_what_they_hold_through_an_upgrade_from_a_release(
+    release: Releases, commit: str
 ) -> None:
     async with (
-        LocalCluster(environment=released_code, settings=SETTINGS) as cluster,
+        LocalCluster(environment=release(commit).environment, settings=SETTINGS) as cluster,
         await connect(cluster.servers) as client,
         QueueLoad(client, "load").running() as load,
     ):

@@ -1,0 +1,1 @@
+"""Tests of data and programs from earlier releases, which are built from the git history."""

@@ -1,0 +1,79 @@
+"""Builds earlier releases from the git history, and runs programs with their code."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+REPOSITORY = Path(__file__).parents[2]
+PROGRAMS = Path(__file__).parent / "programs"
+# Releases are identified by commit, because not every clone has the tags.
+COMMITS = {
+    "b8c6abc": "b8c6abc1d9870632342587ec6560d485da0c8f59",
+    "3060666": "30606661f08f7dd9ef5c1e82390fb057a43eadee",
+    "5c4ed57": "5c4ed572359e4fa4f36cfbdda630073ab90a16fb",
+}
+_TIMEOUT_S = 200
+
+
+@dataclass(frozen=True)
+class Release:
+    """A source tree with its generated code. It runs on the current dependencies."""
+
+    folder: Path
+
+    @property
+    def environment(self) -> dict[str, str]:
+        path = f"{self.folder}:{self.folder / 'clients/python'}"
+        return {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
+
+    async def run(self, *arguments: object, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        """Runs the Python interpreter with this release's server and client library."""
+        return await asyncio.to_thread(
+            subprocess.run,
+            [sys.executable, *map(str, arguments)],
+            env={**os.environ, **self.environment},
+            input=stdin,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=_TIMEOUT_S,
+        )
+
+    async def output(self, *arguments: object, stdin: str = "") -> str:
+        """Returns the standard output of a run that must succeed."""
+        result = await self.run(*arguments, stdin=stdin)
+        assert result.returncode == 0, f"{arguments}\n{result.stderr}"
+        return result.stdout
+
+    async def program(self, name: str, *arguments: object) -> Any:
+        """Runs a file of programs/, and returns the JSON that it prints."""
+        return json.loads(await self.output(PROGRAMS / f"{name}.py", *arguments) or "null")
+
+
+CURRENT = Release(REPOSITORY)
+Releases = Callable[[str], Release]
+
+
+def build(name: str, folder: Path) -> Release:
+    command = ["git", "archive", COMMITS[name]]
+    archive = subprocess.run(command, cwd=REPOSITORY, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.fail(f"commit {name} is needed (git fetch --unshallow): {archive.stderr.decode()}")
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+    subprocess.run(["make", "-s", "generate", f"PY={sys.executable}"], cwd=folder, check=True)
+    release = Release(folder)
+    # Every comparison would pass if the installed packages took precedence.
+    locate = [sys.executable, "-c", "import node, quorumq; print(node, quorumq)"]
+    found = subprocess.check_output(locate, env={**os.environ, **release.environment}, text=True)
+    assert found.count(str(folder)) == 2, found
+    return release

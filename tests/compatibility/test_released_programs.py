@@ -1,0 +1,96 @@
+"""Programs, scripts and dashboards written for release 5c4ed57 keep working."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from node.local_cluster import LocalCluster
+from tests.compatibility.releases import CURRENT, Release, Releases
+from tests.integration.metrics import get
+
+COMMANDS = (
+    "topic create orders --partitions 2",
+    "subscription create orders billing --kind queue",
+    "produce orders --key-separator :",
+    "topic list",
+    "topic describe orders",
+    "read orders --from earliest",
+    "lag orders",
+    "consume orders billing --count 2",
+    "subscription describe orders billing",
+    "cluster status",
+)
+
+
+async def test_no_public_name_flag_or_setting_was_removed(release: Releases) -> None:
+    before = set(await release("5c4ed57").program("public_names"))
+    assert {"quorumq.Client.producer takes name", "quorumq read --from", "setting peers"} <= before
+    assert sorted(before - set(await CURRENT.program("public_names"))) == []
+
+
+@pytest.mark.parametrize(
+    ("library", "files"),
+    [
+        ("current", ["test_examples.py", "test_migrating.py", "test_readme.py"]),
+        ("released", ["test_examples.py"]),
+    ],
+)
+async def test_the_examples_of_the_release_run_on_the_current_nodes(
+    release: Releases, tmp_path: Path, library: str, files: list[str]
+) -> None:
+    """Runs the release's own tests of its example programs and of its manual's commands."""
+    old = release("5c4ed57")
+    tree = shutil.copytree(old.folder, tmp_path / "tree")
+    for package in ("node", "cluster", "clients/python/quorumq"):
+        shutil.rmtree(tree / package)
+        (tree / package).symlink_to(CURRENT.folder / package)
+    if library == "released":
+        # A program's own folder comes first on its module search path.
+        (tree / "clients/python/examples/quorumq").symlink_to(old.folder / "clients/python/quorumq")
+    command = [sys.executable, "-m", "pytest", "-q", *(f"tests/integration/{f}" for f in files)]
+    ran = subprocess.run(command, cwd=tree, capture_output=True, text=True, check=False)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+async def test_no_json_field_or_metric_was_removed(release: Releases) -> None:
+    before, now = await asyncio.gather(observe(release("5c4ed57")), observe(CURRENT))
+    assert len([name for name in before if name.startswith("metric ")]) > 50
+    assert sorted(before - now) == []
+
+
+async def observe(code: Release) -> set[str]:
+    """Returns the JSON fields that commands print, and the metrics that a node exposes then."""
+    found: set[str] = set()
+    async with LocalCluster(1, environment=code.environment) as cluster:
+        for command in COMMANDS:
+            arguments = ("-m", "node", "--server", cluster.servers, "-o", "json", *command.split())
+            printed = await code.output(*arguments, stdin="a:1\nb:2\nc:3\n")
+            found.update(fields(f"{command}: ", json.loads(printed)))
+        for route in ("/healthz", "/readyz", "/metrics"):
+            status, body = await get(cluster.nodes[1], route)
+            found.add(f"{route} returns {status}")
+    for family in text_string_to_metric_families(body):
+        found.add(f"metric {family.name} is a {family.type}")
+        if family.type == "gauge":  # a labelled counter has samples only after its first event
+            found.update(f"metric {s.name} has {name}" for s in family.samples for name in s.labels)
+    return found
+
+
+def fields(path: str, value: object) -> Iterator[str]:
+    if isinstance(value, dict):
+        for name, item in value.items():
+            yield from fields(f"{path}.{name}", item)
+    elif isinstance(value, list):
+        for item in value:
+            yield from fields(f"{path}[]", item)
+    elif value is not None:
+        yield f"{path} is {type(value).__name__}"
