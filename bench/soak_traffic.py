@@ -13,7 +13,9 @@ from bench.cluster import ClusterFailed
 from quorumq import Client, Consumer, Producer
 
 EVENTS, JOBS = "bench-soak-events", "bench-soak-jobs"
-RECORD_BYTES = 200
+# Disk use rises and falls with each compaction. With smaller records that cycle is longer than a
+# tenth of the run, and two tenths would differ by their phase in it.
+RECORD_BYTES = 2_000
 _PARTITIONS = 3
 _SUBSCRIPTION = "workers"
 _BATCHES_PER_ROUND = 15  # to each permanent topic

@@ -89,7 +89,10 @@ async def _measure_tenth(setup: Setup, traffic: SoakTraffic, rounds: int) -> dic
 
 def _growth(early: dict[str, Any], late: dict[str, Any]) -> dict[str, float]:
     """Compares CPU time for the whole cluster, as leaders move, and gauges for the worst node."""
-    growth = {"cpu_growth": late["cpu_ms_per_record"] / early["cpu_ms_per_record"]}
+    growth = {
+        f"{name}_growth": late[f"{name}_ms_per_record"] / early[f"{name}_ms_per_record"]
+        for name in ("cpu", "client_cpu")
+    }
     for gauge, figure in _GAUGES.items():
         growth[figure] = max(new / old for old, new in zip(early[gauge], late[gauge], strict=True))
     return {figure: round(ratio, 3) for figure, ratio in growth.items()}

@@ -29,6 +29,7 @@ logger = logging.getLogger(__name__)
 _LOOK_S = 10.0  # between two looks
 _WORTH_BYTES = 1 << 20  # below it a compaction costs more than it gives
 _KEPT_BYTES = 8 << 20  # what is written beside a compaction must find room, or the node ends
+DELETED_GROUPS_MAX = 20_000  # remembered for compaction
 _ALL = 0  # no group has this id
 
 
@@ -84,7 +85,12 @@ class Reclaimer:
 
     def deleted(self, group_id: int, log_bytes: int) -> None:
         """All that was stored of the group was deleted."""
+        if log_bytes < _WORTH_BYTES:
+            return  # it would never be compacted on its own, so its entry would stay forever
         self._deleted[group_id] = self._deleted.get(group_id, 0) + log_bytes
+        if len(self._deleted) > DELETED_GROUPS_MAX:
+            # Entries pile up only while automatic compactions keep the garbage low.
+            del self._deleted[next(iter(self._deleted))]
 
     async def run(self) -> None:
         while True:

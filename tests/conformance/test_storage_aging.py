@@ -12,6 +12,7 @@ import pytest
 
 from cluster.interfaces import StorageError
 from node.storage.engine import RANGE_TOMBSTONES_MAX, EngineSettings, RocksEngine
+from node.storage.reclaim import DELETED_GROUPS_MAX, Reclaimer, ReclaimOptions
 from node.storage.record_index import RecordIndex, RecordRow
 
 MIB = 1 << 20
@@ -117,6 +118,17 @@ async def test_range_tombstones_do_not_pile_up_in_the_memtable(tmp_path: Path) -
         await engine.sync()
     with start(tmp_path) as engine:
         assert stored_offsets(engine) == [RANGE_TOMBSTONES_MAX]
+
+
+@pytest.mark.parametrize(("log_bytes", "remembered"), [(1_000, 0), (MIB, DELETED_GROUPS_MAX)])
+def test_deleted_groups_are_not_remembered_without_bound(
+    tmp_path: Path, log_bytes: int, remembered: int
+) -> None:
+    with start(tmp_path) as engine:
+        reclaimer = Reclaimer(engine, logs=list, options=ReclaimOptions())
+        for group_id in range(1, DELETED_GROUPS_MAX + 100):
+            reclaimer.deleted(group_id, log_bytes)
+        assert len(reclaimer._deleted) == remembered
 
 
 async def test_a_failed_compaction_raises_with_its_cause(tmp_path: Path) -> None:
