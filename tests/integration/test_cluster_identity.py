@@ -31,9 +31,9 @@ async def test_every_rpc_rejects_another_cluster_id(cluster: LocalCluster) -> No
     ]
     async with grpc.aio.insecure_channel(cluster.nodes[1].client_endpoint) as channel:
         for path in paths:
-            call = channel.unary_unary(path)(b"", metadata=((CLUSTER_ID_HEADER, "other"),))
+            call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(path)
             with pytest.raises(grpc.aio.AioRpcError, match="not to other"):
-                await call
+                await call(b"", metadata=((CLUSTER_ID_HEADER, "other"),))
 
 
 async def test_every_kind_of_call_names_its_cluster(cluster: LocalCluster) -> None:
@@ -69,7 +69,7 @@ async def older_node(
         deletions.append(request)
         return b""
 
-    handlers = {
+    handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
         "GetMetadata": grpc.unary_unary_rpc_method_handler(get_metadata),
         "DeleteTopic": grpc.unary_unary_rpc_method_handler(delete_topic),
     }

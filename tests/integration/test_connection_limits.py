@@ -63,7 +63,9 @@ async def test_idle_connections_on_every_port_leave_descriptors_for_storage(
 @pytest.mark.longer
 async def test_a_burst_below_calls_max_is_answered(cluster: LocalCluster) -> None:
     async with grpc.aio.insecure_channel(cluster.nodes[1].client_endpoint) as channel:
-        call = channel.unary_unary(methods.GET_METADATA.path)
+        call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(
+            methods.GET_METADATA.path
+        )
         await call(b"")
         cluster.pause(1)  # so that the calls arrive together
         calls = [call(b"", timeout=2 * WITHIN_S) for _ in range(5_000)]
