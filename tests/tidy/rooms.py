@@ -56,7 +56,7 @@ LAYERS = (
     "node.auth",
     "node.admin",
     "node.consume",
-    "node.consume.dead_letters.mover",
+    "node.consume.dead_letters",
     "node.consume.stream",
     "node.consume.queue.session",
     "node.consume.queue.leader",
