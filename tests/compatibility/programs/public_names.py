@@ -1,4 +1,4 @@
-"""Prints one line of a JSON list for each public name, parameter, command, flag and setting."""
+"""Prints a JSON list of the public names, parameters, commands, flags and settings."""
 
 import importlib
 import inspect
@@ -53,8 +53,6 @@ def commands(path, command):
             for flag in (*option.opts, *option.secondary_opts):
                 yield f"{path} {flag}"
                 yield from (f"{path} {flag} {c}" for c in getattr(option.type, "choices", ()))
-            if option.envvar:
-                yield f"{path} reads {option.envvar}"
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
