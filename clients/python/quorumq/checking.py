@@ -36,7 +36,7 @@ def checked_record(
     """Raises ValueError or TypeError for what every node refuses: its batch would fail with it."""
     if timestamp_ms is not None and not 0 <= timestamp_ms <= NUMBER_MAX:
         raise ValueError(f"timestamp_ms must be within 0 and 2^53-1, not {timestamp_ms}")
-    headers = header_pairs(headers)
+    headers = header_pairs(headers) if headers else ()
     if len(headers) > HEADERS_MAX:
         raise ValueError(f"a record has at most {HEADERS_MAX} headers, not {len(headers)}")
     if dedup_id is not None and not 1 <= len(dedup_id.encode()) <= DEDUP_ID_BYTES_MAX:
@@ -45,8 +45,8 @@ def checked_record(
         key=key,
         value=value,
         timestamp_ms=timestamp_ms,
-        headers=[encoded_header(header) for header in headers],
-        dedup_id=dedup_id or "",
+        headers=[encoded_header(header) for header in headers] if headers else None,
+        dedup_id=dedup_id,
         **(_option_fields(options) if options else {}),
     )
 
