@@ -104,6 +104,7 @@ async def test_a_folder_of_another_cluster(cluster: LocalCluster, tmp_path: Path
         )
 
 
+@pytest.mark.longer
 async def test_peers_that_may_have_moved(cluster: LocalCluster, tmp_path: Path) -> None:
     """Of two nodes, so that the one alone leads nothing; it meets peers of the shared cluster. They
     may also have the addresses of former members: it says so, and waits for its own."""

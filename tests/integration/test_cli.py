@@ -139,6 +139,7 @@ async def test_a_json_document_is_whole_however_the_command_ends(
         assert process.returncode == failures.INTERRUPTED
 
 
+@pytest.mark.longer
 async def test_output_that_nobody_takes(cluster: LocalCluster, topic: str) -> None:
     """A full disk is one line. A reader that has gone, as `head` does, is no trouble. Neither costs
     a queue its records."""

@@ -3,11 +3,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from node.local_cluster import LocalCluster
 from quorumq import Client
 from tests.integration.load import ClientLoad, leader_of
 
 
+@pytest.mark.longer
 async def test_any_node_is_killed_and_comes_back(
     cluster: LocalCluster, client: Client, topic: str
 ) -> None:

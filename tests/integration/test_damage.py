@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
+
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.local_cluster import LocalCluster
 from node.storage import keys
@@ -25,6 +27,7 @@ def flip_a_bit_of_the_largest(files: list[Path]) -> None:
     largest.write_bytes(content)
 
 
+@pytest.mark.longer
 async def test_a_damaged_log_is_set_aside_and_had_again_from_the_others(topic: str) -> None:
     async with (
         LocalCluster(settings=SOON_DEAD) as cluster,

@@ -9,6 +9,7 @@ import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import pytest
 import pytest_asyncio
 
 from node import startup
@@ -102,6 +103,7 @@ async def test_a_node_is_added_and_another_drained(
     assert set(await nodes(client)) == set(members.nodes)
 
 
+@pytest.mark.longer
 async def test_a_node_that_is_dead_for_good_is_replaced(
     members: LocalCluster, client: Client, topic: str
 ) -> None:
@@ -118,6 +120,7 @@ async def test_a_node_that_is_dead_for_good_is_replaced(
     await load.check(members)
 
 
+@pytest.mark.longer
 async def test_a_node_that_lost_its_data_comes_back_as_a_new_one(
     members: LocalCluster, client: Client, topic: str, tmp_path: Path
 ) -> None:

@@ -17,6 +17,7 @@ STALE_REQUESTS = 20
 HOLD_MS = 8_000
 
 
+@pytest.mark.longer
 async def test_a_leader_stands_still_for_seconds(
     cluster: LocalCluster, client: Client, topic: str
 ) -> None:

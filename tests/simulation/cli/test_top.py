@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from node.cli.top import look
 from tests.conformance.delivery_backends import DeliveryBackend, in_cluster
 
 
+@pytest.mark.longer
 def test_a_consumer_that_hangs_settles_nothing() -> None:
     """However much comes in while the partitions are asked one after the other."""
 

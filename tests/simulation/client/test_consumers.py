@@ -104,6 +104,7 @@ def test_every_record_is_done_once_through_all_of_it(seed: int) -> None:
     run_simulation(main, seed=seed, until_s=900)
 
 
+@pytest.mark.longer
 def test_a_partition_without_a_leader_holds_up_no_settlement_of_the_others() -> None:
     """Leases that end by time would be lost otherwise, though their consumer is at it."""
 

@@ -7,6 +7,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
+import pytest
+
 from cluster.raft.state import RaftOptions
 from node.produce.send_queue import SENT_AT_ONCE_MAX
 from node.rpc.produce_request import received_call
@@ -113,6 +115,7 @@ def test_nothing_is_sent_past_what_a_deposed_leader_has_not_resolved() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_what_comes_early_to_a_new_leader_is_not_overtaken_when_it_is_ready() -> None:
     """Followers hear of a leader before it has applied its first entry and may serve."""
 

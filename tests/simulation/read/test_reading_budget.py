@@ -80,6 +80,7 @@ def test_who_reads_has_its_turn_among_those_that_do_not(node_id: int) -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_readers_may_be_slow_as_long_as_nobody_waits() -> None:
     async def scenario(random: Random) -> None:
         cluster = await with_records(random)

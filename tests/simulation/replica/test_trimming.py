@@ -86,6 +86,7 @@ def test_an_idle_partition_keeps_nothing_of_what_was_trimmed(seed: int) -> None:
     play(scenario, seed=seed)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_a_busy_partition_keeps_a_bounded_tail(seed: int) -> None:
     async def scenario(cluster: SimCluster, group_id: int, writer: Writer) -> None:

@@ -13,6 +13,7 @@ from tests.simulation.raft_search import run
 SEEDS_MAX = 300
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_mistake_is_noticed(mutant: Mutant) -> None:
     code = mutant.load()

@@ -89,6 +89,7 @@ async def _read(reader: quorumq.Reader, count: int) -> list[quorumq.Record]:
     return [await anext(reader) for _ in range(count)]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("kinds", [CERTAIN, UNCERTAIN], ids=["certain", "uncertain"])
 def test_nothing_is_lost_doubled_or_out_of_order(kinds: list[str], seed: int) -> None:
