@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import signal
+import socket
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -69,9 +72,9 @@ def command(
         with dev_directory.locked_directory(data_dir) as directory:
             layout = dev_directory.resolve_layout(directory, nodes, port)
             members = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
-            _check_ports(layout)
-            dev_directory.save_layout(directory, layout)
-            uvloop.run(DevSupervisor(members, is_temporary=data_dir is None).run())
+            with _reserved_ports(layout):
+                dev_directory.save_layout(directory, layout)
+                uvloop.run(DevSupervisor(members, is_temporary=data_dir is None).run())
     except OSError as error:
         raise _cluster_failure(f"cannot run the cluster: {error}", []) from error
 
@@ -104,16 +107,34 @@ def _define_node(
     )
 
 
-def _check_ports(layout: DevLayout) -> None:
-    for node_id in layout.node_ids:
-        for port in layout.ports(node_id).values():
-            if not is_free(port):
-                raise failures.CommandFailed(
-                    startup.PortInUse.reason,
-                    f"127.0.0.1:{port} is in use, possibly by another `quorumq dev`; stop that"
-                    " process, or start a new cluster on other ports with --port",
-                    exit_code=startup.PortInUse.exit_code,
-                )
+@contextlib.contextmanager
+def _reserved_ports(layout: DevLayout) -> Iterator[None]:
+    """Checks that the ports are free, and keeps other `quorumq dev` processes from using them.
+
+    Otherwise a second cluster could start on the ports of a killed node, and clients would reach
+    either cluster. The locks are abstract sockets, which have the same scope as the ports.
+    """
+    with contextlib.ExitStack() as locks:
+        for node_id in layout.node_ids:
+            for port in layout.ports(node_id).values():
+                lock = locks.enter_context(socket.socket(socket.AF_UNIX))
+                try:
+                    lock.bind(f"\0quorumq-dev-{port}")
+                except OSError as error:
+                    if error.errno != errno.EADDRINUSE:
+                        raise
+                    raise _port_in_use(port, "another `quorumq dev`") from None
+                if not is_free(port):
+                    raise _port_in_use(port, "another process")
+        yield
+
+
+def _port_in_use(port: int, owner: str) -> failures.CommandFailed:
+    return failures.CommandFailed(
+        startup.PortInUse.reason,
+        f"127.0.0.1:{port} is in use by {owner}; stop it, or start a new cluster with --port",
+        exit_code=startup.PortInUse.exit_code,
+    )
 
 
 class DevSupervisor:

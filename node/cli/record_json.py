@@ -79,6 +79,8 @@ def _pop(fields: dict[str, Any], name: str, kind: type[T]) -> T | None:
     value = fields.pop(name, None)
     if value is None:
         return None
+    if kind is int and isinstance(value, float) and value.is_integer():
+        value = int(value)  # pandas writes 3.0 in an integer column that has missing values.
     if not isinstance(value, kind) or isinstance(value, bool):
         raise ValueError(f"{name!r} must be {_TYPE_NAMES[kind]} or null")
     return value

@@ -83,6 +83,8 @@ async def test_failover_and_restart(
             leader = (await client.admin.describe_topic("t")).partitions[0].leader.node_id
             os.kill(pids.pop(leader - 1), signal.SIGKILL)
             await output_until(process, f"Node {leader} exited")
+            assert root.run(["dev", f"--port={port + leader - 1}"]) == 10
+            assert "in use by another `quorumq dev`" in capsys.readouterr().err
             async with client.producer("t") as producer:
                 await producer.send(b"kept")
         process.send_signal(signal.SIGUSR1)

@@ -101,3 +101,7 @@ def test_separator_escapes(text: str, expected: bytes) -> None:
 def test_invalid_json_records_name_the_cause(line: bytes, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         parse_record(line)
+
+
+def test_json_integers_may_have_a_decimal_point() -> None:
+    assert repr(parse_record(b'{"value": "", "priority": 3.0}').options.priority) == "3"
