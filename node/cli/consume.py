@@ -92,10 +92,7 @@ def command(
 
     Unsettled records are released on exit, which does not count as a failed attempt.
     """
-    if executed is not None and ack == "none":
-        raise click.UsageError("with --exec the exit code settles the record: there is no --ack")
-    if executed is not None and not executed.strip():  # the shell would say that all is done
-        raise click.UsageError("--exec is empty")
+    _check_exec(executed, ack)
     settings = settings_of(ctx)
 
     async def work(client: Client) -> None:
@@ -124,6 +121,13 @@ def command(
                     printer.end()
 
     run(ctx, work, changes=True)
+
+
+def _check_exec(executed: str | None, ack: str) -> None:
+    if executed is not None and ack == "none":
+        raise click.UsageError("with --exec the exit code settles the record: there is no --ack")
+    if executed is not None and not executed.strip():  # the shell would say that all is done
+        raise click.UsageError("--exec is empty")
 
 
 class Ending:
