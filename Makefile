@@ -72,7 +72,7 @@ test: setup lint ## Run lint and the tests that every change must pass
 	$(PYTEST_REAL_NODES) -m 'not longer' tests/integration
 
 # These tests load their clusters more heavily.
-stress: CLUSTERS = 2
+stress test-compatibility: CLUSTERS = 2
 stress: setup ## Run the long tests: more seeds, and faults on real processes
 	$(PYTEST_IN_PROCESS) -m longer $(IN_PROCESS_TESTS)
 	$(PYTEST_IN_PROCESS) -m simulated tests/stress
@@ -83,7 +83,7 @@ test-install: setup ## Test installation into empty environments (needs a packag
 	$(PY) -m pytest -q --numprocesses 2 --dist worksteal tests/install
 
 test-compatibility: setup ## Test data and programs of earlier releases (needs the git history)
-	$(PY) -m pytest -q tests/compatibility
+	$(PYTEST_REAL_NODES) tests/compatibility
 
 # Hosts are network namespaces: Linux and root. jepsen/README.md says more.
 jepsen: setup ## Inject faults into a five-node cluster (needs root)

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.compatibility import releases
 from tests.install.checks import check_client, check_server
 from tests.install.environments import Environment, download, find_python, run
 from tests.install.projects import CLIENT, SERVER, Project, lowest
-from tests.tidy.source import ROOT
 
 pytestmark = pytest.mark.timeout(600)
 each_project = pytest.mark.parametrize("project", [CLIENT, SERVER], ids=["client", "server"])
@@ -30,13 +30,8 @@ def check(project: Project, environment: Environment) -> None:
 
 @pytest.fixture(scope="module")
 def old_wheels(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    if run("git", "rev-parse", "--is-shallow-repository", cwd=ROOT).strip() == "true":
-        pytest.skip(f"needs the git history back to {SEPARATE_WHEELS_RELEASE}")
-    tree = tmp_path_factory.mktemp("release")
-    run("git", "archive", "--output", tree / "source.tar", SEPARATE_WHEELS_RELEASE, cwd=ROOT)
-    run("tar", "-xf", "source.tar", cwd=tree)
-    for target in ("generate", "wheels"):
-        run("make", "--assume-old=setup", target, f"PY={sys.executable}", cwd=tree)
+    tree = releases.build(SEPARATE_WHEELS_RELEASE, tmp_path_factory.mktemp("release")).folder
+    run("make", "--assume-old=setup", "wheels", f"PY={sys.executable}", cwd=tree)
     return [artifact(tree / "dist", project, ".whl") for project in (CLIENT, SERVER)]
 
 
