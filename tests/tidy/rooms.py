@@ -56,7 +56,7 @@ LAYERS = (
     "node.auth",
     "node.admin",
     "node.consume",
-    "node.consume.dead_letters.mover",
+    "node.consume.dead_letters",
     "node.consume.stream",
     "node.consume.queue.session",
     "node.consume.queue.leader",
@@ -213,6 +213,13 @@ ROOMS = (
             "quorumq",
         ),
         SERVING,
+    ),
+    # The migration rewrites stored rows of cluster/, so it needs their encodings.
+    Room(
+        "migration",
+        ("node.migration",),
+        ("node", *DOORWAY, "cluster.founding", "cluster.v1"),
+        PROTOBUF,
     ),
     # The composition root and the command line see everything; nothing below may import them.
     Room(
