@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Any, Generic, Self
+from weakref import WeakSet
 
 import grpc
 import grpc.aio
@@ -60,6 +61,7 @@ class GrpcChannel:
         self._endpoint = endpoint
         self._channel = _open(endpoint)
         self._calls: dict[str, Any] = {}  # a multicallable of each path in use
+        self._streams: WeakSet[_Responses[Any]] = WeakSet()
         self._pin = ClusterPin()
         self._verified = False  # the current connection leads to the pinned cluster
         self._verification: asyncio.Task[CallFailed | None] | None = None
@@ -187,7 +189,9 @@ class GrpcChannel:
             request_serializer=method.encode_request,
             response_deserializer=method.decode_response,
         )
-        return _Responses(call(request, metadata=self._pin.metadata), self._call_failed)
+        stream = _Responses[R](call(request, metadata=self._pin.metadata), self._call_failed)
+        self._streams.add(stream)
+        return stream
 
     def bidi_stream(self, method: Method[Q, R]) -> RequestStream[Q, R]:
         call = self._channel.stream_stream(
@@ -195,12 +199,16 @@ class GrpcChannel:
             request_serializer=method.encode_request,
             response_deserializer=method.decode_response,
         )
-        return _Requests[Q, R](call(metadata=self._pin.metadata), self._call_failed)
+        stream = _Requests[Q, R](call(metadata=self._pin.metadata), self._call_failed)
+        self._streams.add(stream)
+        return stream
 
     async def close(self) -> None:
         self._closed = True
         await self._channel.close()
         await self._tasks.close()
+        for stream in self._streams:
+            stream.release()
 
 
 class _Responses(Generic[R]):
@@ -212,7 +220,7 @@ class _Responses(Generic[R]):
         return self
 
     async def __anext__(self) -> R:
-        call = self._call
+        call = self._open_call()
         try:
             response: R = await call.read()
             if response is not grpc.aio.EOF:
@@ -233,26 +241,39 @@ class _Responses(Generic[R]):
             raise
 
     def cancel(self) -> None:
-        self._call.cancel()
+        if self._call is not None:
+            self._call.cancel()
+
+    def release(self) -> None:
+        """Drops the call, because gRPC keeps a closed channel's socket open while one exists."""
+        self.cancel()
+        self._call = None
+
+    def _open_call(self) -> Any:
+        if self._call is None:
+            raise CallFailed(grpc.StatusCode.CANCELLED, "the channel was closed")
+        return self._call
 
 
 class _Requests(_Responses[R], Generic[Q, R]):
     async def write(self, request: Q) -> None:
+        call = self._open_call()
         try:
-            await self._call.write(request)
+            await call.write(request)
         except grpc.aio.AioRpcError as error:
             raise _failure(error) from None
         except (asyncio.InvalidStateError, grpc.aio.UsageError) as error:
             # The call ended between our look and the write.
             raise CallFailed(grpc.StatusCode.UNAVAILABLE, str(error)) from None
         except asyncio.CancelledError:
-            if self._call.cancelled() and not _task_is_cancelled():
+            if call.cancelled() and not _task_is_cancelled():
                 raise CallFailed(grpc.StatusCode.CANCELLED, "the stream was cancelled") from None
             raise
 
     async def done_writing(self) -> None:
         try:
-            await self._call.done_writing()
+            if self._call is not None:
+                await self._call.done_writing()
         except grpc.aio.AioRpcError as error:
             raise _failure(error) from None
 
