@@ -368,7 +368,7 @@ def left_of_queues(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:
         if dispatcher._timers or dispatcher._under_way is not None:
             yield f"a timer or a turn of group {group_id}"
         for leader in dispatcher._queues.values():
-            kept = (leader._consumers, leader._calls.waiting, leader._closing, leader._silent_ms)
+            kept = (leader._consumers, leader._calls.waiting, leader._closing, leader._timeouts)
             if any(kept) or leader._closed_calls or leader._recorded or leader._lease_ends:
                 yield f"consumers of group {group_id}"
 

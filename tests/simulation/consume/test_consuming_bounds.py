@@ -276,7 +276,7 @@ def test_whoever_pulls_and_dies_leaves_nothing_behind() -> None:
         await cluster.until(lambda: leader.queue.sessions, "its session")
         leader.detach(consumer)
         await cluster.until(lambda: not leader.queue.sessions, "its end")
-        assert not leader._silent_ms
+        assert not leader._timeouts
 
     play(scenario)
 

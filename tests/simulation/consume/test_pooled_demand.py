@@ -200,7 +200,9 @@ def test_a_record_wakes_one_long_poll_when_it_is_due(delay_ms: int) -> None:
             ]
             await asyncio.sleep(0.5)
             for job in range(6):
-                await send(cluster, job % 3, 1, **({"delay_ms": delay_ms} if delay_ms else {}))
+                await send(
+                    cluster, job % 3, 1, None, **({"delay_ms": delay_ms} if delay_ms else {})
+                )
                 await asyncio.sleep((delay_ms and delay_ms + TICK_MS) / 1000 + 0.1)
                 assert [len(offsets(p.result())) for p in polls if p.done()] == [1] * (job + 1)
             tasks.cancel()

@@ -21,6 +21,7 @@ from node.consume.queue.leader.ack_batching import AckBatcher
 from node.consume.queue.leader.consumer_table import ConsumerTable
 from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.leader.retry_times import with_due_times
+from node.consume.queue.leader.session_timeouts import SessionTimeouts
 from node.consume.queue.leader.settle_calls import SettleCall, SettleCalls
 from node.consume.queue.leader.supply import SupplyReporter
 from node.consume.queue.scheduling.attached import AttachedConsumer
@@ -35,7 +36,6 @@ from node.partition.queue_turn import QueueTurn, SessionOpening
 from node.rpc.errors import RequestRefused, refused_of
 from node.v1 import consume_pb2 as pb
 
-_EMPTY_SESSION_MS = 10_000
 EXPIRED = "expired"  # the reason that such a dead letter tells
 _ATTEMPTS_VERSION = 3  # the machine version from which failed attempts are kept
 _RETRY_ROWS_MAX = 10_000  # see QueueTurn
@@ -85,7 +85,7 @@ class QueueLeader:
         self._closed_calls: list[tuple[int, asyncio.Future[bool]]] = []
         self._dead_lettered_below = 0
         self._recorded: list[asyncio.Future[None]] = []  # who waits for that
-        self._silent_ms: dict[int, int] = {}  # by session number
+        self._timeouts = SessionTimeouts(queue)
         self.pull_count = 0  # those included that found nothing, which leave no session
         self._lease_ends = Deadlines(queue.leases, lambda lease: lease.expires_at_ms)  # log time
         self._expiring: tuple[int, ...] = ()  # the overdue leases in the turn under way
@@ -143,19 +143,14 @@ class QueueLeader:
         """The consumer gave a sign of life."""
         number = self.queue.session_numbers.get(session_id)
         if number is not None:
-            self._silent_ms[number] = 0
+            self._timeouts.record_heartbeat(number)
 
     def pass_time(self, elapsed_ms: int) -> None:
         """So long the loop ran: only then is a consumer's silence its own. A new leader gives every
         session its full timeout."""
-        queue, before = self.queue, self._silent_ms
-        self._silent_ms = {n: before.get(n, 0) + elapsed_ms for n in queue.sessions}
-        for number, session in queue.sessions.items():
-            timeout_ms = session.timeout_ms
-            if not timeout_ms and not queue.leases_of[number]:
-                timeout_ms = _EMPTY_SESSION_MS  # whoever pulled went away before it got anything
-            if 0 < timeout_ms < self._silent_ms[number] and number not in self._closing:
-                self._closing[number] = session.timeout_ms > 0
+        for number in self._timeouts.advance(elapsed_ms):
+            if number not in self._closing:
+                self._closing[number] = self.queue.sessions[number].timeout_ms > 0
                 self.wake()
         if self._isolation.is_active:
             self.wake()
@@ -199,8 +194,7 @@ class QueueLeader:
         """The queue was changed by a command of its own: sessions may have ended, and consumers
         hold less."""
         self._scheduler.reoffer_oversized()
-        sessions = self.queue.sessions
-        self._silent_ms = {n: ms for n, ms in self._silent_ms.items() if n in sessions}
+        self._timeouts.advance(0)
         for consumer in self._consumers:
             if consumer.number:
                 self._check_session(consumer)
@@ -211,7 +205,7 @@ class QueueLeader:
         silent."""
         consumer = self._consumers.get(self.queue.sessions[session].session_id)
         node_id = consumer.session.node_id if consumer is not None else 0
-        return node_id, self._silent_ms.get(session, 0)
+        return node_id, self._timeouts.silent_ms(session)
 
     def _find_session(self, consumer: AttachedConsumer) -> None:
         number = self.queue.session_numbers.get(consumer.session.session_id)
@@ -219,7 +213,7 @@ class QueueLeader:
             if consumer.last_lease_id:
                 self._session_ended(consumer)
             return
-        self._silent_ms[number] = 0
+        self._timeouts.record_heartbeat(number)
         for lease_id in self.queue.leases_of[number]:
             if lease_id > consumer.last_lease_id:
                 consumer.give(lease_id)
@@ -404,7 +398,7 @@ class QueueLeader:
             self._tell_recorded()
         for number in [number for number in self._closing if number not in queue.sessions]:
             del self._closing[number]
-            self._silent_ms.pop(number, None)
+            self._timeouts.forget(number)
             self.wake()  # another consumer may be the active one now
         for number, answer in self._closed_calls:
             if number not in queue.sessions and not answer.done():

@@ -106,7 +106,7 @@ class ConsumeSession:
         self._link_acks: dict[int, SettlementPlan] = {}  # those of them that went over links
         self._last_settle = 0
         self._answered = asyncio.Event()  # some settlements, or a partition for the first time
-        self._was_heard = False
+        self._heard = asyncio.Event()
         self._is_closing = False
         self._is_over = False
         self._tasks = TaskGroup("consume")
@@ -136,7 +136,7 @@ class ConsumeSession:
     async def _read(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
         try:
             async for request in requests:
-                self._was_heard = True
+                self._heard.set()
                 if await self._take(request):
                     break
         except RequestRefused as refused:
@@ -262,11 +262,14 @@ class ConsumeSession:
         unrelayed: list[ServedPartition] = []
         quiet_ticks = 0
         while True:
-            sent_before = self._last_settle
-            await asyncio.sleep(_ALIVE_S)
-            self._repeat_acks([number for number in self._link_acks if number <= sent_before])
-            if self._was_heard:
-                self._was_heard = False
+            if quiet_ticks >= _RELAY_TICKS and not self._link_acks:
+                await self._heard.wait()
+            else:
+                sent_before = self._last_settle
+                await asyncio.sleep(_ALIVE_S)
+                self._repeat_acks([number for number in self._link_acks if number <= sent_before])
+            if self._heard.is_set():
+                self._heard.clear()
                 for link in self._links.values():
                     link.send(alive=own.ConsumerAlive())
                 unrelayed, quiet_ticks = list(self._partitions.values()), 0
