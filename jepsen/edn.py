@@ -23,11 +23,14 @@ def write_edn(run: Path) -> list[Path]:
     """Into the folder `edn` of a run."""
     folder = run / "edn"
     folder.mkdir(exist_ok=True)
+    (folder / "kafka.edn").unlink(missing_ok=True)  # an earlier export may have left one
     writers: dict[str, _Writer] = {}
     try:
         for event in read_history(run / "history.jsonl"):
             for name, operation in translate(event):
                 if name not in writers:
+                    if event["f"] == "read-replica":
+                        continue  # without sends, Jepsen's kafka checker would test nothing
                     writers[name] = _Writer(folder / f"{name}.edn")
                 writers[name].write(event, operation)
     finally:

@@ -29,7 +29,8 @@ where they are keys of an object.
     read-replica  {topic, partition, node} → the same and {records: [[offset, value], …]}
 
 The records of one `send` are stored in this order. Every workload that has topics ends with a
-`read-replica` of each replica of each partition, when all is well again.
+`read-replica` of each replica of each partition, when all is well again. It succeeds only if the
+node serves it from its own replica. For a queue it ends at an offset fixed before the drain began.
 
 **producer-restart**: as log. Each process opens a named producer before it sends:
 
@@ -51,7 +52,8 @@ The records of one `send` are stored in this order. Every workload that has topi
     dead-letter   [value, …] that are given up → as for settle
     lapse         [value, …] that the process keeps for longer than their leases last
     close         null: the consumer ends and gives back what it holds
-    drain         null → [value, …]: all that was left at the end, settled by a new consumer
+    drain         null → [value, …]: with its `ok` the queue is empty. The values are those that it
+                  settled, in order, without recording a `deliver` and a `settle` for them
 
 Records that were given up go to the topic `dead-letters`; `read-replica` shows that one, too. A
 consumer that loses its session ends in `info`.

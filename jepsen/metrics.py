@@ -13,11 +13,11 @@ _PARTITION = re.compile(
 _CONTROLLER = re.compile(r"^quorumq_controller_(term|leader) (\S+)$", re.MULTILINE)
 
 
-async def http_get(endpoint: str, path: str) -> tuple[int, str]:
+async def http_get(endpoint: str, path: str, *, timeout_s: float = _TIMEOUT_S) -> tuple[int, str]:
     """Status and body; status 0 when nobody answers in time."""
     host, _, port = endpoint.rpartition(":")
     try:
-        async with asyncio.timeout(_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             reader, writer = await asyncio.open_connection(host, int(port))
             try:
                 writer.write(f"GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n".encode())

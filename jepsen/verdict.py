@@ -45,7 +45,8 @@ def check(run: Path) -> RunVerdict:
     """Judge the folder of a run."""
     about = read_about(run)
     try:
-        findings = judge(read_history(run / "history.jsonl"), about["workload"])
+        history = read_history(run / "history.jsonl")
+        findings = judge(history, about["workload"], nemeses=about["nemeses"])
     except (ValueError, KeyError, TypeError) as error:
         findings = Findings()
         findings.doubt(f"the history cannot be read: {error!r}")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 EXAMPLES_MAX = 20  # of one kind; the others are counted
 
 KINDS = {
-    "lost": "An acknowledged record is in no replica, or was never delivered.",
+    "lost": "An acknowledged record is in no replica, or a stored one was never delivered.",
     "vanished": "A client read a record that no replica has.",
     "aborted-read": "A record is stored although its write was reported as failed.",
     "duplicated": "A record is stored more than once.",
@@ -30,6 +30,7 @@ KINDS = {
     "early": "A record was delivered before it was due.",
     "dead-lettered-twice": "A record was dead-lettered more than once.",
     "dead-lettered-settled": "A settled record was dead-lettered.",
+    "dead-lettered-undelivered": "A record was dead-lettered without a delivery.",
     "dead-lettered-never": "A dead-lettered record is missing from the dead-letter topic.",
 }
 

@@ -2,14 +2,15 @@
 
 Consumers lose sessions, and a client may hand out what it got before without knowing that. So a
 delivery alone proves nothing. What proves that a session lived is another record: delivered before,
-to nobody else, and settled afterwards with success.
+to nobody else, and settled afterwards with success. Leases can also be ordered: a lease is granted
+after its consumer's first request and before its delivery.
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 from jepsen.checkers.records import Records
@@ -32,7 +33,7 @@ class Redelivery(NamedTuple):
 class Holds:
     """By row: events, -1 = never, or processes, NOBODY or SEVERAL."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: Records, dead: Container[int]) -> None:
         self.first = array("q")  # delivery
         self.holder = array("q")  # who got it last
         self.since = array("q")
@@ -41,11 +42,14 @@ class Holds:
         self.done = array("q")  # when that was said first
         self.settled = array("q")  # when that was accepted, and nobody else had said it
         self.settled_since = array("q")  # when it was said
+        self.settler = array("q")  # whose settlement that was
         self.may_be_done = bytearray()
         self.redelivered: list[Redelivery] = []
         self.opened: dict[int, int] = {}  # process -> its session certainly began later
         self.closed: dict[int, int] = {}
         self._records = records
+        self._dead = dead  # rows
+        self._received: dict[tuple[int, int], int] = {}  # redelivered row, process -> last delivery
         self._proofs: dict[tuple[int, int], tuple[list[int], list[int]]] | None = None
 
     def __len__(self) -> int:
@@ -61,6 +65,7 @@ class Holds:
             self.done,
             self.settled,
             self.settled_since,
+            self.settler,
         ):
             column.append(-1)
         self.may_be_done.append(0)
@@ -73,6 +78,8 @@ class Holds:
             was_given_up = self.given_up[row] >= 0 or holder in self.closed
             again = Redelivery(row, holder, self.since[row], was_given_up, process, event)
             self.redelivered.append(again)
+            self._received[row, holder] = self.since[row]
+            self._received[row, process] = event
         self.holder[row] = process
         self.since[row] = event
         self.given_up[row] = -1
@@ -95,6 +102,12 @@ class Holds:
         if self.finisher[row] == process and self.settled[row] < 0:
             self.settled[row] = event
             self.settled_since[row] = since
+            self.settler[row] = process
+
+    def follows_final_lease(self, again: Redelivery) -> bool:
+        """Returns whether a lease was certainly granted after the one that settled the record."""
+        received = self._received.get((again.row, self.settler[again.row]))
+        return received is not None and self.opened[again.process] > received
 
     def lived(self, process: int, partition: int, first: int, last: int) -> bool:
         """Whether one session of the process certainly lasted from one event to another."""
@@ -112,6 +125,8 @@ class Holds:
         doubtful = frozenset(redelivered)
         spans: dict[tuple[int, int], list[tuple[int, int]]] = {}
         for row, settled in enumerate(self.settled):
+            if row in self._dead:
+                continue  # settling a dead letter succeeds even if the lease was lost
             if settled >= 0 and row not in doubtful and self.given_up[row] >= 0:
                 where = self.holder[row], self._records.partitions[row]
                 spans.setdefault(where, []).append((self.since[row], self.given_up[row]))

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Protocol
 
+from jepsen.checkers.coverage import CoverageChecker
+from jepsen.checkers.faults import FaultLog
 from jepsen.checkers.findings import Findings
 from jepsen.checkers.logs import LogChecker
 from jepsen.checkers.names import NameChecker
@@ -14,6 +16,7 @@ from jepsen.checkers.registers import RegisterChecker
 from jepsen.history import NEMESIS, HistoryEvent
 
 GROUPS = "groups"  # the workload whose consumers get each partition in order
+DEAD_LETTER = "dead-letter"
 
 
 class Checker(Protocol):
@@ -24,13 +27,21 @@ class Checker(Protocol):
     def finish(self, findings: Findings) -> None: ...
 
 
-def judge(history: Iterable[HistoryEvent], workload: str) -> Findings:
-    """Everything that is wrong with a history. Raises ValueError if it is not one."""
-    records, findings = Records(), Findings()
+def judge(
+    history: Iterable[HistoryEvent], workload: str, *, nemeses: Sequence[str] | None = None
+) -> Findings:
+    """Returns everything that is wrong with a history. Raises ValueError if it is malformed.
+
+    `nemeses` are the faults that the run requested. With None, no fault is required.
+    """
+    records, findings, faults = Records(), Findings(), FaultLog()
     checkers: list[Checker] = [
+        CoverageChecker(records),
         LogChecker(records),
         NameChecker(records),
-        QueueChecker(records, in_order=workload == GROUPS),
+        QueueChecker(
+            records, faults, in_order=workload == GROUPS, has_dead_letters=workload == DEAD_LETTER
+        ),
         RegisterChecker(),
     ]
     handlers: dict[str, list[Handler]] = {f: [handler] for f, handler in records.handlers().items()}
@@ -40,13 +51,14 @@ def judge(history: Iterable[HistoryEvent], workload: str) -> Findings:
     operations = findings.operations
     for event in history:
         if event["process"] == NEMESIS:
+            faults.observe(event)
             continue
         f = event["f"]
         operations[f, event["type"]] += 1
         for handler in handlers.get(f, ()):
             handler(event)
-    if not any(kind == "ok" for _, kind in operations):
-        findings.doubt("no operation succeeded, so nothing was tested")
+    if nemeses is not None:
+        faults.require(nemeses, findings)
     for checker in checkers:
         checker.finish(findings)
     return findings

@@ -83,7 +83,7 @@ class NemesisMembership(Nemesis):
         holders = sorted(replica.node_id for replica in partition.replicas)
         others = [node_id for node_id in self.cluster.nodes if node_id not in holders]
         if not holders or not others:
-            return "nowhere to go"
+            raise quorumq.errors.FailedPrecondition("no node is available for the replica")
         number, source, target = (
             partition.partition,
             self.random.choice(holders),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from itertools import count
 from typing import ClassVar, Literal
 
@@ -28,6 +29,7 @@ DELIVERIES_MAX = 60  # of one session
 LATE = 0.02  # of the deliveries by stubs: they take longer to process than their leases last
 CRASHES = 0.8  # in the time of the longest session; the process ends without a word
 DRAIN_S = 120.0
+DRAIN_RETRY_S = 0.2
 RETRIES = SubscriptionConfig(retry_delay_ms=100, retry_delay_ms_max=1_000)
 
 
@@ -63,10 +65,12 @@ class QueueWorkload(Workload):
         )
 
     async def finish(self) -> None:
+        # An indeterminate enqueue can still commit after the drain. It must not count as lost.
+        ends = await self.end_offsets(self.topic)
         with suppress(ProcessEnded):  # the history says so, and the replicas say more
             await self._drain(self.recorder.new_process())
         for topic in self._topics():
-            await self.read_replicas(topic)
+            await self.read_replicas(topic, ends if topic == self.topic else None)
 
     def _topics(self) -> list[str]:
         letters = self.settings.dead_letter_topic
@@ -168,18 +172,27 @@ class QueueWorkload(Workload):
         """Take what is left until the subscription itself says that nothing is."""
 
         async def drain() -> list[int]:
-            values = []
-            async with (
-                asyncio.timeout(DRAIN_S),
-                await quorumq.connect(self.cluster.servers) as client,
-            ):
-                session = LibrarySession(client, self.topic, SUBSCRIPTION)
-                while (delivered := await session.deliver()) or not await self._is_empty(client):
-                    values += await session.settle("settle", delivered)
-                await session.close()
-            return values
+            async with asyncio.timeout(DRAIN_S):
+                while True:
+                    with suppress(ProcessEnded, quorumq.QuorumqError):
+                        await self._consume_remaining()
+                        return []
+                    await asyncio.sleep(DRAIN_RETRY_S)
 
         await self.operate(process, "drain", None, drain)
+
+    async def _consume_remaining(self) -> None:
+        """Records each delivery separately, so that its time and order can be checked."""
+        process = self.recorder.new_process()
+        async with await quorumq.connect(self.cluster.servers) as client:
+            session = LibrarySession(client, self.topic, SUBSCRIPTION)
+            while True:
+                if values := await self.operate(process, "deliver", None, session.deliver):
+                    settle = partial(session.settle, "settle", values)
+                    await self.operate(process, "settle", values, settle)
+                elif await self._is_empty(client):
+                    break
+            await self.operate(process, "close", None, session.close)
 
     async def _is_empty(self, client: quorumq.Client) -> bool:
         described = await client.admin.describe_subscription(self.topic, SUBSCRIPTION)

@@ -13,10 +13,10 @@ from typing import Any, TypeVar
 
 import quorumq
 from jepsen.clients.log import is_known
-from jepsen.clients.stubs import Stubs, records_of
+from jepsen.clients.replica import read_local_replica
+from jepsen.clients.stubs import Stubs
 from jepsen.cluster import TestedCluster
 from jepsen.recorder import Recorder
-from quorumq.v1 import messaging_pb2
 
 LIBRARY = "library"
 STUBS = "stubs"
@@ -147,40 +147,69 @@ class Workload(ABC):
             due = max(due, loop.time() - interval_s) + interval_s
             yield
 
-    async def read_replicas(self, topic: str) -> None:
-        """Every record that each replica has, from the node that holds it: all at a time, for one
-        that has no leader answers only after a while."""
+    async def end_offsets(self, topic: str) -> dict[int, int]:
+        """Returns the end offset of each partition whose leader responds in time."""
+        ends: dict[int, int] = {}
+
+        async def look_up(admin: quorumq.Admin, partition: int) -> None:
+            with suppress(TimeoutError):
+                found = await _retry(lambda: admin.list_offsets(topic, {partition: "latest"}))
+                ends[partition] = found[partition].offset
+
+        async with await quorumq.connect(self.cluster.servers) as client:
+            await together(*(look_up(client.admin, p) for p in range(self.options.partitions)))
+        return ends
+
+    async def read_replicas(self, topic: str, ends: dict[int, int] | None = None) -> None:
+        """Reads every replica from the node that holds it, by default up to the current end.
+
+        The replicas of a partition share one end offset, so that an indeterminate write that
+        commits between two reads does not make them differ.
+        """
+        if ends is None:
+            ends = await self.end_offsets(topic)
         async with await quorumq.connect(self.cluster.servers) as client:
             described = await client.admin.describe_topic(topic)
         await together(
             *(
-                self._read_replica(topic, partition.partition, int(replica.node_id))
+                self._read_replica(topic, partition.partition, int(replica.node_id), ends)
                 for partition in described.partitions
                 for replica in partition.replicas
             )
         )
 
-    async def _read_replica(self, topic: str, partition: int, node_id: int) -> None:
-        process = self.recorder.new_process()
-        stubs = Stubs(self.cluster.nodes[node_id].endpoint)
+    async def _read_replica(
+        self, topic: str, partition: int, node_id: int, ends: dict[int, int]
+    ) -> None:
+        node = self.cluster.nodes[node_id]
         where = {"topic": topic, "partition": partition, "node": node_id}
 
         async def read() -> object:
-            request = messaging_pb2.ReadRequest(
-                topic=topic, partitions=[messaging_pb2.ReadPartition(partition=partition)]
+            if partition not in ends:
+                raise TimeoutError("no leader reported the end of the partition")
+            found = await _retry(
+                lambda: read_local_replica(
+                    node.endpoint, node.metrics_endpoint, topic, partition, ends[partition]
+                )
             )
-            records = [
-                [offset, int(value)]
-                async for delivery in stubs.read(request, timeout_s=_PATIENCE_S)
-                for offset, value in records_of(delivery)
-            ]
-            return {**where, "records": records}
+            return {**where, "records": [[offset, int(value)] for offset, value in found]}
 
-        try:
-            with suppress(ProcessEnded):  # the history says so, and the others say more
-                await self.operate(process, "read-replica", where, read)
-        finally:
-            await stubs.close()
+        with suppress(ProcessEnded):  # the history says so, and the others say more
+            await self.operate(self.recorder.new_process(), "read-replica", where, read)
+
+
+async def _retry(read: Callable[[], Awaitable[T]]) -> T:
+    """Repeats a read while the cluster recovers. Raises TimeoutError with the last failure."""
+    failure = "no response"
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_PATIENCE_S):
+            while True:
+                try:
+                    return await read()
+                except quorumq.QuorumqError as error:
+                    failure = str(error)
+                await asyncio.sleep(_AGAIN_S)
+    raise TimeoutError(failure)
 
 
 async def together(*processes: Coroutine[Any, Any, None]) -> None:

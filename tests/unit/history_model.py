@@ -19,7 +19,7 @@ class ToldHistory:
     def __init__(self) -> None:
         self.events: list[HistoryEvent] = []
 
-    def tell(self, process: int, kind: str, f: str, value: Any = None) -> int:
+    def tell(self, process: int | str, kind: str, f: str, value: Any = None) -> int:
         """Returns the event's index."""
         index = len(self.events)
         self.events.append(
@@ -122,6 +122,8 @@ class QueueHistory:
         self.values = 0
         self.processes = consumers
         self.sessions = [Session(process) for process in range(consumers)]
+        for session in self.sessions:  # a consumer is granted nothing before its first request
+            self.history.do(session.process, "deliver", None, [])
 
     def run(self, steps: int) -> ToldHistory:
         choices = (self.enqueue, self.grant, self.grant, self.deliver, self.settle, self.settle)

@@ -114,5 +114,8 @@ def test_it_agrees_with_a_search_through_all_orders() -> None:
         if not done:
             continue
         seen.add(expected)
+        # A second register ensures that the history tests something, and so is never unknown.
+        history.do(3, "write", ["b", 1])
+        history.do(3, "read", ["b", None], ["b", 1])
         assert verdict(history) == expected, seed
     assert seen == {"valid", "invalid"}
