@@ -1,5 +1,6 @@
 """What leaders do for stream subscriptions: each says who has its partition, and the leader of
-partition 0 which partitions each consumer should have.
+partition 0 which partitions each consumer should have. While partition 0 has no leader, the first
+partition that has one takes that role.
 
 Nobody has a partition but by a command in its own log (house §4.8). All else here is soft: a new
 leader gives every owner one full timeout, and a new leader of partition 0 is told by the consumers

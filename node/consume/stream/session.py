@@ -1,6 +1,6 @@
 """A consumer of a stream subscription, on the node that serves it.
 
-    leader of partition 0 ── what it should have ──► take / revoke ──► StreamFeed ──► consumer
+    coordinating leader ──── what it should have ──► take / revoke ──► StreamFeed ──► consumer
                                                       │                                  │
     leader of each partition ◄── take, keep, give back ┘◄────────── commit ──────────────┘
 
@@ -39,6 +39,7 @@ _ALIVE_S = 1.0
 _BACK_S = 2.0  # of taking back what has a leader; elections mostly take less
 _RETRY_S = 0.1  # of taking up to 32 partitions that others still have
 _CLOSE_S_MAX = 2.0
+_FAILOVER_S = 3.0  # An ordinary election should not move the assignment to another partition.
 
 
 class StreamSession:
@@ -80,7 +81,8 @@ class StreamSession:
         # It may still have these from an older stream: their leaders have not answered yet.
         self._returning: dict[int, None] = {}
         self._late: asyncio.Task[None] | None = None  # asks for those without a leader
-        self._sharing_term = 0  # in which partition 0 was led when that was told
+        self._coordinator = 0  # the partition whose leader computes the assignment
+        self._sharing_term = 0  # of that leader
         self._is_shared = asyncio.Event()  # there may be something to take
         self._is_taken = asyncio.Event()  # nothing is being taken
         self._is_taken.set()
@@ -206,21 +208,36 @@ class StreamSession:
         if self._opened.HasField("session_id"):
             await self._come_back()
         while True:
+            self._set_coordinator(min(self._coordinator, self._first_led_partition()))
             try:
                 answer = await self._ask_share()
             except RequestRefused as refused:
-                self._say_trouble(0, refused)
+                if refused.error.retriable and self._set_coordinator(self._first_led_partition()):
+                    continue
+                self._say_trouble(self._coordinator, refused)
             else:
                 if answer.leader_term != self._sharing_term:
                     self._sharing_term = answer.leader_term
                     continue
-                self._say_well(0)
+                self._say_well(self._coordinator)
                 self._share = tuple(answer.partitions)
                 self._balance()
             await asyncio.sleep(_ALIVE_S)
 
+    def _first_led_partition(self) -> int:
+        """Nodes may disagree on it. That is safe, because each partition records its own owner."""
+        return next((p for p in range(self._topic.partitions) if not self._lacks_leader(p)), 0)
+
+    def _set_coordinator(self, partition: int) -> bool:
+        """Returns whether the coordinator changed."""
+        if partition == self._coordinator:
+            return False
+        self._say_well(self._coordinator)
+        self._coordinator, self._sharing_term = partition, 0
+        return True
+
     async def _ask_share(self, *, is_leaving: bool = False) -> own.ShareResponse:
-        """Of the leader of partition 0. Raises RequestRefused."""
+        """Asks the leader of the coordinating partition. Raises RequestRefused."""
         consumer = self._consumer
         request = own.ShareRequest(
             subscription_id=consumer.subscription_id,
@@ -234,9 +251,10 @@ class StreamSession:
             consumer_name=consumer.consumer_name,
             node_id=consumer.node_id,
         )
-        deadline = Deadline(_CLOSE_S_MAX if is_leaving else HOLD_S)
+        within_s = _FAILOVER_S if self._topic.partitions > 1 else HOLD_S
+        deadline = Deadline(_CLOSE_S_MAX if is_leaving else within_s)
         return await self._router.ask(
-            self._topic.group_ids[0], self._owners.share, request, deadline
+            self._topic.group_ids[self._coordinator], self._owners.share, request, deadline
         )
 
     async def _come_back(self) -> None:

@@ -247,3 +247,21 @@ def test_who_changed_its_node_in_an_outage_closes_without_a_repeat() -> None:
                 assert (await anext(consumer)).value == b"new"
 
     play(scenario, partitions=2, copies=2)
+
+
+def test_partitions_of_a_dead_member_move_while_partition_0_has_no_leader() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        await create_stream(cluster)
+        dead = StreamConsumer(cluster, 2, window_records=9, session_timeout_ms=5_000)
+        async with dead:
+            await cluster.until(lambda: len(dead.has) == 3, "all partitions")
+            async with StreamConsumer(cluster, 1, window_records=9, partitions=[0, 2]) as other:
+                await cluster.nodes[2].crash()  # It has replicas of partitions 0 and 1.
+                await cluster.until(lambda: 2 in other.has, "the partition", within_s=15.0)
+                assert 0 not in other.has
+                generation = other.has[2]
+                cluster.nodes[2].start()
+                await cluster.until(lambda: 0 in other.has, "partition 0")
+                assert other.has[2] == generation
+
+    play(scenario, partitions=3, copies=2)
