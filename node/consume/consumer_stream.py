@@ -84,6 +84,7 @@ class ConsumerStream:
                 session_timeout_ms=consumer.session_timeout_ms,
                 node_id=node_id,
                 heartbeat_interval_ms=self._interval_ms,
+                sent_at_ms=self._wall_ms(),
             )
         )
 

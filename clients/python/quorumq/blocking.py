@@ -261,8 +261,8 @@ class _Crossing:
         held.is_waiting = True
         self._thread.tell(self._settler.wait, held)
 
-    def extend(self, held: HeldRecords, lease_ms: int | None) -> None:
-        self._thread.tell(self._settler.extend, held, lease_ms)
+    def extend(self, held: HeldRecords, lease_ms: int | None, offset: int) -> None:
+        self._thread.tell(self._settler.extend, held, lease_ms, offset)
 
     def give_again(self, record: ConsumedRecord, action: Action) -> None:
         with suppress(Closed):  # then others get it
@@ -328,7 +328,7 @@ class BlockingConsumer(Blocking[Consumer]):
 
     def __init__(self, there: Consumer, thread: LoopThread) -> None:
         super().__init__(there, thread)
-        self._fetched: deque[ConsumedRecord] = deque()
+        self._fetched = there._inbox.for_threads
         self._is_stopping = False
 
     def __iter__(self) -> Iterator[ConsumedRecord]:
@@ -337,15 +337,21 @@ class BlockingConsumer(Blocking[Consumer]):
             try:
                 record = self._fetched.popleft()
             except IndexError:
-                records = self.getmany()
-                if not records:
+                if not self._thread.run(self._fetch()):
                     return
-                self._fetched.extend(records)
                 continue
             if self.stopped:
                 record.release()  # the program has not got it
-            else:
+            elif record.held.admit(record):
                 yield record
+
+    async def _fetch(self) -> bool:
+        """Moves records to where threads can take them. Returns False after `stop`."""
+        records = await self._there._take(FETCHED_TOGETHER, None)
+        for record in records:
+            self._cross(record)
+        self._fetched.extend(records)
+        return bool(records)
 
     def getmany(
         self, max_records: int = FETCHED_TOGETHER, *, timeout_ms: Duration | None = None
@@ -377,11 +383,19 @@ class BlockingConsumer(Blocking[Consumer]):
         check_plain_function("on_error", on_error)
         check_positive("concurrency", concurrency)
         calls = _ThreadCalls(handler, on_error, stop=self.stop)
+
+        def call_handler(record: ConsumedRecord) -> BaseException | None:
+            # The record may have waited for a free thread.
+            if not self.stopped and record.held.admit(record):
+                return calls.handle(record)
+            record.release()
+            return None
+
         with ThreadPoolExecutor(concurrency, thread_name_prefix="quorumq") as threads:
 
             async def handle(record: ConsumedRecord) -> None:
                 self._cross(record)
-                error = await self._thread.loop.run_in_executor(threads, calls.handle, record)
+                error = await self._thread.loop.run_in_executor(threads, call_handler, record)
                 if isinstance(error, Exception):
                     raise error
                 if error is not None:

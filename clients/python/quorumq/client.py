@@ -132,7 +132,7 @@ class Client:
         topic: str,
         subscription: str,
         *,
-        window_records: int = 1_000,
+        window_records: int | None = None,
         window_bytes: int = WINDOW_BYTES,
         lease_ms: Duration | None = None,
         max_processing_ms: Duration = 3_600_000,
@@ -148,7 +148,8 @@ class Client:
         each is to be settled: `record.ack()`.
 
         `window_records`, `window_bytes`: how much it holds at most, being handled or waiting for
-        it. `lease_ms`: how long before others get what it holds, 0 = as long as its session, None =
+        it. By default, the window of a queue adapts to the program, up to 1,000 records.
+        `lease_ms`: how long before others get what it holds, 0 = as long as its session, None =
         as the subscription says; it is extended for up to `max_processing_ms`.
         `session_timeout_ms`: silent for so long, it loses what it holds. `priority`: 0 to 9, of a
         queue; consumers with a higher one are served first. `name` is for people.

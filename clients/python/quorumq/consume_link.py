@@ -47,6 +47,7 @@ SILENCE_S_MAX = 20.0  # nodes say something every 15 s at least
 TROUBLE_TOLD_S = 20.0  # by then a new stream has heard of all partitions without a leader
 SLOW_NETWORK_S = 60.0  # two streams that fell silent within it are taken for a slow network
 HEARTBEATS = 5  # per session timeout: most of it is left when the node is lost
+_TIMER_SLACK_S = 0.02  # Timers can fire early by the resolution of the clock.
 
 # Batches travel as bytes, see read_batch.py.
 _CONSUME = method(methods.CONSUME.path, methods.CONSUME.kind, ConsumeRequest, OpaqueConsumeResponse)
@@ -81,6 +82,7 @@ class ConsumeLink:
         self._inbox = inbox
         self._timeout_s = timeout_s
         self._heartbeat_s = opening.session_timeout_ms / 1000 / HEARTBEATS
+        self._heartbeat_timer: asyncio.TimerHandle | None = None
         self._wake = asyncio.Event()
         self._has_new_window = False
         self._is_closing = False
@@ -145,10 +147,13 @@ class ConsumeLink:
         finally:
             responses.close()
             writer.cancel()
+            self._check_heartbeat()
             if responses.is_silent:
                 self._silent_at.append(asyncio.get_running_loop().time())
 
     async def _write_all(self, stream: _Stream) -> None:
+        loop = asyncio.get_running_loop()
+        written_at = loop.time()
         try:
             opening, self._has_new_window = self._opening_now(), False
             await stream.write(ConsumeRequest(open=opening))
@@ -156,6 +161,7 @@ class ConsumeLink:
                 self._wake.clear()
                 while (request := self._next_request()) is not None:
                     await stream.write(request)
+                    written_at = loop.time()
                 if self.settler.is_idle:
                     self._inbox.tell()  # who flushes: there may have been nothing to tell
                 if self._is_closing and self.settler.may_close:
@@ -163,16 +169,25 @@ class ConsumeLink:
                     await stream.write(ConsumeRequest(close=messaging_pb2.CloseSession()))
                     await stream.done_writing()
                     return
-                try:
-                    async with asyncio.timeout(self._heartbeat_s):
-                        await self._wake.wait()
-                except TimeoutError:
-                    await stream.write(ConsumeRequest(heartbeat=messaging_pb2.Heartbeat()))
+                # One timer serves many writes, because a timer for each job is expensive.
+                if self._heartbeat_timer is None:
+                    if loop.time() + _TIMER_SLACK_S >= written_at + self._heartbeat_s:
+                        await stream.write(ConsumeRequest(heartbeat=messaging_pb2.Heartbeat()))
+                        written_at = loop.time()
+                    due_at = written_at + self._heartbeat_s
+                    self._heartbeat_timer = loop.call_at(due_at, self._check_heartbeat)
+                await self._wake.wait()
         except CallFailed:
             pass  # who reads the stream learns why it ended
         except Exception:
             stream.cancel()  # nobody would tell anything any more
             raise
+
+    def _check_heartbeat(self) -> None:
+        if self._heartbeat_timer is not None:
+            self._heartbeat_timer.cancel()
+            self._heartbeat_timer = None
+        self._wake_writer()
 
     async def _are_back(self) -> None:
         """A node gives back the partitions of a stream subscription that it knows to be ours: after
@@ -231,6 +246,8 @@ class ConsumeLink:
             elif event == "opened":
                 self._opened(node, response.opened)
                 responses.limit_silence(partial(self._silence_s_max, response.opened))
+            elif event == "heartbeat":
+                self._inbox.clock.synchronize(response.heartbeat.sent_at_ms)
             elif event == "record_skipped":
                 self._inbox.skip(response.record_skipped)
             elif event == "status":
@@ -263,6 +280,7 @@ class ConsumeLink:
 
     def _opened(self, node: NodeConnection, opened: messaging_pb2.Opened) -> None:
         node.succeeded()
+        self._inbox.clock.synchronize(opened.sent_at_ms)
         self._losses.session_opened(opened.session_timeout_ms)
         self._failures = 0
         self._failing_since = None
@@ -270,6 +288,7 @@ class ConsumeLink:
         self._opening.topic_id = opened.topic_id
         self._opening.subscription_id = opened.subscription_id
         self._heartbeat_s = opened.session_timeout_ms / 1000 / HEARTBEATS
+        self._check_heartbeat()
         self.is_open = True
         self._inbox.tell()
 

@@ -50,7 +50,7 @@ class RecordSettler(Protocol):
     def wait(self, held: HeldRecords) -> None:
         """There is something to be told of these."""
 
-    def extend(self, held: HeldRecords, lease_ms: int | None) -> None: ...
+    def extend(self, held: HeldRecords, lease_ms: int | None, offset: int) -> None: ...
     def settled(self, held: HeldRecords, offset: int) -> Awaitable[None] | None:
         """Waits for the outcome: by blocking, or by returning a coroutine."""
 
@@ -124,14 +124,14 @@ class ConsumedRecord(NamedTuple):
         self.held.settle(self, OTHERWISE, Action(dead_letter=letter))
 
     def extend(self, lease_ms: Duration | None = None) -> None:
-        """Still at it: whatever is held of this delivery stays so for `lease_ms` from now on, by
+        """Extends the lease of this record alone, so that it lasts for `lease_ms` from now on, by
         default as long as at first. The consumer does it by itself up to its
         `max_processing_ms`. Nothing happens if it lasts as long as the session anyway. Raises
         ValueError for less than a second or more than 12 hours."""
         lease_ms = milliseconds("lease_ms", lease_ms)
         if lease_ms is not None and not EXTEND_MS_MIN <= lease_ms <= EXTEND_MS_MAX:
             raise ValueError(f"lease_ms is {EXTEND_MS_MIN} to {EXTEND_MS_MAX}, not {lease_ms}")
-        self.held.settler.extend(self.held, lease_ms)
+        self.held.settler.extend(self.held, lease_ms, self.offset)
 
     def settled(self) -> Any:
         """Returns when it is settled for good. Raises LeaseLost when it was not this consumer's any
@@ -204,12 +204,13 @@ class HeldRecords:
         "asked_below",
         "extension",
         "first_offset",
+        "has_passed",
         "is_begun",
         "is_waiting",
-        "kept_until",
         "lease_id",
         "left",
         "partition",
+        "record_extensions",
         "settler",
         "states",
         "undecided",
@@ -229,7 +230,8 @@ class HeldRecords:
         self.is_waiting = False  # there is something to be told
         self.is_begun = False  # the program has got some of it
         self.extension: Action | None = None  # the last one that was asked for
-        self.kept_until = 0.0  # loop time; at least, if the lease was extended
+        self.record_extensions: dict[int, tuple[float, Action]] = {}  # by offset, with deadline
+        self.has_passed: Callable[[int], bool] | None = None  # set if records can expire
         self.active_at = 0.0  # see lease_keeper.py
         self.asked_below = 0
         self.undecided = 0
@@ -246,16 +248,24 @@ class HeldRecords:
                 self._parts.append((part, told.delivery_count, told.failed_attempts))
                 self._add(part.offsets)
 
-    def __iter__(self) -> Iterator[ConsumedRecord]:
-        """The records, each made when it is its turn. To be asked for once."""
+    def records(self, unread: Iterator[HeldRecords]) -> Iterator[ConsumedRecord]:
+        """Creates the records lazily, once. `unread` repeats this object for each of them, so its
+        remaining length counts the unread records at no cost."""
         parts, self._parts = self._parts, []
         return chain.from_iterable(
             map(
                 _consumed,
-                zip(*part.fields(), repeat(count), repeat(failed), repeat(self), strict=False),
+                zip(*part.fields(), repeat(count), repeat(failed), unread, strict=False),
             )
             for part, count, failed in parts
         )
+
+    def admit(self, record: ConsumedRecord) -> bool:
+        """Returns False for an expired record, and releases it so that the broker expires it."""
+        if self.has_passed is None or not self.has_passed(record.expires_at_ms):
+            return True
+        record.release()
+        return False
 
     def settle(self, record: ConsumedRecord, state: int, action: Action) -> None:
         """What the program says, once."""

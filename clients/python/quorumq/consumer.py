@@ -12,6 +12,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any, NoReturn, Self
 
+from quorumq.adaptive_window import WINDOW_MAX, AdaptiveWindow
 from quorumq.admin import Admin
 from quorumq.arguments import (
     Duration,
@@ -21,6 +22,7 @@ from quorumq.arguments import (
     seconds,
     wrong_type,
 )
+from quorumq.broker_clock import BrokerClock
 from quorumq.connection import Connection, report
 from quorumq.consume_link import ConsumeLink
 from quorumq.consumed import ConsumedRecord
@@ -52,7 +54,7 @@ class Consumer:
         topic: str,
         subscription: str,
         *,
-        window_records: int = 1_000,
+        window_records: int | None = None,
         window_bytes: int = WINDOW_BYTES,
         lease_ms: Duration | None = None,
         max_processing_ms: Duration = 3_600_000,
@@ -64,7 +66,7 @@ class Consumer:
         on_assigned: PartitionListener | None = None,
         on_revoked: PartitionListener | None = None,
     ) -> None:
-        if window_records < 1:
+        if window_records is not None and window_records < 1:
             raise ValueError(f"window_records must be at least 1, not {window_records}")
         check_plain_function("on_assigned", on_assigned)
         check_plain_function("on_revoked", on_revoked)
@@ -72,7 +74,8 @@ class Consumer:
         self.subscription = subscription
         self.closed = False
         self._connection = connection
-        self._window_records = window_records
+        self._is_adaptive = window_records is None
+        self._is_stuck = False
         self._max_processing_s = seconds("max_processing_ms", max_processing_ms)
         self._timeout_s = seconds("timeout_ms", timeout_ms)
         self._opening = messaging_pb2.OpenSession(
@@ -81,13 +84,13 @@ class Consumer:
             session_timeout_ms=milliseconds("session_timeout_ms", session_timeout_ms),
             consumer_name=name,
             priority=priority,
-            window_records=window_records,
+            window_records=window_records or WINDOW_MAX,
             window_bytes=window_bytes,
             lease_ms=milliseconds("lease_ms", lease_ms),
             max_message_bytes=max_message_bytes,
             accept_codecs=[records_pb2.CODEC_ZSTD],
         )
-        self._inbox = Inbox(topic)
+        self._inbox = Inbox(topic, BrokerClock())
         self._link = ConsumeLink(
             connection,
             self._opening,
@@ -95,6 +98,7 @@ class Consumer:
             positions=StreamPositions(on_assigned or _ignore, on_revoked or _ignore),
             timeout_s=self._timeout_s,
         )
+        self._window = AdaptiveWindow(self._inbox, self._link.settler, self._send_window)
         self._running: asyncio.Task[None] | None = None
         self.failure: QuorumqError | None = None  # why it can not go on
         self._tasks = Tasks(report)
@@ -113,6 +117,7 @@ class Consumer:
             self._raise_failure()
             self._inbox.raise_next()  # what makes it take so long
             await self._inbox.changed.wait()
+        self._window.session_opened()
         return self
 
     def __aiter__(self) -> Self:
@@ -129,6 +134,10 @@ class Consumer:
     ) -> list[ConsumedRecord]:
         """What is there, at least one record unless `timeout_ms` passes or the consumer stops."""
         check_positive("max_records", max_records)
+        self._window.expect_batches(max_records)
+        return await self._take(max_records, timeout_ms)
+
+    async def _take(self, max_records: int, timeout_ms: Duration | None) -> list[ConsumedRecord]:
         if self._now() >= self._give_way_at:
             await self._give_way()
         if not (records := self._at_hand(max_records)):
@@ -228,7 +237,8 @@ class Consumer:
         """Disables the copy in a forked child. Prefetched records stay with the parent."""
         self.closed = True
         self.failure = self._connection.inherited
-        self._inbox = Inbox(self.topic)
+        self._inbox.for_threads.clear()
+        self._inbox = Inbox(self.topic, self._inbox.clock)
         for held in self._link.settler.held:
             held.settler, held.is_waiting = _InheritedSettler(), False
 
@@ -246,7 +256,7 @@ class Consumer:
                 if inbox.is_stopped:
                     raise StopAsyncIteration
                 self._raise_failure()
-                await inbox.changed.wait()
+                await self._window.wait_for_records()
                 self._give_way_at = self._now() + GIVE_WAY_S
 
     def _at_hand(self, max_records: int) -> list[ConsumedRecord]:
@@ -264,16 +274,9 @@ class Consumer:
     async def _run(self) -> None:
         try:
             settler = self._link.settler
-            if not self._opening.HasField("lease_ms"):
-                self._opening.lease_ms = 0
-                if (config := await self._subscription_config()) is not None:
-                    self._opening.lease_ms = config.lease_ms
-                    is_scarce = (
-                        0 < config.leased_records_max < self._window_records
-                        or self._opening.window_bytes < WINDOW_BYTES
-                    )
-                    if not (config.ordered_by_key or is_scarce):
-                        settler.told_together_s = TOLD_TOGETHER_S
+            needs_config = self._is_adaptive or not self._opening.HasField("lease_ms")
+            if needs_config and not self._link.is_open:
+                self._configure(await self._subscription_config())
             settler.lease_ms = self._opening.lease_ms
             if settler.lease_ms:
                 keeper = keep_leases(
@@ -291,9 +294,27 @@ class Consumer:
                 self._link.settler.end()
             self._inbox.tell()
 
+    def _configure(self, config: admin_pb2.SubscriptionConfig | None) -> None:
+        if not self._opening.HasField("lease_ms"):
+            self._opening.lease_ms = 0 if config is None else config.lease_ms
+            if config is not None:
+                is_scarce = (
+                    0 < config.leased_records_max < self._window.records
+                    or self._opening.window_bytes < WINDOW_BYTES
+                )
+                if not (config.ordered_by_key or is_scarce):
+                    self._link.settler.told_together_s = TOLD_TOGETHER_S
+        if self._is_adaptive:
+            is_queue = config is not None and config.kind == admin_pb2.SUBSCRIPTION_KIND_QUEUE
+            self._window.enable(is_queue=is_queue)
+
     def _set_stuck(self, is_stuck: bool) -> None:
+        self._is_stuck = is_stuck
+        self._send_window()
+
+    def _send_window(self) -> None:
         if not self.stopped:
-            self._link.set_window(0 if is_stuck else self._window_records)
+            self._link.set_window(0 if self._is_stuck else self._window.records)
 
     async def _subscription_config(self) -> admin_pb2.SubscriptionConfig | None:
         """Who extends leases has to know how long they last. None: its node does not know of it

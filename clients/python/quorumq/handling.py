@@ -93,7 +93,9 @@ class RecordHandling:
         line = self._lines[key] = deque((record,))
         try:
             while line:
-                await self._handle(line.popleft())
+                record = line.popleft()
+                if record.held.admit(record):
+                    await self._handle(record)
         finally:
             del self._lines[key]
             for left in line:  # this worker was cancelled
@@ -104,8 +106,9 @@ class RecordHandling:
             record.release()
             return
         try:
-            async with record.process(), asyncio.timeout(self._timeout_s):
-                await self._call(record)
+            with record.process():
+                async with asyncio.timeout(self._timeout_s):
+                    await self._call(record)
         except _PlainFunction:
             raise
         except Exception as error:

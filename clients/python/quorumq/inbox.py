@@ -7,8 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import repeat
+from operator import length_hint
 
+from quorumq.broker_clock import BrokerClock
 from quorumq.consumed import ConsumedRecord, HeldRecords
 from quorumq.errors import QuorumqError, from_message
 from quorumq.read_batch import ReadBatch
@@ -21,14 +25,24 @@ class Inbox:
     """`records`: what is left of the delivery that is being given out. `changed` is set and cleared
     at once: it wakes those who wait."""
 
-    def __init__(self, topic: str) -> None:
+    def __init__(self, topic: str, clock: BrokerClock) -> None:
         self.records: Iterator[ConsumedRecord] = iter(())
         self.changed = asyncio.Event()
         self.is_stopped = False
+        self.clock = clock
+        self.received_records = 0  # of a queue
+        self.on_lease: Callable[[], None] | None = None
+        self.for_threads: deque[ConsumedRecord] = deque()  # fetched by the blocking iterator
+        self._unread: Iterator[HeldRecords] = iter(())
         self._topic = topic
         self._waiting: deque[HeldRecords | ConsumedRecord | QuorumqError] = deque()
         self._current: HeldRecords | None = None  # whose `records` are given out
         self._last: dict[int, tuple[int, int]] = {}  # by partition: lease and offset
+
+    @property
+    def buffered_records(self) -> int:
+        waiting = sum([event.left for event in self._waiting if isinstance(event, HeldRecords)])
+        return len(self.for_threads) + length_hint(self._unread) + waiting
 
     def last_leases(self) -> list[messaging_pb2.LastLease]:
         return [
@@ -49,7 +63,10 @@ class Inbox:
         behind = last_offset if lease_id == last_lease_id else -1
         held = HeldRecords(settler, partition, lease_id)
         try:
-            held.hold(ReadBatch(self._topic, delivery), delivery.ranges, behind)
+            batch = ReadBatch(self._topic, delivery)
+            held.hold(batch, delivery.ranges, behind)
+            if batch.has_expiries:
+                held.has_passed = self.clock.expiry_check(batch.append_time_ms)
         except QuorumqError as error:
             error.message = f"partition {partition}, lease {lease_id}: {error.message}"
             settler.refuse(held, error)
@@ -58,6 +75,9 @@ class Inbox:
         self._last[partition] = lease_id, last
         if held.left:
             settler.take(held)
+            self.received_records += held.left
+            if self.on_lease is not None:
+                self.on_lease()
             if self.is_stopped:
                 held.release_all()
             else:
@@ -105,9 +125,16 @@ class Inbox:
             self._current = event if isinstance(event, HeldRecords) else event.held
             self._current.is_begun = True
             if self._current.left:  # else it was lost meanwhile
-                self.records = iter(event if isinstance(event, HeldRecords) else (event,))
+                self.records = (
+                    self._read(event) if isinstance(event, HeldRecords) else iter((event,))
+                )
                 return True
         return False
+
+    def _read(self, held: HeldRecords) -> Iterator[ConsumedRecord]:
+        self._unread = repeat(held, held.left)
+        records = held.records(self._unread)
+        return records if held.has_passed is None else filter(held.admit, records)
 
     def give(self, record: ConsumedRecord) -> None:
         """Once more."""
@@ -118,19 +145,27 @@ class Inbox:
     def drop(self, held: HeldRecords) -> None:
         """It was lost: the program does not get what is left of it."""
         if held is self._current:
-            self.records = iter(())
+            self.records, self._unread = iter(()), iter(())
 
     def stop(self) -> None:
         """Nothing more is given out: what the program has not got is released."""
         self.is_stopped = True
+        self.release_buffered()
+        self._waiting.clear()
+        self.tell()
+
+    def release_buffered(self) -> None:
+        """Releases the queue records that the program has not received. Errors stay queued."""
+        with suppress(IndexError):  # Other threads take records from the left meanwhile.
+            while self.for_threads[-1].held.lease_id:
+                self.for_threads.pop().release()
         for record in self.records:
             if record.held.lease_id:
                 record.release()
         for event in self._waiting:
             if isinstance(event, HeldRecords) and event.lease_id:
                 event.release_all()
-        self._waiting.clear()
-        self.tell()
+        self._waiting = deque(event for event in self._waiting if isinstance(event, QuorumqError))
 
     def lose_all(self, settler: Settler) -> None:
         """The session has ended: others get what it held. Leases of the next one have lower ids

@@ -27,8 +27,8 @@ async def keep_leases(
         set_stuck(now - active_at >= max_processing_s > 0)
         for one in held:
             since = one.active_at if one.is_begun else active_at
-            if now - since < max_processing_s and one.kept_until < now + settler.lease_ms / 1000:
-                settler.extend(one)
+            if now - since < max_processing_s:
+                settler.renew(one)
 
 
 def _is_active(held: HeldRecords, now: float) -> bool:

@@ -102,6 +102,10 @@ class ReadBatch:
         self.offsets = self.offsets[low:high]
         self.next_offset = min(self.next_offset, end)
 
+    @property
+    def has_expiries(self) -> bool:
+        return self._has_expiries
+
     def __len__(self) -> int:
         return len(self.offsets)
 

@@ -40,6 +40,7 @@ from quorumq.v1.messaging_pb2 import ConsumeRequest
 # at a time, the next one waits for them; else it costs nothing but a little more that comes again
 # if this process dies.
 TOLD_TOGETHER_S, AWAITED_TOLD_TOGETHER_S = 0.05, 0.01
+SMALL_WINDOW = 32  # Up to this size, queue settlements are never delayed.
 RETRY_S = 1.0  # of a stream subscription, unless the program says otherwise
 RANGES_MAX = 10_000  # of one request, and those of one more delivery; nodes take 20,000
 UNANSWERED_MAX = 32  # requests
@@ -102,7 +103,7 @@ class Settler:
         self._give = give
         self._drop = drop
         self._on_lost = on_lost
-        self._window_records = window_records
+        self.window_records = window_records
         self._waiting: deque[HeldRecords] = deque()
         self._waiting_records = 0  # in the deliveries that wait, more or less
         self._is_awaited = False  # the outcome of some
@@ -120,6 +121,11 @@ class Settler:
         return self._is_settled and self.positions.is_idle
 
     @property
+    def has_overdue_answers(self) -> bool:
+        before = asyncio.get_running_loop().time() - SLOW_S
+        return bool(self._slow) or any(told.at <= before for told in self._unanswered.values())
+
+    @property
     def may_close(self) -> bool:
         """The session can be closed: nodes do so behind the commits that were told."""
         return self._is_settled and self.positions.is_told
@@ -128,6 +134,8 @@ class Settler:
     def _is_settled(self) -> bool:
         """Nobody waits for an extension in a slow partition: it is repeated for as long as that
         has no leader."""
+        if not self._slow:
+            return not (self._waiting or self._leases or self._unanswered)
         told = ((part.held, part.action) for one in self._unanswered.values() for part in one.parts)
         return not self._waiting and all(
             held.partition in self._slow and action.HasField("extend")
@@ -144,21 +152,38 @@ class Settler:
         held.is_waiting = True
         self._waiting.append(held)
         self._waiting_records += held.left
-        if 8 * self._waiting_records >= self._window_records:
+        # The broker sends nothing else until a suspect, which is leased alone, is settled.
+        is_urgent = held.left == len(self.held) == 1 or self.window_records <= SMALL_WINDOW
+        if (is_urgent and held.lease_id) or 8 * self._waiting_records >= self.window_records:
             self._wake()
         elif self._timer is None:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(self.told_together_s, self._wake)
 
-    def extend(self, held: HeldRecords, lease_ms: int | None = None) -> None:
-        """Its lease lasts this much longer from now on, by default as long as at first. One that
-        lasts as long as the session needs no more."""
-        lease_ms = self.lease_ms if lease_ms is None else lease_ms
-        if lease_ms and self.lease_ms and held.lease_id:
-            held.kept_until = asyncio.get_running_loop().time() + lease_ms / 1000
-            held.extension = Action(extend=messaging_pb2.Extend(lease_ms=lease_ms))
-            self._leases.append((held, held.extension))
+    def extend(self, held: HeldRecords, lease_ms: int | None, offset: int) -> None:
+        """Sets the deadline of one record. A lease that lasts as long as the session has none."""
+        lease_ms = lease_ms or self.lease_ms
+        if self.lease_ms and held.lease_id and held.states[offset - held.first_offset] == HELD:
+            action = Action(extend=messaging_pb2.Extend(lease_ms=lease_ms))
+            action.ranges.add(first=offset, last=offset)
+            deadline = asyncio.get_running_loop().time() + lease_ms / 1000
+            held.record_extensions[offset] = deadline, action
+            self._leases.append((held, action))
             self._wake()
+
+    def renew(self, held: HeldRecords) -> None:
+        """Extends a whole delivery by `lease_ms`, and restores later deadlines of its records."""
+        if not held.lease_id:
+            return
+        held.extension = Action(extend=messaging_pb2.Extend(lease_ms=self.lease_ms))
+        self._leases.append((held, held.extension))
+        now = asyncio.get_running_loop().time()
+        extensions, held.record_extensions = held.record_extensions, {}
+        # The latest goes last, because an older leader applies each one to the whole delivery.
+        for deadline, offset in sorted((at, offset) for offset, (at, _) in extensions.items()):
+            if (left_ms := int(1000 * (deadline - now))) > self.lease_ms:
+                self.extend(held, left_ms, offset)
+        self._wake()
 
     def refuse(self, held: HeldRecords, error: QuorumqError) -> None:
         """All of a lease whose records can not be read."""
@@ -301,7 +326,9 @@ class Settler:
 
     def _gathered(self, now: float, partition: int | None = None) -> ConsumeRequest | None:
         """What is to be told of this partition; by default of all that are not slow."""
-        settle = messaging_pb2.Settle(settle_id=self._last_id + 1)
+        request = ConsumeRequest()
+        settle = request.settle
+        settle.settle_id = self._last_id + 1
         parts: list[_Part] = []
 
         def is_meant(held: HeldRecords) -> bool:
@@ -310,7 +337,7 @@ class Settler:
 
         leases, self._leases = self._leases, []
         for held, action in leases:
-            if is_meant(held):
+            if is_meant(held) and len(parts) < RANGES_MAX:
                 _add(settle, held, action)
                 parts.append(_Part(held, -1, -1, action))
             else:
@@ -329,7 +356,6 @@ class Settler:
         if not parts:
             return None
         self._last_id += 1
-        request = ConsumeRequest(settle=settle)
         is_slow = partition is not None
         self._unanswered[self._last_id] = _Told(request, parts, now, partition, is_slow)
         return request
@@ -352,17 +378,25 @@ class Settler:
                     self._on_lost(last + 1 - first, self.lease_ms)
                 held.set_states(first, last, SETTLED if outcome in DONE else LOST)
                 self._ended(held, last + 1 - first)
+            elif outcome not in DONE and part.action.ranges:
+                self._lose_record(held, part.action.ranges[0].first)
             elif outcome not in DONE:
                 self._on_lost(held.states.count(HELD), self.lease_ms)
                 self.lose(held)
         if (self._waiting or self._leases) and (self._is_awaited or self._timer is None):
             self._wake()
 
+    def _lose_record(self, held: HeldRecords, offset: int) -> None:
+        if held.states[offset - held.first_offset] == HELD:
+            self._on_lost(1, self.lease_ms)
+            held.set_states(offset, offset, LOST)
+            self._ended(held, 1)
+
     def _not_done(self, part: _Part, error: QuorumqError) -> None:
         """Say it again later, or, if it can not be done at all, that processing failed."""
         held, first, last, action = part
         is_final = not error.retriable and error.outcome_known
-        if first < 0 and (is_final or action is not held.extension or not held.left):
+        if first < 0 and (is_final or not _is_latest_extension(held, action) or not held.left):
             return  # an older extension could shorten what a later one gave
         if is_final:
             if action.HasField("retry"):
@@ -391,6 +425,13 @@ class Settler:
         held.tell_waiters()
 
 
+def _is_latest_extension(held: HeldRecords, action: Action) -> bool:
+    if not action.ranges:
+        return action is held.extension
+    latest = held.record_extensions.get(action.ranges[0].first)
+    return latest is not None and action is latest[1]
+
+
 def _collect(settle: messaging_pb2.Settle, held: HeldRecords) -> Iterator[_Part]:
     """What is to be told of one delivery."""
     for pattern, action in _RUNS:
@@ -399,6 +440,8 @@ def _collect(settle: messaging_pb2.Settle, held: HeldRecords) -> Iterator[_Part]
             base = held.first_offset
             runs = [(begin + base, end + base - 1) for begin, end in spans]
             yield from _tell(settle, held, action, runs)
+    if not held.actions:
+        return
     # Other threads may add to it meanwhile, see blocking.py.
     actions = {offset: held.actions.pop(offset) for offset in list(held.actions)}
     alike = groupby(

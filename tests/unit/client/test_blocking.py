@@ -319,3 +319,17 @@ def test_an_async_handler_is_rejected_and_its_record_kept(client: BlockingClient
 def test_the_admin_timeout_reaches_the_calls(client: BlockingClient) -> None:
     client.admin.timeout_ms = 1234
     assert client.admin._there.timeout_ms == 1234
+
+
+def test_the_iterator_releases_its_buffer_when_jobs_turn_slow(client: BlockingClient) -> None:
+    produce(client, 120)
+    with client.consumer("t", "q") as consumer:
+        records = iter(consumer)
+        for record in itertools.islice(records, 100):
+            record.ack()
+        with client.consumer("t", "q") as other:
+            taken: list[quorumq.ConsumedRecord] = []
+            while len(taken) < 15:
+                assert (batch := other.getmany(timeout_ms=30_000))
+                taken += batch
+            assert not any(record.failed_attempts for record in taken)

@@ -160,6 +160,7 @@ class MemorySubscription(ABC):
             subscription_id=self.info.subscription_id,
             session_timeout_ms=int(session.timeout_s * 1000),
             node_id=1,
+            sent_at_ms=self._clock.now_ms(),
         )
         session.events = deque([pb.ConsumeResponse(opened=opened)])
         self._come_back(session, opening)
