@@ -330,6 +330,7 @@ def test_the_iterator_releases_its_buffer_when_jobs_turn_slow(client: BlockingCl
         with client.consumer("t", "q") as other:
             taken: list[quorumq.ConsumedRecord] = []
             while len(taken) < 15:
-                assert (batch := other.getmany(timeout_ms=30_000))
+                batch = other.getmany(timeout_ms=30_000)
+                assert batch
                 taken += batch
             assert not any(record.failed_attempts for record in taken)
