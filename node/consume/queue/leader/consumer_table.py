@@ -40,6 +40,7 @@ class ConsumerTable:
         self._changed: dict[AttachedConsumer, None] = {}  # since the last `notify_backlog`
         self._pulls: dict[str, dict[str, None]] = {}  # session ids by caller; some have ended
         self._pulls_added = 0
+        self._volunteers: dict[AttachedConsumer, None] = {}
         self._index_pulls()
 
     def __len__(self) -> int:
@@ -60,6 +61,13 @@ class ConsumerTable:
         for (_, is_pooled), group in self._groups.items():
             if not is_pooled:
                 yield from group.members
+
+    def take_volunteers(self) -> list[AttachedConsumer]:
+        """Returns the consumers that have asked for a suspect since the last call."""
+        volunteers, self._volunteers = [one for one in self._volunteers if one.volunteers], {}
+        for consumer in volunteers:
+            consumer.volunteers = False
+        return volunteers
 
     def add(self, consumer: AttachedConsumer) -> None:
         self._by_id[consumer.session.session_id] = consumer
@@ -98,6 +106,7 @@ class ConsumerTable:
         consumer.credit_changed = lambda _consumer: None
         self.opening.pop(consumer, None)
         self._changed.pop(consumer, None)
+        self._volunteers.pop(consumer, None)
         self.selector.remove(consumer)
         key = consumer.taken, consumer.is_pooled
         del self._groups[key].members[consumer]
@@ -149,11 +158,14 @@ class ConsumerTable:
             if not consumer.is_in_flight:
                 del in_flight[consumer]
 
-    def notify_backlog(self, has_supply: bool, has_oversized_for: Callable[[Taken], bool]) -> None:
+    def notify_backlog(
+        self, has_supply: bool, has_oversized_for: Callable[[Taken], bool], *, has_suspects: bool
+    ) -> None:
         """Notifies consumers of the records that no supply report announces to them.
 
         Pulls and consumers on nodes of earlier releases do not follow supply reports, and a record
-        that was too large for some consumers concerns only the others.
+        that was too large for some consumers concerns only the others. An isolated consumer keeps
+        its credit here only while the queue `has_suspects` that it may lease now.
         """
         changed, self._changed = self._changed, {}
         for (taken, is_pooled), group in self._groups.items():
@@ -166,9 +178,11 @@ class ConsumerTable:
         for consumer in changed:
             if consumer.number:
                 group = self._groups[consumer.taken, consumer.is_pooled]
-                has_backlog = group.has_backlog or consumer.awaits_suspect
+                has_backlog = group.has_backlog or (has_suspects and consumer.awaits_suspect)
                 consumer.set_backlog(has_backlog and not consumer.is_standby)
 
     def _credit_changed(self, consumer: AttachedConsumer) -> None:
         self._changed[consumer] = None
+        if consumer.volunteers:
+            self._volunteers[consumer] = None
         self.selector.update(consumer)

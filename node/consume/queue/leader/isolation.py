@@ -22,7 +22,7 @@ class SuspectIsolation:
 
     A consumer that takes no suspect in time gets its window back for a while, so that one stuck job
     starves neither the suspects nor the other records. The time allowed then doubles, until it is
-    long enough for the queue's jobs.
+    long enough for the queue's jobs. Idle consumers that volunteer are isolated in addition.
     """
 
     def __init__(self, queue: Queue, consumers: ConsumerTable) -> None:
@@ -51,10 +51,15 @@ class SuspectIsolation:
         if not (suspects or self.is_active):
             return []
         self._has_suspects = suspects > 0
-        working = self._release(now_ms)
+        working, volunteers = self._release(now_ms), self._consumers.take_volunteers()
         if not suspects:
             self._patience_ms, self._search_at_ms, self._exempt_until_ms = PATIENCE_MS, 0, {}
             return []
+        for consumer in volunteers:
+            if consumer.is_active and consumer not in self._since_ms:
+                self._since_ms[consumer] = now_ms
+                consumer.begin_isolation()
+                working += 1
         missing = min(suspects, max(1, len(self._consumers) // 2)) - working
         if missing > 0 and now_ms >= self._search_at_ms:
             self._isolate(now_ms, missing)

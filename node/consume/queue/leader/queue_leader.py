@@ -484,9 +484,11 @@ class QueueLeader:
         supply, suspects = self._scheduler.supply, self._scheduler.ready_suspects
         if suspects and not supply.records and not consumers.has_pooled:
             supply = supply._replace(records=suspects)  # wakes long polls
-        self.supply.update(supply)
+        self.supply.update(supply, suspects)
         has_supply = supply.records > 0 or supply.is_partial
-        consumers.notify_backlog(has_supply, self._scheduler.has_oversized_for)
+        consumers.notify_backlog(
+            has_supply, self._scheduler.has_oversized_for, has_suspects=suspects > 0
+        )
         return plan
 
     def tell_damage(self) -> None:

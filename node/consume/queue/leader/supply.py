@@ -68,21 +68,27 @@ class SupplyReporter:
         finally:
             self.watchers.pop(watcher, None)
 
-    def update(self, supply: Supply) -> None:
-        """Takes the supply that is left after the grants of a turn."""
+    def update(self, supply: Supply, suspects: int) -> None:
+        """Takes the supply and the ready suspects that are left after the grants of a turn."""
         self.current = supply
         self._updated.set()
         records, reported = supply.records, self._report.records
-        if not records and not reported:
+        if not (records or reported or suspects or self._report.suspects):
             return
         selector = self._consumers.selector
         terms = supply.priority, selector.priority_min, self._consumers.active_session_id
         granted = selector.granted_records - self._granted_at_report
-        if terms == self._terms and 2 * granted < reported < 2 * records < 4 * reported:
+        is_similar = records == reported == 0 or 2 * granted < reported < 2 * records < 4 * reported
+        is_similar &= suspects.bit_length() == self._report.suspects.bit_length()
+        if terms == self._terms and is_similar:
             return
         self._terms, self._granted_at_report = terms, selector.granted_records
         self._report = pb.SupplyReport(
-            records=records, priority=terms[0], consumer_priority_min=terms[1], session_id=terms[2]
+            records=records,
+            priority=terms[0],
+            consumer_priority_min=terms[1],
+            session_id=terms[2],
+            suspects=suspects,
         )
         for watcher in self.watchers:
             watcher(self._report)

@@ -67,6 +67,7 @@ class AttachedConsumer:
         )
         self._is_state_due = False
         self.awaits_suspect = False
+        self.volunteers = False  # it is idle in all partitions and asks for a suspect
         self._isolation_count = self._confirmed_isolation = 0
         # Renewed credit is valid from the entry that carries the acknowledgement until it applies.
         self._renewal_index = self._renewed_records = self._renewed_bytes = 0
@@ -115,6 +116,7 @@ class AttachedConsumer:
         is_recall = allow.records < state.allowed_records or allow.bytes < state.allowed_bytes
         state.allow_number = allow.number
         self._confirmed_isolation = allow.isolation
+        self.volunteers = allow.volunteers
         state.allowed_records = max(allow.records, state.given_records)
         state.allowed_bytes = max(allow.bytes, state.given_bytes)
         if is_recall or not self._unused()[0]:

@@ -93,6 +93,9 @@ class CreditAllocator:
         self._is_starved_next |= claimed > 0
         return claimed
 
+    def offer_suspect(self, partition: int) -> bool:
+        return self.window.volunteer(partition)
+
     def rebalance(self, freed: tuple[int, int] | None = None) -> None:
         """Distributes free credit. `freed` names a partition and the records just settled there."""
         if not self.is_running:

@@ -30,6 +30,9 @@ class Waiter(Protocol):
         Returns for how many records it does so. It may call no method of the pool that dispatches.
         """
 
+    def offer_suspect(self, partition: int) -> bool:
+        """Asks for a suspect of the partition if it holds nothing, and returns whether it did."""
+
 
 @dataclass(slots=True)
 class _PartitionSupply:
@@ -64,6 +67,7 @@ class DemandPool:
         self.reporting: set[int] = set()  # partitions whose leaders send reports
         self._on_claim = on_claim
         self._supplies: dict[int, _PartitionSupply] = {}  # only partitions with records
+        self._suspects: dict[int, pb.SupplyReport] = {}  # only partitions with suspects
         # Grouping keeps waiters for other partitions out of the search.
         self._groups: dict[_GroupKey, OrderedDict[Waiter, None]] = {}
         self._keys: dict[Waiter, _GroupKey] = {}
@@ -92,6 +96,10 @@ class DemandPool:
                 unclaimed=report.records,
                 served_in_turn=before.served_in_turn if before else self._turn,
             )
+        self._suspects.pop(report.partition, None)
+        if report.suspects:
+            self._suspects[report.partition] = report
+            self._on_claim()
         for waiter in list(self._committed):
             self._enqueue(waiter)
         self._dispatch()
@@ -114,6 +122,29 @@ class DemandPool:
         for supply in self._supplies.values():
             supply.unclaimed = supply.records
         self._dispatch()
+        if self._suspects:
+            self._offer_suspects()
+            self._on_claim()
+
+    def _offer_suspects(self) -> None:
+        """Offers each suspect to a waiter that has nothing else to do.
+
+        Leaders choose consumers for suspects themselves, but cannot see which ones are idle in all
+        partitions. The search visits every waiter, so it runs only when claims expire.
+        """
+        left = {partition: report.suspects for partition, report in self._suspects.items()}
+        for waiter in sorted(self._keys, key=lambda waiter: -waiter.priority):
+            if any(supply.is_for(waiter) for supply in self._supplies.values()):
+                continue
+            for partition, report in self._suspects.items():
+                if (
+                    left[partition]
+                    and partition in waiter.partitions
+                    and report.session_id in ("", waiter.session_id)
+                    and waiter.offer_suspect(partition)
+                ):
+                    left[partition] -= 1
+                    break
 
     # --- demand ----------------------------------------------------------------------------------
 

@@ -33,6 +33,10 @@ class LongPoll:
         self.wake(partition, is_offered=True)
         return self._records_max
 
+    def offer_suspect(self, partition: int) -> bool:
+        self.wake(partition)
+        return True
+
     def wake(self, partition: int, *, is_offered: bool = False) -> None:
         self._pool.remove(self)
         self._candidates[partition] = is_offered

@@ -142,7 +142,17 @@ class CreditWindow:
                 credit.confirmed_isolation = credit.state.isolation
                 self._send_totals(credit, credit.records, credit.size)
 
-    def _send_totals(self, credit: PartitionCredit, records: int, size: int) -> None:
+    def volunteer(self, partition: int) -> bool:
+        """Asks a leader for a suspect if the consumer holds nothing, and returns whether it did."""
+        credit = self.credits[partition]
+        if self._held_records or credit.state.isolation or credit.is_recalling:
+            return False
+        self._send_totals(credit, credit.records, credit.size, volunteers=True)
+        return True
+
+    def _send_totals(
+        self, credit: PartitionCredit, records: int, size: int, *, volunteers: bool = False
+    ) -> None:
         credit.number += 1
         partition = credit.state.partition
         self._send(
@@ -152,6 +162,7 @@ class CreditWindow:
                 bytes=size,
                 number=credit.number,
                 isolation=credit.confirmed_isolation,
+                volunteers=volunteers,
             )
         )
 
