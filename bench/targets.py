@@ -94,6 +94,10 @@ SCENARIOS: Mapping[str, Scenario] = {
         "queue throughput with per-key ordering over 10,000 keys",
         (Target("ratio", ">=", 0.05),),
     ),
+    "queue-idle": Scenario(
+        "CPU per job with 1,000 idle workers relative to 10, and memory",
+        (Target("ratio", "<=", 2), Target("rss_mb", "<=", 400)),
+    ),
     "delayed": Scenario(
         "p99 lateness of 1,000,000 delayed records due within a minute",
         (Target("p99_ms", "<=", 1_000), Target("rss_mb", "<=", 500)),
