@@ -6,6 +6,7 @@ PY := .venv/bin/python
 PROTOS := $(shell find proto -name '*.proto' | LC_ALL=C sort)
 IN_PROCESS_TESTS := tests/simulation tests/conformance tests/unit tests/scenarios tests/tidy
 TYPED := cluster node clients/python jepsen
+TYPED += bench/compare bench/scenarios/queue_idle.py
 TYPED += $(wildcard bench/soak*.py bench/scenarios/soak*.py)
 GENERATOR := clients/python/hatch_build.py
 

@@ -25,6 +25,7 @@ import grpc.aio
 import uvloop
 
 from bench.cluster import ClusterFailed
+from bench.compare.command import compare
 from bench.lines import short, table
 from bench.machine import NoYardstick
 from bench.profiler import NoProfiler, Profiler
@@ -130,6 +131,7 @@ def _scenario(name: str) -> click.Command:
     return command
 
 
+main.add_command(compare)
 for _name in SCENARIOS:
     main.add_command(_scenario(_name))
 

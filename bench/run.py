@@ -83,7 +83,7 @@ def _line(
         machine["others_cpu_percent"] = figures.pop("others_cpu_percent")
     return {
         "scenario": scenario,
-        "commit": _commit(),
+        "commit": measured_commit(),
         "config": {
             "nodes": "external" if options.external else options.nodes,
             "settings": dict(options.settings),
@@ -107,7 +107,7 @@ def _cpu_ms_per_record(figures: Mapping[str, Any]) -> float:
     return round(10 * percent / per_s, 4)
 
 
-def _commit() -> str:
+def measured_commit() -> str:
     """Of the tree this runs from; `+` = with changes; empty outside of one."""
     root = Path(__file__).parent.parent
     command = ["git", "-C", str(root), "describe", "--always", "--dirty=+", "--exclude=*"]

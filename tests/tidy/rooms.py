@@ -236,6 +236,12 @@ ROOMS = (
         (*GRPC, "google.rpc", "grpc_status", "h2", "zstandard"),
     ),
     Room("bench", ("bench",), ("bench", "quorumq"), (*GRPC, "click", "rich", "uvloop")),
+    Room(
+        "compare",
+        ("bench.compare",),
+        ("bench", "quorumq"),
+        ("click", "confluent_kafka", "pika", "uvloop"),
+    ),
     Room("checkers", ("jepsen.checkers",), ("jepsen.checkers", "jepsen.history"), pure=True),
     Room("jepsen", ("jepsen",), ("jepsen", "quorumq"), (*GRPC, "click", "rich", "uvloop")),
 )

@@ -1,0 +1,1 @@
+"""Measures quorumq and another broker in alternation, under the same workloads."""

@@ -1,0 +1,106 @@
+"""Implements `python -m bench compare`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+from dataclasses import asdict
+from pathlib import Path
+from typing import NoReturn
+
+import click
+import uvloop
+
+from bench.cluster import ClusterFailed
+from bench.compare.install import PEERS, install, require
+from bench.compare.plot import svg
+from bench.compare.report import PLOT_FILE, ComparisonRow, markdown, with_results
+from bench.compare.rounds import compare_with
+from bench.run import measured_commit
+from quorumq import QuorumqError
+
+_FOLDER = click.Path(file_okay=False, resolve_path=True, path_type=Path)
+_PAGE = click.Path(exists=True, dir_okay=False, writable=True, path_type=Path)
+_ISOLATED_VARIABLE = "BENCH_COMPARE_ISOLATED"
+
+
+@click.command(context_settings={"show_default": True})
+@click.argument("peers", nargs=-1, type=click.Choice(list(PEERS)))
+@click.option("--rounds", type=click.IntRange(1), default=5, help="Measurements per workload.")
+@click.option("--seconds", type=click.FloatRange(0.1), default=10, help="Length of a measurement.")
+@click.option("--warmup", type=click.FloatRange(0), default=20, help="Length of a warm-up run.")
+@click.option("--cache", type=_FOLDER, default=".cache/bench", help="Where peers are installed.")
+@click.option("--output", type=_FOLDER, default="results/compare", help="Where results are kept.")
+@click.option("--page", type=_PAGE, help="A Markdown page that receives the table and the plot.")
+@click.option("--report-only", is_flag=True, help="Report the saved results without measuring.")
+def compare(
+    peers: tuple[str, ...],
+    rounds: int,
+    seconds: float,
+    warmup: float,
+    cache: Path,
+    output: Path,
+    page: Path | None,
+    report_only: bool,
+) -> None:
+    """Measure quorumq in alternation with RabbitMQ, Kafka or, by default, both."""
+    peers = peers or tuple(PEERS)
+    if page:
+        try:
+            with_results(page.read_text("utf-8"), "")
+        except ValueError as error:
+            raise click.BadParameter(str(error), param_hint="--page") from error
+    try:
+        if not report_only:
+            output.mkdir(parents=True, exist_ok=True)
+            if _ISOLATED_VARIABLE not in os.environ:
+                require("unshare", "ip")
+                for peer in peers:
+                    install(peer, cache)
+                _restart_isolated()
+            for peer in peers:
+                _measure(peer, cache, output, rounds, seconds, warmup)
+        _publish(output, page)
+    except (ClusterFailed, QuorumqError, OSError) as error:
+        raise click.ClickException(str(error)) from error
+    except asyncio.CancelledError:
+        raise click.Abort from None
+
+
+def _restart_isolated() -> NoReturn:
+    """Runs this command again in a network namespace that has only a loopback interface."""
+    unshare = ["unshare", "--user", "--map-root-user", "--net"]
+    shell = ["sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    command = [*unshare, *shell, sys.executable, *sys.orig_argv[1:]]
+    os.execvpe("unshare", command, os.environ | {_ISOLATED_VARIABLE: "1"})
+
+
+def _measure(
+    peer: str, cache: Path, output: Path, rounds: int, seconds: float, warmup_s: float
+) -> None:
+    conditions = (
+        f"{PEERS[peer]} against quorumq {measured_commit()} on {os.cpu_count()} cores:"
+        f" `--rounds {rounds} --seconds {seconds:g} --warmup {warmup_s:g}`."
+    )
+    click.echo(f"Starting {PEERS[peer]}", err=True)
+    rows = uvloop.run(compare_with(peer, cache, rounds=rounds, seconds=seconds, warmup_s=warmup_s))
+    saved = {"conditions": conditions, "rows": [asdict(row) for row in rows]}
+    (output / f"{peer}.json").write_text(json.dumps(saved, indent=2) + "\n")
+
+
+def _publish(output: Path, page: Path | None) -> None:
+    """Reports the latest saved run of every peer, so that peers can be measured separately."""
+    paths = [output / f"{peer}.json" for peer in PEERS]
+    runs = [json.loads(path.read_text()) for path in paths if path.exists()]
+    if not runs:
+        raise click.ClickException(f"{output} contains no results")
+    rows = [ComparisonRow(**row) for run in runs for row in run["rows"]]
+    table, plot = markdown(rows, [run["conditions"] for run in runs]), svg(rows)
+    (output / "comparison.md").write_text(table, "utf-8")
+    (output / PLOT_FILE).write_text(plot, "utf-8")
+    if page:
+        page.with_name(PLOT_FILE).write_text(plot, "utf-8")
+        page.write_text(with_results(page.read_text("utf-8"), table), "utf-8")
+    click.echo(table, nl=False)

@@ -1,0 +1,41 @@
+"""The operations that the workloads need from a broker and its client library."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from typing import Protocol, runtime_checkable
+
+NODES = 3
+
+
+class ConfirmedPublisher(Protocol):
+    """Publishes records that the broker confirms once they are replicated."""
+
+    def send(self, body: bytes, count: int) -> None:
+        """Calls the client library once for each of `count` records, without waiting."""
+
+    async def wait(self, unconfirmed_max: int) -> None:
+        """Waits until at most this many records are unconfirmed. Raises if one was rejected."""
+
+
+class BrokerDriver(Protocol):
+    """Connects the workloads to a running cluster."""
+
+    name: str
+
+    def publisher(
+        self, queue: str, *, linger_ms: int
+    ) -> AbstractAsyncContextManager[ConfirmedPublisher]:
+        """Creates a queue or a single-partition topic on all nodes, and deletes it on exit."""
+
+
+@runtime_checkable
+class WorkQueueDriver(BrokerDriver, Protocol):
+    """Drives a broker that also has competing consumers."""
+
+    def workers(
+        self, queue: str, count: int, prefetch: int | None, on_job: Callable[[], None]
+    ) -> AbstractAsyncContextManager[None]:
+        """Runs workers that have a connection each and acknowledge jobs individually. Without
+        `prefetch`, the driver uses the usual setting of its broker."""

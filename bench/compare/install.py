@@ -1,0 +1,76 @@
+"""Installs pinned releases of the peers and their clients with the user's package managers."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from bench.cluster import ClusterFailed
+
+
+@dataclass(frozen=True)
+class PeerRelease:
+    name: str
+    version: str
+    client: str
+    client_version: str
+
+    def __str__(self) -> str:
+        return f"{self.name} {self.version} with {self.client} {self.client_version}"
+
+
+PEERS = {
+    "rabbitmq": PeerRelease("RabbitMQ", "4.2.5", "pika", "1.3.2"),
+    "kafka": PeerRelease("Kafka", "4.4.0", "confluent-kafka", "2.16.2"),
+}
+
+
+def broker_folder(peer: str, cache: Path) -> Path:
+    return cache / f"{peer}-{PEERS[peer].version}"
+
+
+def client_folder(peer: str, cache: Path) -> Path:
+    return cache / f"{PEERS[peer].client}-{PEERS[peer].client_version}"
+
+
+def require(*programs: str) -> None:
+    for program in programs:
+        if shutil.which(program) is None:
+            raise ClusterFailed(f"{program} is required but was not found on PATH")
+
+
+def install(peer: str, cache: Path) -> None:
+    release, broker, client = PEERS[peer], broker_folder(peer, cache), client_folder(peer, cache)
+    if peer == "rabbitmq":
+        command = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(broker)]
+        command += ["--override-channels", "--channel", "conda-forge"]
+        command += [f"rabbitmq-server=={release.version}"]
+    else:
+        require("java")
+        command = ["mvn", "--quiet", "--batch-mode", "-f", str(Path(__file__).with_name("pom.xml"))]
+        command += ["dependency:copy-dependencies", f"-Dkafka.version={release.version}"]
+        command += [f"-DoutputDirectory={broker}"]
+    install_once(broker, command)
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--target", str(client)]
+    install_once(client, [*pip, f"{release.client}=={release.client_version}"])
+
+
+def install_once(folder: Path, command: list[str]) -> None:
+    """Runs a command that creates `folder`, unless it has already completed."""
+    complete, unfinished = folder / ".installed", Path(f"{folder}.installing")
+    if complete.exists():
+        return
+    require(command[0])
+    if folder.exists():
+        if not unfinished.exists():
+            raise ClusterFailed(f"{folder} exists but was not installed by this command")
+        shutil.rmtree(folder)
+    print(f"Installing {folder}", file=sys.stderr)
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    unfinished.touch()
+    if code := subprocess.run(command, stdout=sys.stderr, check=False).returncode:
+        raise ClusterFailed(f"cannot install {folder.name}: {command[0]} exited with code {code}")
+    unfinished.rename(complete)

@@ -1,0 +1,72 @@
+"""Runs three RabbitMQ nodes. The fixed ports assume a private network namespace."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
+
+from bench.compare.driver import NODES
+from bench.compare.processes import spawned
+
+_EPMD_PORT = 5000
+_AMQP_PORT = 5010
+_DISTRIBUTION_PORT = 5020
+_NAMES = [f"rabbit{index}@localhost" for index in range(NODES)]
+
+
+@asynccontextmanager
+async def rabbitmq_cluster(installation: Path, folder: Path) -> AsyncIterator[int]:
+    """Yields the AMQP port of the first node once all nodes are members of one cluster."""
+    cookie = folder / ".erlang.cookie"
+    cookie.touch(0o600)
+    cookie.write_text(secrets.token_hex())
+    shared = {
+        "PATH": f"{installation}/lib/rabbitmq/sbin:{installation}/bin:{os.environ['PATH']}",
+        "LANG": "C.UTF-8",
+        "ERL_EPMD_ADDRESS": "127.0.0.1",
+        "ERL_EPMD_PORT": str(_EPMD_PORT),
+        # Erlang would otherwise start epmd as a daemon that outlives the benchmark.
+        "ERL_AFLAGS": "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}",
+    }
+    with ExitStack() as stack:
+        stack.enter_context(spawned(["epmd"], folder / "epmd.log", shared))
+        nodes = [
+            stack.enter_context(
+                spawned(["rabbitmq-server"], folder / f"{name}.log", shared | _configure(folder, i))
+            )
+            for i, name in enumerate(_NAMES)
+        ]
+        for node in nodes:
+            await node.logged("Server startup complete")
+        # A node that fails to join runs alone, and its queues would silently have one replica.
+        count = "{members, length(rabbit_nodes:list_running())}."
+        command = ["rabbitmqctl", "--node", _NAMES[0], "eval", count]
+        with spawned(command, folder / "rabbitmqctl.log", shared) as check:
+            await check.logged(f"{{members,{NODES}}}")
+        yield _AMQP_PORT
+
+
+def _configure(folder: Path, index: int) -> dict[str, str]:
+    """Writes a node's configuration file and returns its environment."""
+    lines = [
+        f"listeners.tcp.1 = 127.0.0.1:{_AMQP_PORT + index}",
+        "distribution.listener.interface = 127.0.0.1",
+        "cluster_formation.peer_discovery_backend = classic_config",
+        *(f"cluster_formation.classic_config.nodes.{i} = {name}" for i, name in enumerate(_NAMES)),
+    ]
+    home = folder / f"node-{index}"
+    home.mkdir()
+    (home / "rabbitmq.conf").write_text("\n".join(lines) + "\n")
+    return {
+        "RABBITMQ_NODENAME": _NAMES[index],
+        "RABBITMQ_DIST_PORT": str(_DISTRIBUTION_PORT + index),
+        "RABBITMQ_CONFIG_FILE": str(home / "rabbitmq.conf"),
+        "RABBITMQ_CONF_ENV_FILE": str(home / "rabbitmq-env.conf"),
+        "RABBITMQ_ENABLED_PLUGINS_FILE": str(home / "enabled_plugins"),
+        "RABBITMQ_MNESIA_BASE": str(home / "data"),
+        "RABBITMQ_LOG_BASE": str(home),
+        "RABBITMQ_LOGS": "-",
+    }

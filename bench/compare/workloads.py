@@ -1,0 +1,131 @@
+"""Generates and times the load, with the same code for every broker."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from dataclasses import dataclass, field
+from time import perf_counter
+from typing import Protocol
+from uuid import uuid4
+
+from bench.compare.driver import BrokerDriver, ConfirmedPublisher, WorkQueueDriver
+from bench.latencies import back_to_back
+
+_BODY = os.urandom(100)
+_BURST_RECORDS = 250
+_UNCONFIRMED_MAX = 10_000
+_LINGER_MS = 5
+_BACKLOG_GROWTH_MAX = 50
+
+
+class ComparedWorkload(Protocol):
+    title: str
+    unit: str
+
+    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+        """Runs on a new queue for about `seconds` and returns a figure in `unit`."""
+
+
+class BulkProduce:
+    title = "Bulk produce"
+    unit = "records/s"
+
+    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+        async with driver.publisher(uuid4().hex, linger_ms=_LINGER_MS) as publisher:
+            await _send_one(publisher)  # Finding the leader is not part of the measurement.
+            records, began = 0, perf_counter()
+            while perf_counter() - began < seconds:
+                await _send_burst(publisher, _BURST_RECORDS)
+                records += _BURST_RECORDS
+            await publisher.wait(0)
+            return records / (perf_counter() - began)
+
+
+class SingleProduce:
+    title = "One produce at a time, p50"
+    unit = "ms"
+
+    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+        async with driver.publisher(uuid4().hex, linger_ms=0) as publisher:
+            await _send_one(publisher)
+            latencies = await back_to_back(lambda: _send_one(publisher), seconds)
+            return latencies.figures()["p50_ms"]
+
+
+class DrainTimer:
+    """Times the middle 80% of a backlog, which excludes the workers' start and uneven finish."""
+
+    def __init__(self, jobs: int) -> None:
+        self._remaining = jobs
+        self._marks = (jobs - jobs // 10, jobs // 10)
+        self._times: list[float] = []
+        self.timed_jobs = self._marks[0] - self._marks[1]
+        self.drained = asyncio.Event()
+
+    def count_job(self) -> None:
+        self._remaining -= 1
+        if self._remaining in self._marks:
+            self._times.append(perf_counter())
+        elif not self._remaining:
+            self.drained.set()
+
+    @property
+    def seconds(self) -> float:
+        return self._times[1] - self._times[0]
+
+
+@dataclass
+class WorkerDrain:
+    """Drains a backlog whose size is derived from the broker's previous rate."""
+
+    title: str
+    workers: int
+    prefetch: int | None
+    unit: str = "jobs/s"
+    _rates: dict[str, float] = field(default_factory=dict)
+
+    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+        assert isinstance(driver, WorkQueueDriver)
+        while True:
+            rate = self._rates.get(driver.name, 200.0 * self.workers)
+            timer = await self._drain(driver, max(10 * self.workers, round(rate * seconds)))
+            measured = timer.timed_jobs / timer.seconds
+            # A backlog that fits into the prefetch windows yields a rate that is far too high.
+            self._rates[driver.name] = min(measured, rate * _BACKLOG_GROWTH_MAX)
+            if timer.seconds >= seconds / 3:
+                return measured
+
+    async def _drain(self, driver: WorkQueueDriver, jobs: int) -> DrainTimer:
+        queue, timer = uuid4().hex, DrainTimer(jobs)
+        async with driver.publisher(queue, linger_ms=_LINGER_MS) as publisher:
+            for sent in range(0, jobs, _BURST_RECORDS):
+                await _send_burst(publisher, min(_BURST_RECORDS, jobs - sent))
+            await publisher.wait(0)
+            async with driver.workers(queue, self.workers, self.prefetch, timer.count_job):
+                await timer.drained.wait()
+        return timer
+
+
+def workloads_for(driver: BrokerDriver) -> list[ComparedWorkload]:
+    """Returns the workloads that the driver supports."""
+    # Latency goes first because its many requests also warm up a JVM for the bulk workload.
+    workloads: list[ComparedWorkload] = [SingleProduce(), BulkProduce()]
+    if isinstance(driver, WorkQueueDriver):
+        workloads += [
+            WorkerDrain("1 worker, prefetch 1", 1, 1),
+            WorkerDrain("16 workers, prefetch 1", 16, 1),
+            WorkerDrain("16 workers, default window or prefetch 100", 16, None),
+        ]
+    return workloads
+
+
+async def _send_one(publisher: ConfirmedPublisher) -> None:
+    publisher.send(_BODY, 1)
+    await publisher.wait(0)
+
+
+async def _send_burst(publisher: ConfirmedPublisher, count: int) -> None:
+    await publisher.wait(_UNCONFIRMED_MAX - count)
+    publisher.send(_BODY, count)
+    await asyncio.sleep(0)  # The asyncio clients write only while the event loop runs.

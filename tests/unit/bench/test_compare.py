@@ -1,0 +1,104 @@
+"""Tests the parts of `bench compare` that need no peer."""
+
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from xml.etree import ElementTree
+
+import pytest
+from click.testing import CliRunner
+
+from bench.cluster import ClusterFailed
+from bench.compare.command import compare
+from bench.compare.install import install_once
+from bench.compare.plot import svg
+from bench.compare.processes import spawned
+from bench.compare.report import ComparisonRow, markdown, with_results
+from bench.compare.rounds import alternate
+from bench.compare.workloads import DrainTimer
+from tests.tidy.source import ROOT
+
+WIN = ComparisonRow("Bulk", "records/s", "A <&> B", [2000, 8000, 3000], [1000, 1000, 3000])
+LOSS = ComparisonRow("Single", "ms", "C", [3.0], [1.5])
+
+
+def test_the_table_pairs_rounds_and_marks_higher_latency_as_a_loss() -> None:
+    win, loss = markdown([WIN, LOSS], []).splitlines()[2:4]
+    assert win.endswith("| 3,000 (2,000 to 8,000) | 1,000 (1,000 to 3,000) | 2.00 (1.00 to 8.00) |")
+    assert loss == "| Single | C | ms | 3.00 | 1.50 | 0.50, **slower** |"
+
+
+def test_the_plot_mirrors_a_win_and_an_equal_loss() -> None:
+    plot = ElementTree.fromstring(svg([WIN, LOSS]))
+    _, win, loss = (rectangle.attrib for rectangle in plot.findall("{*}rect"))
+    assert win["width"] == loss["width"]
+    assert int(loss["x"]) + int(loss["width"]) == int(win["x"])
+    assert WIN.peer in plot.itertext()
+
+
+def test_new_results_replace_only_the_previous_results() -> None:
+    page = (ROOT / "docs/performance.md").read_text("utf-8")
+    updated = with_results(with_results(page, "OLD\n"), "NEW\n")
+    assert updated == with_results(page, "NEW\n")
+    before, after = updated.split("\nNEW\n\n")
+    assert page.startswith(before)
+    assert page.endswith(after)
+
+
+def test_a_page_without_markers_is_rejected(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("text")
+    result = CliRunner().invoke(compare, ["--report-only", "--page", str(page)])
+    assert result.exit_code == 2
+    assert "must contain" in result.output
+    assert page.read_text() == "text"
+
+
+async def test_the_order_of_brokers_reverses_after_each_round() -> None:
+    turns = iter(range(6))
+
+    async def measure(_driver: object, _seconds: float) -> float:
+        return next(turns)
+
+    workload = SimpleNamespace(title="Turn", unit="", measure=measure)
+    drivers = [SimpleNamespace(name="a"), SimpleNamespace(name="b")]
+    assert await alternate(workload, drivers, 3, 1) == [[0, 3, 4], [1, 2, 5]]
+
+
+def test_a_drain_is_timed_without_its_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    timer = DrainTimer(100)
+    for job in range(1, 101):
+        monkeypatch.setattr("bench.compare.workloads.perf_counter", lambda job=job: job**2)
+        assert not timer.drained.is_set()
+        timer.count_job()
+    assert timer.drained.is_set()
+    assert (timer.timed_jobs, timer.seconds) == (80, 90**2 - 10**2)
+
+
+def test_only_a_failed_installation_is_repeated(tmp_path: Path) -> None:
+    folder = tmp_path / "peer"
+    with pytest.raises(ClusterFailed, match="exited with code 3"):
+        install_once(folder, ["sh", "-c", 'mkdir "$0"; exit 3', str(folder)])
+    install_once(folder, ["mkdir", str(folder)])
+    install_once(folder, ["false"])
+    assert list(tmp_path.iterdir()) == [folder]
+
+
+def test_an_unknown_folder_is_not_overwritten(tmp_path: Path) -> None:
+    with pytest.raises(ClusterFailed, match="not installed by this command"):
+        install_once(tmp_path, ["true"])
+
+
+async def test_a_process_is_killed_on_exit(tmp_path: Path) -> None:
+    command = [sys.executable, "-uc", "import signal; print('ready'); signal.pause()"]
+    with spawned(command, tmp_path / "node.log", {}) as node:
+        await node.logged("ready")
+    assert node.process.returncode == -9
+
+
+async def test_a_failed_start_reports_the_output(tmp_path: Path) -> None:
+    with (
+        spawned(["echo", "disk full"], tmp_path / "node.log", {}) as node,
+        pytest.raises(ClusterFailed, match="disk full"),
+    ):
+        await node.logged("ready")
