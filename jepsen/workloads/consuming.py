@@ -28,7 +28,7 @@ SESSIONS = 6
 DELIVERIES_MAX = 60  # of one session
 LATE = 0.02  # of the deliveries by stubs: they take longer to process than their leases last
 CRASHES = 0.8  # in the time of the longest session; the process ends without a word
-DRAIN_S = 120.0
+DRAIN_S = 300.0  # records of crashed consumers may be redelivered one at a time
 DRAIN_RETRY_S = 0.2
 RETRIES = SubscriptionConfig(retry_delay_ms=100, retry_delay_ms_max=1_000)
 
