@@ -14,6 +14,8 @@ from cluster.peers import Peers
 # A node may have led thousands: all at once would take seconds, in which nothing else is done.
 _ELECTIONS_A_TICK = 100
 _LOOKED_AT_A_TICK = 2_000  # groups: about 5 ms
+_PROBES_A_TICK = 20
+_PROBE_INTERVAL_TICKS = 20
 
 
 class GroupClocks:
@@ -24,6 +26,7 @@ class GroupClocks:
         self._groups = groups
         self._peers = peers
         self._gone: dict[int, list[int]] = {}  # by node: groups to be looked at, the next one last
+        self._unprobed: list[int] = []  # groups that remain in this round of probes
 
     def tick(self, group: Group) -> bool:
         """Whether the group has something for a turn now."""
@@ -81,6 +84,27 @@ class GroupClocks:
             group.core.wake()
             self.awake[group_id] = group
         return False
+
+    def probe(self, ticks: int) -> list[Group]:
+        """Makes the next quiesced leaders repeat a heartbeat, and returns their groups.
+
+        A voter that is silent here may still reach the others and win an election. Nothing else
+        would inform the old leader, which would keep serving its readers and consumers.
+        """
+        peers = self._peers
+        is_new_round = not self._unprobed and ticks % _PROBE_INTERVAL_TICKS == 0
+        if is_new_round and not all(map(peers.is_alive, peers.nodes)):
+            self._unprobed = list(self._groups)[::-1]
+        due: list[Group] = []
+        end = max(0, len(self._unprobed) - _LOOKED_AT_A_TICK)
+        while len(self._unprobed) > end and len(due) < _PROBES_A_TICK:
+            group = self._groups.get(self._unprobed.pop())
+            if group is None or not (group.elected_term and group.is_quiesced):
+                continue
+            if group.failure is None and any(map(peers.is_away, group.configuration.voters)):
+                group.core.probe_followers()
+                due.append(group)
+        return due
 
     def node_back(self, node_id: int) -> None:
         """The same process, after a silence. (Replicas of another one ask who leads as soon as they

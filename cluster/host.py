@@ -387,6 +387,8 @@ class Host:
         self.running_clock.tick()
         if len(self._wanted) < _ELECTING_MAX:
             self._clocks.look_on()
+            for group in self._clocks.probe(self._ticks):
+                self._want(group)
         for node_id in self.peers.tick():
             logger.warning("node %d is silent for %d ticks", node_id, self.peers.silence_ticks)
             self.peers.forget_leads_of(node_id)

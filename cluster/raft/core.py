@@ -261,6 +261,11 @@ class RaftCore(RaftState):
         if self.leadership is not None:
             self.leadership.heartbeat_elapsed = self.options.heartbeat_ticks
 
+    def probe_followers(self) -> None:
+        """Makes a quiesced leader repeat its heartbeat. A follower in a later term rejects it."""
+        if self.role is Role.LEADER and self.quiesced:
+            leader.speak_up(self)
+
     def unreachable(self, replica_id: int) -> None:
         if self.role is Role.LEADER:
             leader.unreachable(self, replica_id)

@@ -291,9 +291,6 @@ class PartitionRouter:
         leadership = self.leadership(group_id)
         return leadership is not None and self._reaches(leadership[0])
 
-    def reaches_all_nodes(self) -> bool:
-        return all(self._reaches(member.node_id) for member in self.catalog.members())
-
     def _reaches(self, node_id: int) -> bool:
         if node_id == self.node_id:
             return True

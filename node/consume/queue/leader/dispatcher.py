@@ -81,10 +81,6 @@ class Dispatcher:
         local.store.granters.append(self.grant_appended)
         self.wake()
 
-    @property
-    def is_in_use(self) -> bool:
-        return bool(self._busy) and not self.has_ended
-
     def queue(self, subscription_id: str) -> QueueLeader:
         """Raises NotLeader, RequestRefused SUBSCRIPTION_NOT_FOUND."""
         if self._has_lost():

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
 from typing import Any, Protocol
 
 from cluster.api import NotLeader, RandomSource
@@ -26,13 +25,11 @@ from node.consume.queue.scheduling.budget import WorkBudget
 from node.metadata.partition_router import PartitionRouter
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
-from node.rpc.fan_out import ask_all
 from node.v1 import consume_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
 _TICK_S = 0.25
-_CONFIRM_S = 1.0
 _REPAIR_RETRY_S = 1.0  # while no replica that answers has it intact
 
 
@@ -65,7 +62,6 @@ class DispatcherRegistry:
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
         self._repairing: dict[tuple[int, int], None] = {}  # group and entry, 0 = derived rows
         tasks.start(self._watch(), name="dispatchers")
-        tasks.start(self._confirm_leaderships(), name="confirm leaderships")
 
     def dispatcher(self, group_id: int) -> Dispatcher:
         """Of a partition that this node leads. Raises NotLeader."""
@@ -138,24 +134,6 @@ class DispatcherRegistry:
                     self._dispatcher(local).pass_time(elapsed_ms)
             for group_id in [g for g, known in self._dispatchers.items() if known.has_ended]:
                 del self._dispatchers[group_id]
-
-    async def _confirm_leaderships(self) -> None:
-        """Detects that an unreachable node has taken over a quiet partition.
-
-        A quiesced leader sends no Raft heartbeats, so it would not notice. It would go on absorbing
-        its consumers' heartbeats while their sessions expire on the new leader.
-        """
-
-        async def confirm(local: LocalReplica) -> None:
-            with suppress(NotLeader, TimeoutError):
-                async with asyncio.timeout(_CONFIRM_S):
-                    await local.group.read_index()
-
-        while True:
-            await asyncio.sleep(_CONFIRM_S)
-            if self._dispatchers and not self._router.reaches_all_nodes():
-                in_use = [one.local for one in self._dispatchers.values() if one.is_in_use]
-                await ask_all([local for local in in_use if local.group.is_quiesced], confirm)
 
     def _damaged(self, local: LocalReplica, error: StorageError) -> None:
         """Each turn comes upon it again, so there is one attempt at a time."""
