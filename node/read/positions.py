@@ -38,9 +38,14 @@ class PositionService:
             pb.CommitResponse,
             _commit_here,
             changes=True,
+            relays=True,
         )
         self._get = router.offer(
-            "partition.get_position", pb.GetPositionsRequest, pb.PartitionPosition, _get_here
+            "partition.get_position",
+            pb.GetPositionsRequest,
+            pb.PartitionPosition,
+            _get_here,
+            relays=True,
         )
 
     async def commit(self, request: pb.CommitRequest, call: Call) -> pb.CommitResponse:

@@ -43,19 +43,28 @@ class PartitionOwners:
         self._members: dict[tuple[int, int, str], ConsumerGroup] = {}  # group, term, subscription
         self._kicked: dict[tuple[int, str], str] = {}  # what a session of a group is to be told
         self.share = router.offer(
-            "partition.share", own.ShareRequest, own.ShareResponse, self._share
+            "partition.share", own.ShareRequest, own.ShareResponse, self._share, relays=True
         )
         self.take = router.offer(
-            "partition.take", own.TakePartitionRequest, own.TakePartitionResponse, self._take
+            "partition.take",
+            own.TakePartitionRequest,
+            own.TakePartitionResponse,
+            self._take,
+            relays=True,
         )
         self.give_back = router.offer(
             "partition.give_back",
             own.GiveBackPartitionRequest,
             own.GiveBackPartitionResponse,
             self._give_back,
+            relays=True,
         )
         self.keep = router.offer(
-            "partition.keep", own.KeepPartitionsRequest, own.KeepPartitionsResponse, self._keep
+            "partition.keep",
+            own.KeepPartitionsRequest,
+            own.KeepPartitionsResponse,
+            self._keep,
+            relays=True,
         )
         tasks.start(self._watch(), name="partition-owners")
 

@@ -14,12 +14,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from functools import partial
 
 from cluster.tasks import TaskGroup
 from node.consume.consumer_stream import WINDOW_BYTES, ConsumerStream, checked_window, unexpected
 from node.consume.stream.commits import StreamCommits
 from node.consume.stream.feed import OwnedPartition, StreamFeed
+from node.consume.stream.heartbeats import StreamHeartbeats
 from node.consume.stream.owners import PartitionOwners
 from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
@@ -39,6 +39,7 @@ _ALIVE_S = 1.0
 _BACK_S = 2.0  # of taking back what has a leader; elections mostly take less
 _RETRY_S = 0.1  # of taking up to 32 partitions that others still have
 _CLOSE_S_MAX = 2.0
+_PROBE_S = 0.6  # This is long enough to try two relays.
 _FAILOVER_S = 3.0  # An ordinary election should not move the assignment to another partition.
 
 
@@ -63,7 +64,6 @@ class StreamSession:
         self._reading = reading
         self._positions = positions
         self._topic = topic
-        self._lacks_leader = partial(router.lacks_leader, topic)
         self._subscription = subscription
         self._consumer = consumer
         self._opened = opened
@@ -90,6 +90,14 @@ class StreamSession:
         self._heard_at = asyncio.get_running_loop().time()
         self._tasks = TaskGroup("consume stream")
         self._commits = StreamCommits(stream, self._feed, self._tasks, self._commit_one)
+        self._heartbeats = StreamHeartbeats(
+            router,
+            owners,
+            subscription_id=consumer.subscription_id,
+            owned=self._feed.owned,
+            silent_ms=self._silent_ms,
+            answered=self._check_ownership,
+        )
 
     async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
         """Until the consumer ends its side, or the session is lost."""
@@ -102,6 +110,7 @@ class StreamSession:
             tasks.start(self._take_share(), name="take")
             tasks.start(self._feed.run(tasks), name="feed")
             tasks.start(self._keep_alive(), name="alive")
+            tasks.start(self._heartbeats.relay_forever(), name="relay")
             tasks.start(self._stream.follow_draining(), name="draining")
             tasks.start(self._stream.break_silence(), name="heartbeat")
             try:
@@ -208,7 +217,7 @@ class StreamSession:
         if self._opened.HasField("session_id"):
             await self._come_back()
         while True:
-            self._set_coordinator(min(self._coordinator, self._first_led_partition()))
+            await self._restore_coordinator()
             try:
                 answer = await self._ask_share()
             except RequestRefused as refused:
@@ -223,6 +232,20 @@ class StreamSession:
                 self._share = tuple(answer.partitions)
                 self._balance()
             await asyncio.sleep(_ALIVE_S)
+
+    async def _restore_coordinator(self) -> None:
+        """Moves back towards partition 0, whose leader may be known only to other nodes."""
+        self._set_coordinator(min(self._coordinator, self._first_led_partition()))
+        if self._coordinator:
+            probe = own.ShareRequest()  # A request without a term changes nothing.
+            with contextlib.suppress(RequestRefused):
+                group_id = self._topic.group_ids[0]
+                await self._router.ask(group_id, self._owners.share, probe, Deadline(_PROBE_S))
+                self._set_coordinator(0)
+
+    def _lacks_leader(self, partition: int) -> bool:
+        is_relayed = partition in self._heartbeats.relayed
+        return not is_relayed and self._router.lacks_leader(self._topic, partition)
 
     def _first_led_partition(self) -> int:
         """Nodes may disagree on it. That is safe, because each partition records its own owner."""
@@ -439,37 +462,16 @@ class StreamSession:
                 self._stream.refuse(RequestRefused("SUBSCRIPTION_NOT_FOUND", text))
             else:
                 self._subscription = present
-            await self._keep()
+            await self._heartbeats.send_direct()
 
-    async def _keep(self) -> None:
-        """Tell the leaders that the consumer still has its partitions."""
-        by_node: dict[int, list[OwnedPartition]] = {}
-        for owned in self._feed.owned.values():
-            if (leadership := self._router.leadership(owned.group_id)) is not None:
-                by_node.setdefault(leadership[0], []).append(owned)
-
-        async def keep(partitions: list[OwnedPartition]) -> own.KeepPartitionsResponse:
-            request = own.KeepPartitionsRequest(
-                subscription_id=self._consumer.subscription_id,
-                silent_ms=self._silent_ms(),
-                partitions=[
-                    own.KeptPartition(
-                        group_id=owned.group_id, generation=owned.generation, stream=owned.stream
-                    )
-                    for owned in partitions
-                ],
-            )
-            return await self._router.ask(
-                partitions[0].group_id, self._owners.keep, request, Deadline(_ALIVE_S)
-            )
-
-        for answer in await ask_all(list(by_node.values()), keep):
-            if isinstance(answer, RequestRefused):
-                continue  # said again soon
-            if answer.replaced:
-                text = "the session was opened again elsewhere"
-                self._stream.refuse(RequestRefused("SESSION_REPLACED", text))
-            for owned in list(self._feed.owned.values()):
-                if owned.group_id in answer.lost:  # the consumer may have been kicked: ask first
-                    self._share = tuple(p for p in self._share if p != owned.partition)
-                    self._revoked(owned)
+    def _check_ownership(
+        self, partitions: list[OwnedPartition], answer: own.KeepPartitionsResponse
+    ) -> None:
+        if answer.replaced:
+            text = "the session was opened again elsewhere"
+            self._stream.refuse(RequestRefused("SESSION_REPLACED", text))
+        for owned in partitions:
+            if owned.group_id in answer.lost and self._feed.owned.get(owned.partition) is owned:
+                # The consumer may have been kicked, so the coordinator must assign it again.
+                self._share = tuple(p for p in self._share if p != owned.partition)
+                self._revoked(owned)
