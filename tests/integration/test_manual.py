@@ -66,7 +66,7 @@ async def test_getting_started(cluster: LocalCluster) -> None:
     before, after = text.split("## Kill a leader")
     printed = list(run_blocks(before, cluster))
     assert len(printed[3].splitlines()) == 3
-    cluster.kill(await leader_of(cluster, "orders", 2))
+    cluster.kill(await leader_of(cluster, "sales", 2))
     printed = list(run_blocks(after, cluster))
     assert len(printed) == 8
     assert printed[3].endswith("\n5 b'payment 5'\n")

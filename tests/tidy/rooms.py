@@ -168,6 +168,7 @@ ROOMS = (
         ("node.replica",),
         (
             "node.replica",
+            "node.records",
             "node.partition",
             "node.storage",
             "node.observability.counters",
