@@ -42,6 +42,22 @@ def test_a_late_worker_gets_a_share(run: Run, fast: int, concurrency: int) -> No
     run(scenario)
 
 
+def test_no_record_waits_behind_a_long_job(run: Run) -> None:
+    async def scenario(work: Work) -> None:
+        await work.set_up(records=4)
+        busy = work.consumer()
+        first = await anext(busy)
+        await asyncio.sleep(5)
+        first.ack()
+        assert (await anext(busy)).offset == 1
+        await asyncio.sleep(5)
+        # The busy consumer has stopped prefetching, so this record was never leased to it.
+        record = await anext(work.consumer())
+        assert (record.offset, record.delivery_count) == (2, 1)
+
+    run(scenario)
+
+
 def test_an_explicit_window_stays_full(run: Run) -> None:
     async def scenario(work: Work) -> None:
         await work.set_up(records=20)

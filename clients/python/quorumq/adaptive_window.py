@@ -14,7 +14,7 @@ from quorumq.consumed import HELD
 from quorumq.inbox import Inbox
 from quorumq.settling import Settler
 
-WINDOW_MIN, WINDOW_MAX = 2, 1_000
+_WINDOW_INITIAL, WINDOW_MAX = 2, 1_000
 _TICK_S = 0.25
 _TICKS_PREFETCHED = 3
 _RATE_PERIOD_S = 1.0
@@ -31,6 +31,8 @@ class AdaptiveWindow:
         self._resize = resize
         self._loop = asyncio.get_running_loop()
         self._is_enabled = False
+        self._minimum = _WINDOW_INITIAL
+        self._stalled_s = 0.0  # how long records were buffered while the program took none
         self._batch_records = 1
         self._waiters = 0
         self._is_growth_scheduled = False
@@ -49,7 +51,7 @@ class AdaptiveWindow:
 
     def session_opened(self) -> None:
         if not self.records:
-            self._loop.call_later(_TICK_S, lambda: self._set(max(self.records, WINDOW_MIN)))
+            self._loop.call_later(_TICK_S, lambda: self._set(max(self.records, self._minimum)))
 
     def expect_batches(self, records: int) -> None:
         """Makes room for the number of records that the program requests at a time."""
@@ -78,7 +80,7 @@ class AdaptiveWindow:
             needed += in_use  # The program may collect many records before it settles any.
         # Only jobs that arrived and finished within one tick are short enough to prefetch.
         finished = max(0, self._inbox.received_records - self._received_at_tick - unsettled)
-        self._set(max(self.records, WINDOW_MIN, needed + _TICKS_PREFETCHED * finished))
+        self._set(max(self.records, self._minimum, needed + _TICKS_PREFETCHED * finished))
 
     def _start_ticking(self) -> None:
         if not self._is_ticking:
@@ -103,11 +105,17 @@ class AdaptiveWindow:
         had_shrunk, self._has_shrunk = self._has_shrunk, False
         buffered = self._inbox.buffered_records
         rate = self._measure_rate(self._inbox.received_records - buffered)
+        self._stalled_s = self._stalled_s + _TICK_S if buffered and rate == 0 else 0.0
         if rate is None or not buffered:
             return
-        needed = max(WINDOW_MIN, self._unsettled() - buffered + self._batch_records)
-        if buffered <= needed + rate * _BUFFERED_S_MAX:
-            return
+        in_use = self._unsettled() - buffered
+        if in_use > 0 and _RATE_PERIOD_S + self._stalled_s > _BUFFERED_S_MAX:
+            # With jobs this long, even one prefetched record is better given to another worker.
+            self._minimum, needed = 1, in_use
+        else:
+            needed = max(self._minimum, in_use + self._batch_records)
+            if buffered <= needed + rate * _BUFFERED_S_MAX:
+                return
         # Releasing one tick later lets deliveries in flight arrive, so that they do not overtake.
         if had_shrunk:
             self._inbox.release_buffered()
