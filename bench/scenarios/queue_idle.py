@@ -25,6 +25,7 @@ from quorumq import Client
 
 _FEW_WORKERS = 10
 _MANY_WORKERS = 1_000
+_CONCURRENT_OPENS = 50
 _JOB_TIMEOUT_S = 60
 
 
@@ -96,9 +97,11 @@ async def _idle_workers(
 
     async with client.producer(topic, linger_ms=0) as producer, asyncio.TaskGroup() as group:
         tasks = []
-        for _ in range(count):
-            tasks.append(group.create_task(work()))
-            await opened.acquire()
+        for first in range(0, count, _CONCURRENT_OPENS):
+            batch = range(min(_CONCURRENT_OPENS, count - first))
+            tasks += [group.create_task(work()) for _ in batch]
+            for _ in batch:
+                await opened.acquire()
         yield run_job
         for task in tasks:
             task.cancel()
