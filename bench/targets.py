@@ -92,7 +92,7 @@ SCENARIOS: Mapping[str, Scenario] = {
     ),
     "queue-keys": Scenario(
         "queue throughput with per-key ordering over 10,000 keys",
-        (Target("ratio", ">=", 0.05),),
+        (Target("ratio", ">=", 0.08),),
     ),
     "queue-idle": Scenario(
         "CPU per job with 1,000 idle workers relative to 10, and memory",
