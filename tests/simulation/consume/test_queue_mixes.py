@@ -1,0 +1,44 @@
+"""Tests random combinations of queue features, and that the liveness check detects stalls."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from node.consume.queue.scheduling.delay import DelayPolicy
+from node.consume.queue.scheduling.key_order import KeyOrderPolicy
+from node.consume.queue.session.demand import DemandPool
+from node.consume.queue.session.window import CreditWindow
+from tests.simulation.queue_mix.liveness import Stalled
+from tests.simulation.queue_mix.mix import Mix, draw_mix
+from tests.simulation.queue_mix.run import run_mix
+
+_SEEDS = range(int(os.environ.get("QUEUE_MIXES", "24")))
+_QUICK_SEEDS = 2
+
+
+@pytest.mark.parametrize(
+    "number",
+    [pytest.param(n, marks=pytest.mark.longer) if n >= _QUICK_SEEDS else n for n in _SEEDS],
+)
+def test_a_random_mix_is_safe_and_live(number: int) -> None:
+    run_mix(draw_mix(number), number)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "defect", "mix"),
+    [
+        (CreditWindow, "recall", lambda *_: 0, Mix((), partitions=5, windows=(1,))),
+        (DelayPolicy, "next_at_ms", None, Mix(("delay",))),
+        (KeyOrderPolicy, "_release", lambda *_: None, Mix(("key_order",))),
+        (DemandPool, "add", lambda *_: None, Mix(("pulls", "delay"), windows=(50,))),
+    ],
+    ids=["credit stays put", "no timer for delays", "keys stay blocked", "polls are not woken"],
+)
+def test_the_liveness_check_detects_a_defect(
+    monkeypatch: pytest.MonkeyPatch, owner: type, name: str, defect: object, mix: Mix
+) -> None:
+    monkeypatch.setattr(owner, name, defect)
+    with pytest.raises(Stalled):
+        run_mix(mix, seed=1)

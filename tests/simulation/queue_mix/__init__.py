@@ -1,0 +1,1 @@
+"""Simulates queues with random combinations of features, and checks safety and liveness."""

@@ -1,0 +1,85 @@
+"""Scales the limits of queues down, and records which of them take effect."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from node.consume.dead_letters import mover
+from node.consume.queue.scheduling import (
+    attached,
+    budget,
+    classification,
+    delay,
+    key_order,
+    lease_builder,
+    scheduler,
+)
+from node.partition import queue
+
+
+@dataclass(frozen=True)
+class Limit:
+    """Lists the constants of a limit, and the features that a run needs or must lack to reach it.
+
+    `is_reached` inspects a scheduler that has just planned a turn.
+    """
+
+    constants: list[tuple[object, str, int]]
+    is_reached: Callable[[scheduler.LeaseScheduler], bool]
+    needs: tuple[str, ...] = ()
+    excludes: tuple[str, ...] = ()
+
+
+def _has_full_key_index(planner: scheduler.LeaseScheduler) -> bool:
+    return planner._backlog.key_order is not None and planner._backlog.key_order.is_full
+
+
+LIMITS = {
+    "rows": Limit(
+        [(queue, "QUEUE_ROWS_MAX", 12), (scheduler, "QUEUE_ROWS_MAX", 12)],
+        lambda planner: planner._queue.row_count >= 12,
+        needs=("ttl", "priority", "retries"),
+    ),
+    "keys": Limit([(key_order, "KEY_GROUPS_MAX", 10)], _has_full_key_index, needs=("key_order",)),
+    "dead_letters": Limit(
+        [(module, "DEAD_LETTERS_MAX", 1) for module in (queue, scheduler, mover)],
+        lambda planner: planner._queue.is_backpressured,
+        needs=("dead_letters",),
+    ),
+    "budget": Limit(
+        [(budget, "SLICE_US", 60), (budget, "ITERATION_US", 150)],
+        lambda planner: planner._reader.budget.is_exhausted and planner._plan.is_partial,
+        needs=("filter",),
+    ),
+    "leases": Limit(
+        [(lease_builder, "LEASES_MAX", 1), (attached, "_UNSENT_MAX", 2)],
+        lambda planner: bool(planner._plan.granted) and planner._plan.has_more_work,
+    ),
+    "row_span": Limit(
+        [(classification, "ROW_OFFSETS_MAX", 8), (delay, "TIMETABLES_MAX", 1)],
+        lambda planner: sum(not one.source for one in planner._plan.sorted) > 1,
+        needs=("delay",),
+        excludes=("filter",),
+    ),
+}
+
+
+def scale_down(patch: pytest.MonkeyPatch, names: Iterable[str]) -> set[str]:
+    """Returns a set to which each of the named limits is added when it is reached."""
+    limits, reached = {name: LIMITS[name] for name in names}, set[str]()
+    schedule = scheduler.LeaseScheduler.schedule
+
+    def observed(planner: scheduler.LeaseScheduler, *args: Any, **named: Any) -> scheduler.TurnPlan:
+        plan = schedule(planner, *args, **named)
+        reached.update(name for name, limit in limits.items() if limit.is_reached(planner))
+        return plan
+
+    patch.setattr(scheduler.LeaseScheduler, "schedule", observed)
+    for limit in limits.values():
+        for constant in limit.constants:
+            patch.setattr(*constant)
+    return reached

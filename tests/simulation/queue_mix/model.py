@@ -1,0 +1,68 @@
+"""Derives what a queue may and must deliver from its records and its replicated state.
+
+The model reads nothing from the scheduler, the credit windows or the demand pools that it checks.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from node.consume.queue.scheduling import key_order
+from node.consume.queue.scheduling.delay import TICK_MS
+from node.partition import queue as queue_module
+from node.partition.offset_bits import offsets_of
+from node.partition.queue import Queue
+from node.partition.queue_rows import Row
+
+R = TypeVar("R", bound=Row)
+
+
+@dataclass
+class Job:
+    """Describes a stored record. `key` is empty unless the queue is ordered by key."""
+
+    key: bytes
+    is_wanted: bool
+    due_at_ms: int = 0
+    expires_at_ms: float = math.inf
+    was_acknowledged: bool = False
+
+
+def by_offset(rows: Mapping[int, R]) -> dict[int, R]:
+    return {n: row for row in rows.values() for n in offsets_of(row.base_offset, row.bits)}
+
+
+def deliverable(
+    queue: Queue, jobs: list[Job], settings: Mapping[str, Any], now_ms: int
+) -> Iterator[int]:
+    """Yields the offsets that no policy and no documented limit holds back."""
+    if queue.is_backpressured or queue.leased_records >= settings["leased_records_max"]:
+        return
+    waiting, leased = by_offset(queue.waiting), by_offset(queue.leases)
+    blocked = {jobs[offset].key for offset in leased}
+    started = [n for n, row in waiting.items() if row.history.delivery_count or not row.due_at_ms]
+    is_full = (
+        queue.row_count > vars(queue_module)["QUEUE_ROWS_MAX"] * 9 // 10
+        or sum(bool(jobs[n].key) for n in (*started, *leased)) >= key_order.KEY_GROUPS_MAX
+    )
+    for offset in sorted(started if is_full else (*waiting, *range(queue.cursor, len(jobs)))):
+        job, row = jobs[offset], waiting.get(offset)
+        if not job.is_wanted or job.due_at_ms > now_ms or (job.key and job.key in blocked):
+            continue
+        blocked.add(job.key)
+        retry_at_ms = row.due_at_ms if row is not None and row.history.delivery_count else 0
+        if max(job.due_at_ms + TICK_MS, retry_at_ms) <= now_ms < job.expires_at_ms:
+            yield offset
+
+
+def check_key_order(queue: Queue, jobs: list[Job]) -> None:
+    """Checks that each key is leased once, and that only delayed records were overtaken."""
+    keyed = [offset for offset in by_offset(queue.leases) if jobs[offset].key]
+    leased = {jobs[offset].key: offset for offset in keyed}
+    assert len(leased) == len(keyed), f"two of the leased offsets {keyed} have the same key"
+    for offset in by_offset(queue.waiting):
+        job = jobs[offset]
+        assert job.due_at_ms or leased.get(job.key, 0) <= offset, f"{offset} was overtaken"
