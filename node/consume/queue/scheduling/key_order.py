@@ -13,7 +13,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from heapq import heappop, heappush, heapreplace
+from heapq import heapify, heappop, heappush, heapreplace
 
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import RECORD_US, ROW_US
@@ -34,6 +34,7 @@ class _IndexedRow:
     """Describes a waiting row. A head is the next record of a key that is not leased."""
 
     base_offset: int
+    group_count: int = 0
     indexed_bits: int = 0
     keyless_bits: int = 0
     head_bits: int = 0
@@ -62,7 +63,9 @@ class KeyOrderPolicy:
     def __init__(
         self, queue: Queue, reader: BatchReader, delay: EligibilityPolicy, invalidate: Invalidate
     ) -> None:
-        self.group_count = 0
+        self.group_count = 0  # of the rows that still exist
+        self._stale_groups = 0  # of rows that are gone, for example expired behind a blocked key
+        self._unswept_keys: list[int] = []
         self._queue = queue
         self._reader = reader
         self._delay = delay
@@ -107,7 +110,10 @@ class KeyOrderPolicy:
                 zip(offsets, map(indexed.head_keys.pop, offsets), strict=True)
             )
         if row is None:
-            self._rows.pop(row_id, None)
+            if indexed is not None:
+                del self._rows[row_id]
+                self.group_count -= indexed.group_count
+                self._stale_groups += indexed.group_count
         elif bits := self._unindexed(row_id, row):
             heappush(self._new_rows, (row.base_offset + first_bit(bits), row_id))
 
@@ -146,6 +152,21 @@ class KeyOrderPolicy:
             count = min(len(changed), _KEYS_PER_STEP)
             budget.spend(RECORD_US * count)
             self._find_heads([changed.popleft() for _ in range(count)], horizon)
+        if self._unswept_keys or self._stale_groups > KEY_GROUPS_MAX // 5:
+            self._sweep()
+
+    def _sweep(self) -> None:
+        """Frees stale groups for one time slice. Those of a blocked key never reach the top."""
+        budget, rows = self._reader.budget, self._rows
+        self._unswept_keys, has_time = self._unswept_keys or list(self._groups), budget.time_slice()
+        while self._unswept_keys and has_time():
+            key = self._unswept_keys.pop()
+            heap = self._groups.pop(key, [])
+            budget.spend(RECORD_US * (1 + len(heap) // 4))
+            if kept := [group for group in heap if group[1] in rows]:
+                heapify(kept)
+                self._groups[key] = kept
+            self._stale_groups -= len(heap) - len(kept)
 
     def _sync_leases(self) -> None:
         leases = self._queue.leases
@@ -233,6 +254,7 @@ class KeyOrderPolicy:
                     self._changed_keys.append(key)
                 heappush(heap, (offset, row_id, 1))
             self.group_count += 1
+            indexed.group_count += 1
 
     def _revoke_head(self, key: int) -> None:
         if heap := self._groups.get(key):
@@ -254,7 +276,11 @@ class KeyOrderPolicy:
                 row = waiting.get(row_id)
                 if row is None or not (bits := bits & row.bits >> offset - row.base_offset):
                     heappop(heap)
-                    self.group_count -= 1
+                    if row_id in self._rows:
+                        self._rows[row_id].group_count -= 1
+                        self.group_count -= 1
+                    else:
+                        self._stale_groups -= 1
                 elif not bits & 1:
                     gap = first_bit(bits)
                     heapreplace(heap, (offset + gap, row_id, bits >> gap))
