@@ -14,7 +14,7 @@ from tests.simulation.queue_mix.liveness import Stalled
 from tests.simulation.queue_mix.mix import Mix, draw_mix
 from tests.simulation.queue_mix.run import run_mix
 
-_SEEDS = range(int(os.environ.get("QUEUE_MIXES", "24")))
+_SEEDS = range(int(os.environ.get("QUEUE_MIXES", "36")))
 _QUICK_SEEDS = 2
 
 

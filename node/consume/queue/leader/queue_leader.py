@@ -62,6 +62,7 @@ class QueueLeader:
     ) -> None:
         self.queue = queue
         self.settings = settings
+        self._turn_settings = settings()  # as of the last turn
         self.topic_id = topic_id
         self.reader = reader
         self._store = reader.store
@@ -152,7 +153,7 @@ class QueueLeader:
             if number not in self._closing:
                 self._closing[number] = self.queue.sessions[number].timeout_ms > 0
                 self.wake()
-        if self._isolation.is_active:
+        if self._isolation.is_active or self.settings() != self._turn_settings:
             self.wake()
         selector = self._consumers.selector
         is_holding_back = selector.priority_min > 0 and self.has_records
@@ -337,7 +338,7 @@ class QueueLeader:
     def next_turn(self, now: Stamp, *, index: int) -> QueueTurn | None:
         """What is to be recorded now, by the entry at `index`; None if nothing is. There is no
         other until `turn_ended` or `turn_failed`."""
-        settings = self.settings()
+        settings = self._turn_settings = self.settings()
         self._calls.begin_turn()
         self.acks.reset()
         if self._calls.waiting:
