@@ -14,7 +14,7 @@ from bench.cluster import ClusterFailed, LaunchedCluster
 from bench.compare.driver import NODES, BrokerDriver
 from bench.compare.install import broker_folder, client_folder
 from bench.compare.kafka_cluster import kafka_cluster
-from bench.compare.quorumq_driver import QuorumqDriver
+from bench.compare.native_driver import QuorumqDriver
 from bench.compare.rabbitmq_cluster import rabbitmq_cluster
 from bench.compare.report import ComparisonRow
 from bench.compare.workloads import ComparedWorkload, workloads_for
