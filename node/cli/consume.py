@@ -11,7 +11,7 @@ from cluster.tasks import TaskGroup
 from node.cli import failures
 from node.cli.numbers import Seconds
 from node.cli.read import MESSAGE_BYTES_MAX, VALUE, Printer
-from node.cli.record_process import execute, may_overflow_arguments
+from node.cli.record_process import execute, execute_and_diagnose, may_overflow_arguments
 from node.cli.session import failed, run, settings_of
 from node.cli.subscriptions import subscription_arguments
 from quorumq import Client, ConsumedRecord, Consumer, QuorumqError
@@ -88,7 +88,8 @@ def command(
     Exit code 0 acknowledges the record. Code 75 or termination by a signal schedules a retry. Codes
     126 and 127 (cannot execute) stop the consumer, but 126 is retried for records above 16 KiB. Any
     other code dead-letters the record, or discards it if there is no dead-letter topic; on a stream
-    subscription it stops the consumer.
+    subscription it stops the consumer. A stream subscription skips a record, with a warning, if
+    the retry after 126 fails with "Argument list too long".
 
     Unsettled records are released on exit, which does not count as a failed attempt.
     """
@@ -257,6 +258,9 @@ class Commands:
         self._changed.set()
         try:
             exit_code = await execute(self._command, record)
+            may_be_too_large = exit_code == _CANNOT_EXECUTE and may_overflow_arguments(record)
+            if may_be_too_large and not record.held.lease_id:
+                exit_code = await self._retry_or_skip(record)
         except OSError as error:  # this machine's trouble, not the record's
             text = f"no process can be started for {self._command!r}: {error}"
             failure = failures.CommandFailed("NOT_STARTED", text, exit_code=failures.OTHER)
@@ -265,7 +269,7 @@ class Commands:
         finally:
             self._running -= 1
             self._changed.set()
-        if exit_code == _CANNOT_EXECUTE and may_overflow_arguments(record):
+        if may_be_too_large and record.held.lease_id:
             # Stopping would let this record stop every consumer that receives it.
             failures.warn(
                 f"the command exited with {exit_code} at {record.partition}:{record.offset},"
@@ -288,6 +292,20 @@ class Commands:
                 self._end(record, failures.CommandFailed(error.reason, text))
             else:
                 await self._tell_lost(record, exit_code)
+
+    async def _retry_or_skip(self, record: ConsumedRecord) -> int:
+        """Runs the command again for a stream record. Returns its exit code, or 0 to skip it.
+
+        A stream has no attempt limit, so further retries would block the partition forever. The
+        exit code alone cannot justify skipping: a script that is not executable has the same."""
+        exit_code, is_too_large = await execute_and_diagnose(self._command, record)
+        if exit_code != _CANNOT_EXECUTE or not is_too_large:
+            return exit_code
+        failures.warn(
+            f"skipped record {record.partition}:{record.offset}, which is too large to pass as an"
+            " argument; it remains in the topic. Read the value from standard input instead"
+        )
+        return 0
 
     async def _tell_lost(self, record: ConsumedRecord, exit_code: int) -> None:
         """A command that has a bug ends with 1."""

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Literal
 
 import pytest
 
 from node.cli.consume import Commands, Ending
+from node.cli.failures import CommandFailed
 from quorumq.testing import MemoryBroker
 
 
-async def consume(command: str, records: list[tuple[bytes | None, bytes]]) -> None:
+async def consume(
+    command: str,
+    records: list[tuple[bytes | None, bytes]],
+    kind: Literal["queue", "stream"] = "queue",
+) -> None:
     async with MemoryBroker() as broker, await broker.connect() as client:
         await client.admin.create_topic("t")
-        await client.admin.create_subscription("t", "q", kind="queue", retry_delay_ms=30_000)
+        settings = {"retry_delay_ms": 30_000} if kind == "queue" else {}
+        await client.admin.create_subscription("t", "q", kind=kind, **settings)
         for key, value in records:
             await client.send("t", value, key=key, headers=[("a=b", b"\0" * 140_000)])
-        async with client.consumer("t", "q") as consumer:
+        async with client.consumer("t", "q", window_records=1) as consumer:
             ending = Ending(client, consumer, idle_s=None, timeout_s=10.0)
             await Commands(client, consumer, command, len(records), ending=ending).run(1)
 
@@ -41,3 +48,18 @@ async def test_oversized_records_are_reported(capfd: pytest.CaptureFixture[str])
     assert out == "next\n"
     assert "0:0, which may be too large to pass as an argument" in err
     assert "0:1 has 140000 bytes, so QUORUMQ_KEY is not set" in err
+
+
+async def test_a_stream_skips_a_record_that_cannot_be_an_argument(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    await consume('env echo "$(cat)"', [(None, b"v" * 140_000), (None, b"next")], kind="stream")
+    out, err = capfd.readouterr()
+    assert out == "next\n"
+    assert "skipped record 0:0" in err
+
+
+async def test_a_stream_skips_nothing_if_the_command_is_not_executable(tmp_path: Path) -> None:
+    (tmp_path / "script").touch()
+    with pytest.raises(CommandFailed, match="exit code 126"):
+        await consume(f'"{tmp_path}/script"', [(None, b"v" * 140_000)], kind="stream")
