@@ -8,6 +8,7 @@ for those that come again.
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from itertools import islice
 from typing import Any, NoReturn, Self
@@ -25,7 +26,7 @@ from quorumq.arguments import (
 from quorumq.broker_clock import BrokerClock
 from quorumq.connection import Connection, report
 from quorumq.consume_link import ConsumeLink
-from quorumq.consumed import ConsumedRecord
+from quorumq.consumed import HELD, ConsumedRecord, HeldRecords
 from quorumq.errors import Closed, InternalError, QuorumqError
 from quorumq.forking import inherited_error
 from quorumq.handling import ErrorHandler, RecordHandler, RecordHandling
@@ -39,6 +40,9 @@ from quorumq.v1 import admin_pb2, messaging_pb2, records_pb2
 
 GIVE_WAY_S = 0.005
 WINDOW_BYTES = 64 * 1024 * 1024
+_SUSPECT_WARNING_S = 10.0
+
+_log = logging.getLogger("quorumq")
 
 
 class Consumer:
@@ -76,6 +80,8 @@ class Consumer:
         self._connection = connection
         self._is_adaptive = window_records is None
         self._is_stuck = False
+        self._has_handler = False
+        self._suspect_timer: asyncio.TimerHandle | None = None
         self._max_processing_s = seconds("max_processing_ms", max_processing_ms)
         self._timeout_s = seconds("timeout_ms", timeout_ms)
         self._opening = messaging_pb2.OpenSession(
@@ -174,6 +180,7 @@ class Consumer:
             on_error=on_error or self._report,
             timeout_s=self._max_processing_s,
         )
+        self._has_handler = True
         await handling.run(concurrency)
 
     def stop(self) -> None:
@@ -256,8 +263,30 @@ class Consumer:
                 if inbox.is_stopped:
                     raise StopAsyncIteration
                 self._raise_failure()
+                if inbox.possible_suspect is not None and not self._has_handler:
+                    self._watch_suspect(inbox.possible_suspect)
                 await self._window.wait_for_records()
                 self._give_way_at = self._now() + GIVE_WAY_S
+
+    def _watch_suspect(self, held: HeldRecords) -> None:
+        """Warns if the program keeps waiting for a batch that isolation prevents from filling."""
+
+        def warn() -> None:
+            if HELD in held.states and len(self._link.settler.held) == 1 and not self.stopped:
+                _log.warning(
+                    "The consumer of %s/%s asked for more records while it holds the redelivered"
+                    " record %d:%d. If that record's previous consumer was lost, the broker sends"
+                    " nothing else until it is settled. Settle partial batches after a timeout.",
+                    self.topic,
+                    self.subscription,
+                    held.partition,
+                    held.first_offset,
+                )
+
+        self._inbox.possible_suspect = None
+        if self._suspect_timer is not None:
+            self._suspect_timer.cancel()
+        self._suspect_timer = asyncio.get_running_loop().call_later(_SUSPECT_WARNING_S, warn)
 
     def _at_hand(self, max_records: int) -> list[ConsumedRecord]:
         """Records that have arrived, up to the next error."""

@@ -31,6 +31,7 @@ class Inbox:
         self.is_stopped = False
         self.clock = clock
         self.received_records = 0  # of a queue
+        self.possible_suspect: HeldRecords | None = None  # the last lease, if redelivered alone
         self.on_lease: Callable[[], None] | None = None
         self.for_threads: deque[ConsumedRecord] = deque()  # fetched by the blocking iterator
         self._unread: Iterator[HeldRecords] = iter(())
@@ -76,6 +77,8 @@ class Inbox:
         if held.left:
             settler.take(held)
             self.received_records += held.left
+            may_be_suspect = held.left == 1 and delivery.ranges[0].delivery_count > 1
+            self.possible_suspect = held if may_be_suspect else None
             if self.on_lease is not None:
                 self.on_lease()
             if self.is_stopped:

@@ -334,3 +334,32 @@ def test_the_iterator_releases_its_buffer_when_jobs_turn_slow(client: BlockingCl
                 assert batch
                 taken += batch
             assert not any(record.failed_attempts for record in taken)
+
+
+@pytest.mark.parametrize("skew_s", [-86_400, 86_400])
+@pytest.mark.parametrize("uses_run", [False, True])
+def test_buffered_records_expire_by_the_clock_of_the_broker(
+    client: BlockingClient, monkeypatch: pytest.MonkeyPatch, skew_s: int, uses_run: bool
+) -> None:
+    wall_time = time.time  # The broker has read it once, when it started.
+    monkeypatch.setattr(time, "time", lambda: wall_time() + skew_s)
+    with client.producer("t", linger_ms=1_000) as producer:
+        for ttl_ms in (60_000, 200, 60_000):
+            producer.send(b"job", partition=0, options=quorumq.RecordOptions(ttl_ms=ttl_ms))
+    handled = []
+
+    def handle(record: quorumq.ConsumedRecord) -> None:
+        handled.append((record.offset, record.delivery_count))
+        record.ack()
+        if record.offset:
+            consumer.stop()
+        else:
+            time.sleep(0.3)  # This outlasts the short TTL.
+
+    with client.consumer("t", "q", window_records=10) as consumer:
+        if uses_run:
+            consumer.run(handle)
+        else:
+            for record in consumer:
+                handle(record)
+    assert handled == [(0, 1), (2, 1)]
