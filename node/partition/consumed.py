@@ -52,7 +52,7 @@ class ConsumedBatches:
         if len(settled) == _RUNS_AT_ONCE:
             self._from = settled[-1][1]
         known = {run: None for run in settled if run in self._without_batch}
-        new = (run for run in settled if run not in known)
+        new = (run for run in settled if run not in known and machine.holes.has_room_for(*run))
         holes = []
         for run in nlargest(_LOOKED_UP_AT_ONCE, new, key=lambda run: run[1] - run[0]):
             if hole := _whole_batches(batch_at, *run):

@@ -35,10 +35,11 @@ ScanBatches = Callable[[int], Iterator[BatchDue]]
 
 @dataclass(slots=True)
 class _Block:
-    """The kept offsets of one block, and the earliest due time among their batches."""
+    """The kept offsets of one block, and the earliest and latest due time among their batches."""
 
     bits: int
     due_at_ms: int
+    last_due_at_ms: int = 0
 
 
 class DelayedBatches:
@@ -60,7 +61,7 @@ class DelayedBatches:
             self._scan_ahead(scan, end)
         for number, block in list(self._blocks.items()):
             stop = min(self.scanned_end, (number + 1) * BLOCK_OFFSETS)
-            if stop <= first_offset:
+            if stop <= first_offset or block.last_due_at_ms < cutoff_ms:
                 del self._blocks[number]
             elif block.due_at_ms < cutoff_ms and self._rows_left > 0:
                 self._rescan(scan, max(first_offset, number * BLOCK_OFFSETS), stop)
@@ -110,3 +111,4 @@ class DelayedBatches:
                 block = self._blocks.setdefault(number, _Block(0, batch.due_at_ms))
                 block.bits |= bits
                 block.due_at_ms = min(block.due_at_ms, batch.due_at_ms)
+                block.last_due_at_ms = max(block.last_due_at_ms, batch.due_at_ms)

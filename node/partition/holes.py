@@ -6,6 +6,7 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
+from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -37,6 +38,7 @@ class Holes:
         self.records = 0
         self.stored_bytes = 0
         self._holes: list[Hole] = []
+        self._totals: list[tuple[int, int]] = []  # cached records and bytes before each hole
         self._has_changed = False
 
     def __len__(self) -> int:
@@ -73,6 +75,10 @@ class Holes:
         ]
         return True
 
+    def has_room_for(self, first: int, end: int) -> bool:
+        """Returns whether a hole there stays within HOLES_MAX, as any that touches another does."""
+        return len(self._holes) < HOLES_MAX or bool(self.within(first - 1, end + 1))
+
     def trim(self, first_offset: int) -> int:
         """Forget those that begin below it or there. Returns the first offset that is left then."""
         while self._holes and self._holes[0].first_offset <= first_offset:
@@ -97,13 +103,19 @@ class Holes:
         """Records and stored bytes of those that begin at the offset or above it."""
         if not self._holes or offset <= self._holes[0].first_offset:
             return self.records, self.stored_bytes
-        found = self._holes[bisect_left(self._holes, offset, key=_first_offset) :]
-        records = sum(hole.next_offset - hole.first_offset for hole in found)
-        return records, sum(hole.stored_bytes for hole in found)
+        if offset > self._holes[-1].first_offset:
+            return 0, 0
+        if not self._totals:
+            counts = accumulate(hole.next_offset - hole.first_offset for hole in self._holes)
+            sizes = accumulate(hole.stored_bytes for hole in self._holes)
+            self._totals = [(0, 0), *zip(counts, sizes, strict=True)]
+        records, size = self._totals[bisect_left(self._holes, offset, key=_first_offset)]
+        return self.records - records, self.stored_bytes - size
 
     def _count(self, hole: Hole, sign: int) -> None:
         self.records += sign * (hole.next_offset - hole.first_offset)
         self.stored_bytes += sign * hole.stored_bytes
+        self._totals = []
         self._has_changed = True
 
     # --- checkpoints -----------------------------------------------------------------------------

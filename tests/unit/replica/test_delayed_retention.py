@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from node.partition import delayed_batches
+from node.partition import consumed, delayed_batches, holes
 from node.partition.commands import Append, OpenQueue, SeekQueue
 from node.records.ingest import FEATURES
 from node.v1.command_pb2 import Columns
@@ -90,3 +90,31 @@ def test_a_longer_retention_keeps_what_was_not_trimmed_yet(node: Node) -> None:
     node.clock.wall += 5_000
     assert node.store.due_trim(retention_ms=RETENTION_MS, retention_bytes=0) is not None
     assert retained(node, retention_ms=4_000) == {0}
+
+
+def test_batches_long_past_their_due_time_go_in_one_step(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for _ in range(10):
+        append(node, 4_096, delay_ms=3_000)
+    node.clock.wall += 2_000
+    assert len(retained(node)) == 10
+    monkeypatch.setattr(delayed_batches, "ROWS_PER_STEP", 20)
+    node.clock.wall += 3_000
+    trim = node.store.due_trim(retention_ms=RETENTION_MS, retention_bytes=0)
+    assert trim is not None
+    assert trim.first_offset == node.store.machine.next_offset
+
+
+def test_retention_continues_at_the_hole_limit(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(holes, "HOLES_MAX", 2)
+    monkeypatch.setattr(consumed, "_LOOKED_UP_AT_ONCE", 1)
+    delayed = []
+    for delay_ms in (60_000, 8_000, 60_000, 60_000):
+        append(node, 5)
+        delayed.append(append(node, 1, delay_ms=delay_ms))
+    node.clock.wall += 5_000
+    assert len(retained(node)) == 5
+    assert node.store.due_trim(retention_ms=RETENTION_MS, retention_bytes=0) is None
+    node.clock.wall += 5_000  # the two holes can merge now, which makes room for another
+    assert retained(node) == set(delayed) - {delayed[1]}
