@@ -1,7 +1,7 @@
 """A Channel to another node's services, and how such calls are served. All streams between two
 nodes share a connection (cluster/multiplexer.py).
 
-Only what nodes send on to each other goes here; clients are served over gRPC (grpc_adapter.py).
+Only what nodes send on to each other goes here; clients are served over gRPC (protocols/grpc).
 """
 
 from __future__ import annotations

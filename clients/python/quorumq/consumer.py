@@ -276,7 +276,8 @@ class Consumer:
                 _log.warning(
                     "The consumer of %s/%s asked for more records while it holds the redelivered"
                     " record %d:%d. If that record's previous consumer was lost, the broker sends"
-                    " nothing else until it is settled. Settle partial batches after a timeout.",
+                    " nothing else until it is settled or five minutes have passed."
+                    " Settle partial batches after a timeout.",
                     self.topic,
                     self.subscription,
                     held.partition,

@@ -34,7 +34,7 @@ _KICKED_MAX = 1_000  # consumers that were perhaps not told yet
 
 
 class PartitionOwners:
-    """One per node. The operations are asked by consumers' sessions (stream_session.py)."""
+    """One per node. The operations are asked by consumers' sessions (session.py)."""
 
     def __init__(self, router: PartitionRouter, tasks: TaskGroup) -> None:
         self._router = router

@@ -14,6 +14,7 @@ from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.partition.queue import Queue
 
 PATIENCE_MS = 2_000
+STALL_MS_MAX = 300_000
 _SEARCH_INTERVAL_MS = 250
 
 
@@ -23,6 +24,9 @@ class SuspectIsolation:
     A consumer that takes no suspect in time gets its window back for a while, so that one stuck job
     starves neither the suspects nor the other records. The time allowed then doubles, until it is
     long enough for the queue's jobs. Idle consumers that volunteer are isolated in addition.
+
+    A consumer that settles only full batches would hold its one suspect forever. If no suspect is
+    leased for STALL_MS_MAX, the present ones are therefore treated as ordinary records.
     """
 
     def __init__(self, queue: Queue, consumers: ConsumerTable) -> None:
@@ -33,6 +37,8 @@ class SuspectIsolation:
         self._patience_ms = PATIENCE_MS
         self._search_at_ms = 0
         self._has_suspects = False
+        self._stalled_since_ms = 0
+        self.waived_below = 0
 
     @property
     def is_active(self) -> bool:
@@ -50,8 +56,14 @@ class SuspectIsolation:
         """Adapts to the number of ready suspects. Returns the consumers that can take one now."""
         if not (suspects or self.is_active):
             return []
+        if not self._stalled_since_ms:
+            self._stalled_since_ms = now_ms
+        elif now_ms - self._stalled_since_ms >= STALL_MS_MAX:
+            self.waived_below, self._stalled_since_ms = self._queue.next_id, 0
         self._has_suspects = suspects > 0
         working, volunteers = self._release(now_ms), self._consumers.take_volunteers()
+        if not (self.is_active and len(self._consumers)):
+            self._stalled_since_ms = 0
         if not suspects:
             self._patience_ms, self._search_at_ms, self._exempt_until_ms = PATIENCE_MS, 0, {}
             return []
@@ -77,7 +89,7 @@ class SuspectIsolation:
         """Records that the consumer is being leased a suspect."""
         if not consumer.is_pooled:
             consumer.begin_isolation()  # it never confirms, and so receives nothing else
-        self._since_ms[consumer] = now_ms
+        self._since_ms[consumer] = self._stalled_since_ms = now_ms
 
     def _release(self, now_ms: int) -> int:
         """Ends needless and fruitless isolations. Returns how many others are making progress."""
@@ -120,4 +132,7 @@ class SuspectIsolation:
 
     def _holds_suspect(self, consumer: AttachedConsumer) -> bool:
         leases = self._queue.leases_of.get(consumer.number, ())
-        return len(leases) == 1 and self._queue.leases[next(iter(leases))].history.is_suspect
+        if len(leases) != 1:
+            return False
+        lease_id = next(iter(leases))
+        return lease_id >= self.waived_below and self._queue.leases[lease_id].history.is_suspect

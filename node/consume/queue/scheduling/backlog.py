@@ -26,7 +26,10 @@ class BacklogIndex:
     index is built in time slices, so a new leader with a large backlog stays responsive.
     """
 
-    def __init__(self, queue: Queue, reader: BatchReader, settings: QueueSettings) -> None:
+    def __init__(
+        self, queue: Queue, reader: BatchReader, settings: QueueSettings, waived_below: int = 0
+    ) -> None:
+        self._waived_below = waived_below
         self._queue = queue
         self._budget = reader.budget
         self._tracked: dict[int, Waiting] = {}  # each row as the policies last saw it
@@ -122,4 +125,5 @@ class BacklogIndex:
         bits = row.bits
         for policy in self._policies:
             bits &= policy.eligible(row_id, row)
-        (self.suspects if row.history.is_suspect else self.ready).put(row_id, row, bits)
+        needs_isolation = row.history.is_suspect and row_id >= self._waived_below
+        (self.suspects if needs_isolation else self.ready).put(row_id, row, bits)

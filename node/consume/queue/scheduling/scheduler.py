@@ -67,7 +67,8 @@ class LeaseScheduler:
         self._queue = queue
         self._reader = reader
         self._store = reader.store
-        self._epoch = queue.seeks, reader.store.machine.machine_version
+        self._epoch = queue.seeks, reader.store.machine.machine_version, 0
+        self._isolation = isolation
         self._backlog = BacklogIndex(queue, reader, settings)
         self._suspects = SuspectPolicy(queue, reader, isolation)
         self._appends = PendingAppends()
@@ -183,11 +184,13 @@ class LeaseScheduler:
         return grants
 
     def _current_backlog(self, settings: QueueSettings) -> BacklogIndex:
-        """Starts a new index after a seek, or when a new machine version changes what rows mean."""
-        epoch = self._queue.seeks, self._store.machine.machine_version
+        """Starts a new index after a seek, a new machine version or a waiver of isolation."""
+        waived_below = self._isolation.waived_below
+        epoch = self._queue.seeks, self._store.machine.machine_version, waived_below
         if epoch != self._epoch:
             outdated = self._backlog
-            self._epoch, self._backlog = epoch, BacklogIndex(self._queue, self._reader, settings)
+            self._epoch = epoch
+            self._backlog = BacklogIndex(self._queue, self._reader, settings, waived_below)
             outdated.classifier.close()
         self._backlog.classifier.configure(settings)
         return self._backlog

@@ -18,6 +18,8 @@ _ORDINARY_EVERY = 8
 class IsolatedConsumers(Protocol):
     """Provides consumers that hold no other record."""
 
+    waived_below: int  # Rows with lower ids are leased without isolation.
+
     def update(self, now_ms: int, suspects: int) -> list[AttachedConsumer]:
         """Adapts to the number of ready suspects. Returns the consumers that can take one now."""
 
