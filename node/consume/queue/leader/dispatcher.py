@@ -234,7 +234,12 @@ class Dispatcher:
             self._has_store_changed = False
             self._review(self._busy.values())
         if self._under_way is None and self._pending:
-            self._propose()
+            try:
+                self._propose()
+            except StorageError as error:
+                # The engine failed after this turn was scheduled, and the node is about to stop.
+                logger.warning("group %d: cannot lease records: %s", self.local.group_id, error)
+                self.end()
 
     def _review(self, leaders: Iterable[QueueLeader]) -> None:
         """Sends the new leases of these queues, and arranges their next turns."""
