@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+import tomllib
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -71,9 +72,19 @@ def build(name: str, folder: Path) -> Release:
         pytest.fail(f"commit {name} is needed (git fetch --unshallow): {archive.stderr.decode()}")
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
     subprocess.run(["make", "-s", "generate", f"PY={sys.executable}"], cwd=folder, check=True)
+    _write_metadata(folder)
     release = Release(folder)
     # Every comparison would pass if the installed packages took precedence.
     locate = [sys.executable, "-c", "import node, quorumq; print(node, quorumq)"]
     found = subprocess.check_output(locate, env={**os.environ, **release.environment}, text=True)
     assert found.count(str(folder)) == 2, found
     return release
+
+
+def _write_metadata(folder: Path) -> None:
+    """Records the release's name and version, which its nodes look up when they start."""
+    project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+    name, version = project["name"], project["version"]
+    info = folder / f"{name.replace('-', '_')}-{version}.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
