@@ -16,6 +16,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import os
+import re
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import Field, dataclass, field, fields
@@ -36,6 +37,7 @@ from node.config_values import (
 )
 
 ENVIRONMENT_PREFIX = "QUORUMQ_"
+AUTH_MODES = ("disabled", "permissive", "required")
 LOG_FORMATS = ("json", "console")
 LOG_LEVELS = ("debug", "info", "warning", "error")
 WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
@@ -78,6 +80,10 @@ def _number(default: int, meaning: str, *, least: int = 1) -> Any:
 
 def _duration(default_ms: int, meaning: str, *, least: int = 1) -> Any:
     return _setting(default_ms, parse_duration_ms(least), meaning)
+
+
+def _file(meaning: str, *, shown: str = "none") -> Any:
+    return _setting(None, parse_path, meaning, shown=shown)
 
 
 def _parse_keyword(value: object) -> str:
@@ -130,6 +136,31 @@ class NodeConfig:
     metrics_listen: str = _endpoint(
         "", "Listen address for `/metrics`, `/healthz` and `/readyz`.", shown="disabled"
     )
+
+    # --- authentication
+    auth_mode: str = _setting(
+        "disabled",
+        _parse_keyword,
+        "`required` rejects callers without credentials. `permissive` verifies credentials and"
+        " applies ACLs, but gives callers without credentials full access. `disabled` ignores"
+        " credentials.",
+    )
+    auth_root_token_file: Path | None = _file(
+        "File with a token of at least 32 characters that authenticates as `root`, which has all"
+        " rights. Changes apply without a restart."
+    )
+    audit_file: Path | None = _file(
+        "File to which the audit log is appended.", shown="the node's log"
+    )
+    oidc_issuer: str = _text("", "Required `iss` claim of OIDC tokens.", shown="disabled")
+    oidc_audience: str = _text("", "Required `aud` claim of OIDC tokens.", shown="none")
+    oidc_jwks_url: str = _text(
+        "",
+        "URL of the issuer's signing keys: `https://`, `file://`, or `http://` on loopback.",
+        shown="none",
+    )
+    oidc_subject_claim: str = _text("sub", "Claim that names the principal `oidc:<value>`.")
+    oidc_groups_claim: str = _text("groups", "Claim that lists the groups `group:<value>`.")
 
     # --- logs
     log_format: str = _setting("json", _parse_keyword, "Log format: `json` or `console`.")
@@ -350,6 +381,7 @@ def check(config: NodeConfig) -> None:
     _check_network(config)
     _check_peers(config)
     _check_sizes(config)
+    _check_auth(config)
 
 
 def _missing(name: str) -> ConfigError:
@@ -415,6 +447,21 @@ def _check_sizes(config: NodeConfig) -> None:
             f"{config.heartbeat_ticks} is more than half of election_ticks,"
             f" {config.election_ticks}: one late heartbeat would end a leadership",
         )
+
+
+def _check_auth(config: NodeConfig) -> None:
+    _check_choice("auth_mode", config.auth_mode, AUTH_MODES)
+    oidc = ("oidc_issuer", "oidc_audience", "oidc_jwks_url")
+    given = [name for name in oidc if getattr(config, name)]
+    if not given:
+        return
+    for name in oidc:
+        if name not in given:
+            raise ConfigError(name, f"is required with {given[0]}")
+    if not re.match(
+        r"https://|file://|http://(localhost|127\.[\d.]+|\[::1\])(:\d+)?/", config.oidc_jwks_url
+    ):
+        raise ConfigError("oidc_jwks_url", "must be https://, file://, or http:// on loopback")
 
 
 def table() -> str:

@@ -39,6 +39,7 @@ from cluster.peer_server import PeerServer
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
 from node import startup
+from node.auth.options import SecurityOptions
 from node.broker import Broker, BrokerOptions
 from node.config import NodeConfig
 from node.metadata.catalog_access import shown
@@ -366,6 +367,7 @@ def _service_options(config: NodeConfig, connections_max: int) -> ServiceOptions
         read_inflight_bytes_max=config.read_inflight_bytes_max,
         limits={name: getattr(config, name) for name in _SHOWN_LIMITS}
         | {"connections_max": connections_max},
+        security=SecurityOptions.of(config),
     )
 
 

@@ -13,6 +13,8 @@ from cluster.tasks import TaskGroup
 from node.admin.limits import LIMITS
 from node.admin.service import AdminService
 from node.api.broker import BrokerApi
+from node.auth.credentials import Origin
+from node.auth.options import SecurityOptions
 from node.auth.permissions import Authorizer
 from node.config import default_of
 from node.consume.service import ConsumeService
@@ -22,7 +24,7 @@ from node.observability.counters import NodeCounters
 from node.produce.links import Links
 from node.produce.producers import ProducerService
 from node.produce.service import ProduceLimits, ProduceService
-from node.protocols.grpc.handlers import grpc_handlers
+from node.protocols.grpc.handlers import direct_origin, grpc_handlers
 from node.read.offsets import Offsets
 from node.read.service import ReadService
 from node.rpc import methods as own
@@ -40,6 +42,7 @@ class ServiceOptions:
     read_inflight_bytes_max: int = default_of("read_inflight_bytes_max")
     limits: Mapping[str, int] = field(default_factory=dict)  # this node's own, by name
     authorizer: Authorizer | None = None
+    security: SecurityOptions = field(default_factory=SecurityOptions)
 
 
 class Services:
@@ -120,9 +123,10 @@ class Services:
             limits={**LIMITS, **options.limits},
         )
 
-    def handlers(self) -> dict[str, Handler]:
-        """Returns the handlers of the public gRPC methods, by path."""
-        return grpc_handlers(self.api)
+    def handlers(self, origin_of: Callable[[str], Origin] = direct_origin) -> dict[str, Handler]:
+        """Returns the handlers of the public gRPC methods, by path. `origin_of` describes the
+        connection that gRPC's name of a peer refers to."""
+        return grpc_handlers(self.api, origin_of)
 
     def peer_handlers(self) -> dict[str, Handler]:
         """What other nodes send on to here, by path."""

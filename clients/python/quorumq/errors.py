@@ -267,6 +267,20 @@ class FeatureNotEnabled(_KnownError):
     code = grpc.StatusCode.UNIMPLEMENTED
 
 
+class Unauthenticated(_KnownError):
+    """The credentials are missing, wrong, expired or revoked."""
+
+    reason = "UNAUTHENTICATED"
+    code = grpc.StatusCode.UNAUTHENTICATED
+
+
+class PermissionDenied(_KnownError):
+    """The caller lacks a right, which the message names."""
+
+    reason = "PERMISSION_DENIED"
+    code = grpc.StatusCode.PERMISSION_DENIED
+
+
 class Corrupt(_KnownError):
     """Stored bytes failed their checksum and no replica could repair them yet."""
 
@@ -313,6 +327,8 @@ BY_REASON: dict[str, type[QuorumqError]] = {
     "NODE_NOT_FOUND": NotFound,
     "OPERATION_NOT_FOUND": NotFound,
     "SESSION_NOT_FOUND": NotFound,
+    "USER_NOT_FOUND": NotFound,
+    "TOKEN_NOT_FOUND": NotFound,
     "OFFSET_OUT_OF_RANGE": OffsetOutOfRange,
     "RECORD_TOO_LARGE": RecordTooLarge,
     "BATCH_TOO_LARGE": InvalidRequest,
@@ -324,6 +340,8 @@ BY_REASON: dict[str, type[QuorumqError]] = {
     "FEATURE_NOT_ENABLED": FeatureNotEnabled,
     "CORRUPT": Corrupt,
     "INTERNAL": InternalError,
+    "UNAUTHENTICATED": Unauthenticated,
+    "PERMISSION_DENIED": PermissionDenied,
 }
 
 # A status without a reason: from the gRPC library itself, a proxy, or a server that is no node.
@@ -337,6 +355,8 @@ _BY_CODE: dict[grpc.StatusCode, type[QuorumqError]] = {
     grpc.StatusCode.FAILED_PRECONDITION: FailedPrecondition,
     grpc.StatusCode.UNIMPLEMENTED: FeatureNotEnabled,
     grpc.StatusCode.INTERNAL: InternalError,
+    grpc.StatusCode.UNAUTHENTICATED: Unauthenticated,
+    grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
 }
 
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 from quorumq.channel import Kind, M, Method, N, method
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
+from quorumq.v1 import security_pb2 as security
 
 _MESSAGING = "/quorumq.v1.MessagingService/"
 _ADMIN = "/quorumq.v1.AdminService/"
+_SECURITY = "/quorumq.v1.SecurityService/"
 
 
 def _once(request: type[M], response: type[N]) -> Method[M, N]:
@@ -20,7 +22,8 @@ def _repeatable(request: type[M], response: type[N]) -> Method[M, N]:
 
 def _admin_path(request: type[object]) -> str:
     """Requests are named after their method."""
-    return _ADMIN + request.__name__.removesuffix("Request")
+    service = _SECURITY if request.__module__ == security.WhoAmIRequest.__module__ else _ADMIN
+    return service + request.__name__.removesuffix("Request")
 
 
 # Opening a name again only raises its epoch; a nameless one only uses up an id.
@@ -110,3 +113,17 @@ RECOVER_PARTITION = _once(admin.RecoverPartitionRequest, admin.RecoverPartitionR
 GET_OPERATION = _repeatable(admin.GetOperationRequest, admin.GetOperationResponse)
 CANCEL_OPERATION = _repeatable(admin.CancelOperationRequest, admin.CancelOperationResponse)
 LIST_OPERATIONS = _repeatable(admin.ListOperationsRequest, admin.ListOperationsResponse)
+
+WHO_AM_I = _repeatable(security.WhoAmIRequest, security.WhoAmIResponse)
+CREATE_USER = _once(security.CreateUserRequest, security.CreateUserResponse)
+ALTER_USER = _repeatable(security.AlterUserRequest, security.AlterUserResponse)
+DELETE_USER = _once(security.DeleteUserRequest, security.DeleteUserResponse)
+LIST_USERS = _repeatable(security.ListUsersRequest, security.ListUsersResponse)
+CREATE_TOKEN = _once(security.CreateTokenRequest, security.CreateTokenResponse)
+REVOKE_TOKEN = _once(security.RevokeTokenRequest, security.RevokeTokenResponse)
+LIST_TOKENS = _repeatable(security.ListTokensRequest, security.ListTokensResponse)
+GRANT_ACCESS = _repeatable(security.GrantAccessRequest, security.GrantAccessResponse)
+REVOKE_ACCESS = _repeatable(security.RevokeAccessRequest, security.RevokeAccessResponse)
+LIST_ACLS = _repeatable(security.ListAclsRequest, security.ListAclsResponse)
+SET_QUOTA = _repeatable(security.SetQuotaRequest, security.SetQuotaResponse)
+LIST_QUOTAS = _repeatable(security.ListQuotasRequest, security.ListQuotasResponse)

@@ -11,6 +11,7 @@ import grpc.aio
 
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
+from node.auth.credentials import Origin
 from node.protocols.grpc.ending import end_call
 from node.rpc import methods as opaque
 from node.rpc.call import Handler
@@ -20,7 +21,12 @@ from quorumq.channel import Kind, Method
 _GrpcContext = grpc.aio.ServicerContext[Any, Any]
 
 
-def grpc_handlers(api: BrokerApi) -> dict[str, Handler]:
+def direct_origin(peer: str) -> Origin:
+    """Describes a connection that gRPC accepted itself, named like `ipv4:127.0.0.1:50000`."""
+    return Origin(host=peer.partition(":")[2].rpartition(":")[0], connection_id=peer)
+
+
+def grpc_handlers(api: BrokerApi, origin_of: Callable[[str], Origin]) -> dict[str, Handler]:
     """Returns the handlers of the public services, by method path."""
     admin = api.admin
     table: list[tuple[Method[Any, Any], Callable[..., Any]]] = [

@@ -1,0 +1,54 @@
+"""Holds the node settings that concern authentication and auditing."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+
+from node.config import NodeConfig
+
+
+class AuthMode(StrEnum):
+    """States whether callers must authenticate. See the setting `auth_mode`."""
+
+    DISABLED = "disabled"
+    PERMISSIVE = "permissive"
+    REQUIRED = "required"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OidcOptions:
+    """Describes the identity provider whose tokens the node accepts."""
+
+    issuer: str
+    audience: str
+    jwks_url: str
+    subject_claim: str = "sub"
+    groups_claim: str = "groups"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SecurityOptions:
+    """Configures authentication and the audit log of one node."""
+
+    mode: AuthMode = AuthMode.DISABLED
+    root_token_file: Path | None = None
+    audit_file: Path | None = None
+    oidc: OidcOptions | None = None
+
+    @classmethod
+    def of(cls, config: NodeConfig) -> SecurityOptions:
+        oidc = OidcOptions(
+            issuer=config.oidc_issuer,
+            audience=config.oidc_audience,
+            jwks_url=config.oidc_jwks_url,
+            subject_claim=config.oidc_subject_claim,
+            groups_claim=config.oidc_groups_claim,
+        )
+        return cls(
+            mode=AuthMode(config.auth_mode),
+            root_token_file=config.auth_root_token_file,
+            audit_file=config.audit_file,
+            oidc=oidc if config.oidc_issuer else None,
+        )
