@@ -43,7 +43,9 @@ from node.metadata.model import (
     TopicCounters,
     is_short_name,
     is_topic_name,
+    namespace_of,
 )
+from node.metadata.security_tables import SecurityTables
 from node.metadata.tables import TopicTables
 
 _LONG_SETTINGS = CatalogRefused(
@@ -52,7 +54,7 @@ _LONG_SETTINGS = CatalogRefused(
 )
 
 
-def create_topic(tables: TopicTables, command: CreateTopic) -> CatalogReply:
+def create_topic(tables: SecurityTables, command: CreateTopic) -> CatalogReply:
     existing = tables.topic_by_name(command.name)
     if existing is not None:
         return _existing_topic(existing, command)
@@ -222,6 +224,12 @@ def open_named_producer(tables: TopicTables, command: OpenNamedProducer) -> Cata
             CatalogReason.QUOTA,
             f"the cluster has {NAMED_PRODUCERS_MAX} named producers, the maximum",
         )
+    owner = known.owner if known is not None else ""
+    if command.owner and owner not in ("", command.owner) and not command.takes_over:
+        return _refused(
+            TopicReason.PERMISSION_DENIED,
+            f"the producer name {command.name} belongs to another principal",
+        )
     if known is not None and known.epoch < EPOCH_MAX:
         producer_id, epoch = known.producer_id, known.epoch + 1
     elif tables.numbers.next_producer_id < NUMBER_MAX:
@@ -236,6 +244,7 @@ def open_named_producer(tables: TopicTables, command: OpenNamedProducer) -> Cata
             name=command.name,
             epoch=epoch,
             opened_at_ms=tables.counters.wall_ms,
+            owner=command.owner or owner,
         )
     )
     return NamedProducerOpened(producer_id=producer_id, epoch=epoch)
@@ -253,7 +262,7 @@ def _existing_topic(topic: Topic, command: CreateTopic) -> CatalogReply:
     return _refused(CatalogReason.ALREADY_EXISTS, f"topic {topic.name} has other settings")
 
 
-def _refuse_topic(tables: TopicTables, command: CreateTopic) -> CatalogRefused | None:
+def _refuse_topic(tables: SecurityTables, command: CreateTopic) -> CatalogRefused | None:
     if not is_topic_name(command.name):
         return _refused(TopicReason.BAD_NAME, f"not a topic name: {command.name[:401]!r}")
     if not 1 <= command.partitions <= PARTITIONS_PER_TOPIC_MAX:
@@ -264,6 +273,16 @@ def _refuse_topic(tables: TopicTables, command: CreateTopic) -> CatalogRefused |
         return _LONG_SETTINGS
     if tables.topic_count >= TOPICS_MAX:
         return _refused(CatalogReason.QUOTA, f"the cluster has {TOPICS_MAX} topics, the maximum")
+    namespace = namespace_of(command.name)
+    quota = tables.namespace_quota(namespace)
+    if quota is not None and quota.partitions_max:
+        used = tables.partitions_in(namespace)
+        if used + command.partitions > quota.partitions_max:
+            return _refused(
+                CatalogReason.QUOTA,
+                f"namespace {namespace} has {used} partitions, and its quota is"
+                f" {quota.partitions_max}",
+            )
     return None
 
 

@@ -8,12 +8,13 @@ from __future__ import annotations
 from typing import ClassVar
 
 from cluster.controller.catalog import Catalog, Handlers
-from node.metadata import apply_topics
+from node.metadata import apply_security, apply_topics
 from node.metadata import commands as t
-from node.metadata.tables import TopicTables
+from node.metadata import security_commands as s
+from node.metadata.security_tables import SecurityTables
 
 
-class TopicCatalog(TopicTables, Catalog):
+class TopicCatalog(SecurityTables, Catalog):
     handlers: ClassVar[Handlers] = {
         **Catalog.handlers,
         t.CreateTopic: apply_topics.create_topic,
@@ -25,6 +26,14 @@ class TopicCatalog(TopicTables, Catalog):
         t.AllocateProducerIds: apply_topics.allocate_producer_ids,
         t.AdvanceVersion: apply_topics.advance_version,
         t.OpenNamedProducer: apply_topics.open_named_producer,
+        s.AddUser: apply_security.add_user,
+        s.ChangeUser: apply_security.change_user,
+        s.RemoveUser: apply_security.remove_user,
+        s.AddToken: apply_security.add_token,
+        s.RemoveToken: apply_security.remove_token,
+        s.AddAcls: apply_security.add_acls,
+        s.RemoveAcls: apply_security.remove_acls,
+        s.ChangeQuota: apply_security.change_quota,
     }
 
     def place_of(self, group_id: int) -> tuple[str, int] | None:

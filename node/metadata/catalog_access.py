@@ -26,6 +26,7 @@ from node.metadata.model import (
     Subscription,
     Topic,
     is_short_name,
+    namespace_of,
 )
 from node.metadata.partition_router import full_name
 from node.rpc.call import Deadline
@@ -198,6 +199,11 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
                 ("partitions", PARTITIONS_MAX, catalog.partition_count + command.partitions),
                 ("replicas", REPLICAS_MAX, catalog.replica_count + replicas),
             ]
+            namespace = namespace_of(command.name)
+            quota = catalog.namespace_quota(namespace)
+            if quota is not None and quota.partitions_max:
+                wanted = catalog.partitions_in(namespace) + command.partitions
+                rows.append(("partitions_per_namespace", quota.partitions_max, wanted))
         case t.AlterTopic():
             topic = catalog.topic_by_id(command.topic_id)
             if topic is not None and command.replication_factor:

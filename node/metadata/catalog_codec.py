@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from cluster.api import Codec
-from node.metadata import commands, model
+from node.metadata import commands, model, security_commands, security_model
 from node.v1 import catalog_pb2 as pb
+from node.v1 import security_pb2
 
-CATALOG_CODEC = Codec((commands, pb), (model, pb))
+CATALOG_CODEC = Codec(
+    (commands, pb), (model, pb), (security_commands, security_pb2), (security_model, security_pb2)
+)

@@ -17,6 +17,7 @@ class TopicReason(StrEnum):
     """Why a command was refused, beside CatalogReason. Reasons of the public errors."""
 
     BAD_NAME = "BAD_NAME"
+    PERMISSION_DENIED = "PERMISSION_DENIED"
     TOPIC_NOT_FOUND = "TOPIC_NOT_FOUND"
     TOPIC_REPLACED = "TOPIC_REPLACED"
     SUBSCRIPTION_NOT_FOUND = "SUBSCRIPTION_NOT_FOUND"
@@ -95,9 +96,15 @@ class AdvanceVersion(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenNamedProducer(CatalogCommand):
-    """The name's id, its epoch raised by one. Again: raised once more, harmless."""
+    """The name's id, its epoch raised by one. Again: raised once more, harmless.
+
+    `owner` claims the name for a principal, and is refused if another one has it, unless
+    `takes_over` is set. Without an owner, the name opens in any case and keeps its owner.
+    """
 
     name: str
+    owner: str = ""
+    takes_over: bool = False
 
 
 # ----------------------------------------------------------------------------------------- replies

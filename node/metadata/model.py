@@ -38,6 +38,11 @@ def is_topic_name(name: str) -> bool:
     return _TOPIC_NAME.fullmatch(name) is not None
 
 
+def namespace_of(name: str) -> str:
+    """Returns the namespace of a full name."""
+    return name.partition("/")[0]
+
+
 def is_short_name(name: str) -> bool:
     """A subscription's name."""
     return _SHORT_NAME.fullmatch(name) is not None
@@ -111,3 +116,4 @@ class NamedProducer:
     name: str
     epoch: int
     opened_at_ms: int
+    owner: str = ""  # the principal that may use the name; empty until one claims it

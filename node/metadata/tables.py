@@ -14,6 +14,7 @@ from node.metadata.model import (
     Subscription,
     Topic,
     TopicCounters,
+    namespace_of,
 )
 
 
@@ -41,6 +42,7 @@ class TopicTables(Tables):
         )
         self._topic_by_name = self._topics.unique(lambda row: row.name)
         self._topic_by_id = self._topics.unique(lambda row: row.topic_id)
+        self._topics_by_namespace = self._topics.grouped(lambda row: namespace_of(row.name))
         self._deleted_by_id = self._deleted_topics.unique(lambda row: row.topic_id)
         self._subscription_by_id = self._subscriptions.unique(lambda row: row.subscription_id)
         self._subscription_by_name = self._subscriptions.unique(lambda row: (row.topic, row.name))
@@ -69,6 +71,10 @@ class TopicTables(Tables):
     def topics(self) -> list[Topic]:
         """By number, that is in order of creation."""
         return self._topics.sorted_rows()
+
+    def topics_in(self, namespace: str) -> list[Topic]:
+        """Returns the topics of a namespace, in no particular order."""
+        return list(self._topics_by_namespace.get(namespace, {}).values())
 
     def was_deleted(self, topic_id: str) -> bool:
         """Remembers the last DELETED_TOPICS_MAX only."""
@@ -102,6 +108,10 @@ class TopicTables(Tables):
 
     def producer_by_id(self, producer_id: int) -> NamedProducer | None:
         return self._producers.rows.get(producer_id)
+
+    def producers_owned_by(self, principal: str) -> list[NamedProducer]:
+        owned = (row for row in self._producers.rows.values() if row.owner == principal)
+        return sorted(owned, key=lambda row: row.producer_id)
 
     @property
     def topic_count(self) -> int:

@@ -47,7 +47,11 @@ CONTROLLER_PURE = tuple(
 
 # What node/ keeps in the catalog beside it.
 TOPICS_PURE = tuple(
-    f"node.metadata.{name}" for name in ("apply_topics", "catalog", "commands", "model", "tables")
+    f"node.metadata.{name}"
+    for name in (
+        *("apply_topics", "catalog", "commands", "model", "tables"),
+        *("apply_security", "security_commands", "security_model", "security_tables"),
+    )
 )
 
 # The layers of node/ above the replicas, from the top. Each imports only itself and later ones.

@@ -1,0 +1,100 @@
+"""Defines the catalog rows for users, tokens, ACL entries and quotas, and their limits."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+# Older nodes cannot decode these rows, so they may be stored only from this machine version on.
+SECURITY_VERSION = 5
+
+USERS_MAX = 10_000
+TOKENS_MAX = 50_000
+TOKENS_PER_USER_MAX = 100
+ACLS_MAX = 50_000
+ACLS_PER_PRINCIPAL_MAX = 1_000
+QUOTAS_MAX = 20_000
+
+DEFAULT_PRINCIPAL = "*"  # Its quota supplies the limits that a principal does not set.
+PRINCIPAL_LIMITS = ("produce_bytes_per_s", "consume_bytes_per_s", "connections_max")
+NAMESPACE_LIMITS = ("partitions_max", "stored_bytes_max")
+
+
+def is_user_principal(principal: str) -> bool:
+    """Returns whether the principal names a user, as opposed to an OIDC subject or a group."""
+    return principal not in ("", DEFAULT_PRINCIPAL) and ":" not in principal
+
+
+class Action(IntEnum):
+    """Classifies requests for authorization. The numbers are those of quorumq.v1.AclAction."""
+
+    PRODUCE = 1
+    CONSUME = 2
+    DESCRIBE = 3
+    ADMIN = 4
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SecurityCounters:
+    """Holds the number of the next row. Numbers are never reused."""
+
+    next_row: int = 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredUser:
+    """Represents a user. The verifiers are empty if it has no password."""
+
+    number: int
+    name: str
+    scram_sha256: str = field(repr=False)
+    scram_sha512: str = field(repr=False)
+    is_disabled: bool
+    created_at_ms: int
+    # This identifies the request that created the user, so that a retry of it succeeds.
+    request_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredToken:
+    """Represents an API token. `expires_at_ms` is 0 if it does not expire."""
+
+    number: int
+    token_id: str
+    user: str
+    secret_sha256: bytes = field(repr=False)
+    description: str
+    created_at_ms: int
+    expires_at_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AclRule:
+    """Allows a principal an action. `topic` is a pattern, or empty for the whole cluster."""
+
+    principal: str
+    action: Action
+    topic: str
+    subscription: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredAcl:
+    """Gives an ACL rule its place in the table."""
+
+    number: int
+    rule: AclRule
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredQuota:
+    """Holds the limits of either a principal or a namespace. A limit of 0 is not set."""
+
+    number: int = 0
+    principal: str = ""
+    namespace: str = ""
+    produce_bytes_per_s: int = 0
+    consume_bytes_per_s: int = 0
+    connections_max: int = 0
+    partitions_max: int = 0
+    stored_bytes_max: int = 0
