@@ -12,6 +12,7 @@ async with quorumq.connect("a:9000,b:9000,c:9000") as client:
 #   producing   producer.py, accumulator.py, batching.py, delivery.py, produce_link.py, wire.py
 #   reading     reader.py, fetching.py, read_batch.py
 #   consuming   consumer.py, consume_link.py, inbox.py, consumed.py, settling.py
+#   security    security_options.py, channel_security.py, tls_files.py, tls_diagnosis.py
 #   blocking    blocking.py, loop_thread.py
 #   exit, fork  client_guard.py, forking.py, h2_channel.py, h2_connection.py
 
@@ -48,6 +49,7 @@ from quorumq.records import Headers as Headers
 from quorumq.records import Record as Record
 from quorumq.records import RecordMetadata as RecordMetadata
 from quorumq.records import RecordOptions as RecordOptions
+from quorumq.security import Security as Security
 from quorumq.servers import DEFAULT_SERVERS as DEFAULT_SERVERS
 
 __version__ = "0.2.0"

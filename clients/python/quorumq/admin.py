@@ -48,10 +48,8 @@ A = TypeVar("A", bound=_Page)
 _KINDS = {"stream": pb.SUBSCRIPTION_KIND_STREAM, "queue": pb.SUBSCRIPTION_KIND_QUEUE}
 
 
-@methods_name_arguments
-class Admin:
-    """From `Client.admin`. `timeout_ms` of each call; nodes hold a request while what it needs has
-    no leader."""
+class ServiceCalls:
+    """Makes the unary calls of a service, each within `timeout_ms`."""
 
     def __init__(self, connection: Connection, *, timeout_ms: Duration = 30_000) -> None:
         self._connection = connection
@@ -60,6 +58,26 @@ class Admin:
     @property
     def _timeout_s(self) -> float:
         return seconds("timeout_ms", self.timeout_ms)
+
+    async def _pages(self, method: Method[P, A], request: P) -> AsyncIterator[A]:
+        """Every answer to a request that is asked for page by page."""
+        request.page_size = PAGE_SIZE
+        while True:
+            page = await self._call(method, request)
+            yield page
+            request.page_token = page.next_page_token
+            if not request.page_token:
+                return
+
+    async def _call(self, method: Method[Q, R], request: Q, *, extra_ms: int = 0) -> R:
+        timeout_s = self._timeout_s + extra_ms / 1000
+        return await self._connection.call(method, request, timeout_s=timeout_s)
+
+
+@methods_name_arguments
+class Admin(ServiceCalls):
+    """From `Client.admin`. `timeout_ms` of each call; nodes hold a request while what it needs has
+    no leader."""
 
     # -------------------------------------------------------------------------------------- topics
 
@@ -486,17 +504,3 @@ class Admin:
         request = pb.ListOperationsRequest(running_only=running_only)
         pages = self._pages(methods.LIST_OPERATIONS, request)
         return [found async for page in pages for found in page.operations]
-
-    async def _pages(self, method: Method[P, A], request: P) -> AsyncIterator[A]:
-        """Every answer to a request that is asked for page by page."""
-        request.page_size = PAGE_SIZE
-        while True:
-            page = await self._call(method, request)
-            yield page
-            request.page_token = page.next_page_token
-            if not request.page_token:
-                return
-
-    async def _call(self, method: Method[Q, R], request: Q, *, extra_ms: int = 0) -> R:
-        timeout_s = self._timeout_s + extra_ms / 1000
-        return await self._connection.call(method, request, timeout_s=timeout_s)

@@ -18,18 +18,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from inspect import iscoroutine
 from types import TracebackType
-from typing import Self
+from typing import Self, TypeVar
 
-from quorumq.admin import Admin
+from quorumq.admin import Admin, ServiceCalls
 from quorumq.arguments import (
     Duration,
     check_plain_function,
     check_positive,
+    seconds,
     wrong_type,
 )
 from quorumq.batching import RecordFuture
-from quorumq.client import Client
-from quorumq.client import connect as connect_client
+from quorumq.channel_security import ChannelSecurity
+from quorumq.client import Client, connect_with, security_for
 from quorumq.consumed import Action, ConsumedRecord, HeldRecords
 from quorumq.consumer import Consumer
 from quorumq.errors import Closed
@@ -44,13 +45,28 @@ from quorumq.records import (
     RecordMetadata,
     RecordOptions,
 )
+from quorumq.security import Security
+from quorumq.security_options import FilePath, SecurityOptions, Token
 from quorumq.servers import bootstrap_endpoints
 from quorumq.settling import Settler
 
 FETCHED_TOGETHER = 500  # records
 
+S = TypeVar("S", bound=ServiceCalls)
 
-class BlockingAdmin(Blocking[Admin]):
+
+class _BlockingService(Blocking[S]):
+    @property
+    def timeout_ms(self) -> Duration:
+        """The time limit of each call."""
+        return self._there.timeout_ms
+
+    @timeout_ms.setter
+    def timeout_ms(self, timeout_ms: Duration) -> None:
+        self._there.timeout_ms = timeout_ms
+
+
+class BlockingAdmin(_BlockingService[Admin]):
     """Every call of `Admin`."""
 
     create_topic = waiting(Admin.create_topic)
@@ -91,14 +107,24 @@ class BlockingAdmin(Blocking[Admin]):
     watch_operation = iterating(Admin.watch_operation)
     browse_records = iterating(Admin.browse_records)
 
-    @property
-    def timeout_ms(self) -> Duration:
-        """The time limit of each call."""
-        return self._there.timeout_ms
 
-    @timeout_ms.setter
-    def timeout_ms(self, timeout_ms: Duration) -> None:
-        self._there.timeout_ms = timeout_ms
+class BlockingSecurity(_BlockingService[Security]):
+    """Offers every call of `Security`."""
+
+    whoami = waiting(Security.whoami)
+    create_user = waiting(Security.create_user)
+    alter_user = waiting(Security.alter_user)
+    delete_user = waiting(Security.delete_user)
+    list_users = waiting(Security.list_users)
+    create_token = waiting(Security.create_token)
+    revoke_token = waiting(Security.revoke_token)
+    list_tokens = waiting(Security.list_tokens)
+    grant = waiting(Security.grant)
+    revoke = waiting(Security.revoke)
+    list_acls = waiting(Security.list_acls)
+    set_quota = waiting(Security.set_quota)
+    remove_quota = waiting(Security.remove_quota)
+    list_quotas = waiting(Security.list_quotas)
 
 
 class SentRecord:
@@ -452,11 +478,18 @@ class BlockingClient(Blocking[Client]):
         super().__init__(there, thread)
         self.admin = BlockingAdmin(there.admin, thread)
         self.admin._reopen = self._reopen_admin
+        self.security = BlockingSecurity(there.security, thread)
+        self.security._reopen = self._reopen_security
 
     def _reopen_admin(self) -> BlockingAdmin:
         thread = self._own_thread()
         self._there.admin.timeout_ms = self.admin.timeout_ms
         return BlockingAdmin(self._there.admin, thread)
+
+    def _reopen_security(self) -> BlockingSecurity:
+        thread = self._own_thread()
+        self._there.security.timeout_ms = self.security.timeout_ms
+        return BlockingSecurity(self._there.security, thread)
 
     def close(self) -> None:
         self.__exit__(None, None, None)
@@ -478,21 +511,53 @@ class BlockingClient(Blocking[Client]):
 
 
 def connect(
-    servers: str | Sequence[str] | None = None, *, timeout_ms: Duration = 10_000
+    servers: str | Sequence[str] | None = None,
+    *,
+    timeout_ms: Duration = 10_000,
+    tls: bool | None = None,
+    ca_file: FilePath | None = None,
+    cert_file: FilePath | None = None,
+    key_file: FilePath | None = None,
+    server_name: str | None = None,
+    token: Token | None = None,
+    token_file: FilePath | None = None,
+    user: str | None = None,
+    password: str | None = None,
+    password_file: FilePath | None = None,
 ) -> BlockingClient:
     """See `quorumq.connect`. In a forked child, the client and its unnamed producers reconnect on
     first use. Its readers, consumers and named producers raise Closed there."""
     endpoints = bootstrap_endpoints(servers)
+    timeout_s = seconds("timeout_ms", timeout_ms)
+    options = SecurityOptions(
+        tls=tls,
+        ca_file=ca_file,
+        cert_file=cert_file,
+        key_file=key_file,
+        server_name=server_name,
+        token=token,
+        token_file=token_file,
+        user=user,
+        password=password,
+        password_file=password_file,
+    )
+    security = security_for(endpoints, options.over(SecurityOptions.from_environment()))
+    return _open(endpoints, security, timeout_s)
+
+
+def _open(endpoints: Sequence[str], security: ChannelSecurity, timeout_s: float) -> BlockingClient:
     thread = LoopThread()
     try:
-        client = thread.run(_connected(endpoints, timeout_ms))
+        client = thread.run(_connected(endpoints, security, timeout_s))
     except BaseException:
         thread.close()
         raise
     blocking = BlockingClient(client, thread)
-    blocking._reopen = lambda: connect(endpoints, timeout_ms=timeout_ms)
+    blocking._reopen = lambda: _open(endpoints, security, timeout_s)
     return blocking
 
 
-async def _connected(servers: str | Sequence[str] | None, timeout_ms: Duration) -> Client:
-    return await connect_client(servers, timeout_ms=timeout_ms)
+async def _connected(
+    endpoints: Sequence[str], security: ChannelSecurity, timeout_s: float
+) -> Client:
+    return await connect_with(endpoints, security, timeout_s=timeout_s)

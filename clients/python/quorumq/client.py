@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Generator, Mapping, Sequence
+from functools import partial
 from random import Random
 from types import TracebackType
 from typing import Any, Self
@@ -17,11 +18,12 @@ from quorumq.arguments import (
     seconds,
 )
 from quorumq.channel import ChannelFactory
+from quorumq.channel_security import ChannelSecurity
 from quorumq.client_guard import ClientGuard
 from quorumq.connection import Connection
 from quorumq.consumed import ConsumedRecord
 from quorumq.consumer import WINDOW_BYTES, Consumer
-from quorumq.errors import QuorumqError, Unavailable
+from quorumq.errors import QuorumqError, TlsFailed, Unauthenticated, Unavailable
 from quorumq.forking import inherited_error, open_channel
 from quorumq.offsets import Start
 from quorumq.producer import BATCH_BYTES_MAX, BUFFER_BYTES_MAX, EXIT_FLUSH_TIMEOUT_S, Producer
@@ -29,6 +31,8 @@ from quorumq.pulling import Outcome, PulledRecord, pull, settle
 from quorumq.reader import MAX_MESSAGE_BYTES, Reader
 from quorumq.records import Headers, Record, RecordMetadata, RecordOptions
 from quorumq.requests import Requests
+from quorumq.security import Security
+from quorumq.security_options import FilePath, SecurityOptions, Token
 from quorumq.servers import bootstrap_endpoints, unreachable_hint
 from quorumq.stream_positions import PartitionListener
 from quorumq.v1 import messaging_pb2
@@ -42,6 +46,7 @@ class Client:
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.admin = Admin(connection)
+        self.security = Security(connection)
         self._producers: list[Producer] = []
         self._readers: list[Reader] = []
         self._consumers: list[Consumer] = []
@@ -390,6 +395,16 @@ def connect(
     servers: str | Sequence[str] | None = None,
     *,
     timeout_ms: Duration = 10_000,
+    tls: bool | None = None,
+    ca_file: FilePath | None = None,
+    cert_file: FilePath | None = None,
+    key_file: FilePath | None = None,
+    server_name: str | None = None,
+    token: Token | None = None,
+    token_file: FilePath | None = None,
+    user: str | None = None,
+    password: str | None = None,
+    password_file: FilePath | None = None,
     channels: ChannelFactory | None = None,
     rng: Random | None = None,
 ) -> Connecting:
@@ -400,22 +415,75 @@ def connect(
     Without `servers`, the client uses the environment variable QUORUMQ_SERVERS, or else
     DEFAULT_SERVERS, where `quorumq dev` listens.
 
+    Any TLS option turns TLS on, and `tls=True` alone trusts the system's CAs. The credentials are
+    a token, a user with a password, or a client certificate. Files are reread when they change. A
+    `token` function is called on the event loop before every call, so it should cache its result.
+    Options that are not given come from the QUORUMQ_* variables. Raises TlsFailed, Unauthenticated,
+    and ValueError for options or files that cannot be used.
+
     `channels` makes the channel to an endpoint, by default over gRPC; `rng` decides what is left
     to chance: a simulation gives both."""
     endpoints = bootstrap_endpoints(servers)
     timeout_s = seconds("timeout_ms", timeout_ms)
-    return Connecting(_connected(endpoints, timeout_s, channels, rng or Random()))
+    options = SecurityOptions(
+        tls=tls,
+        ca_file=ca_file,
+        cert_file=cert_file,
+        key_file=key_file,
+        server_name=server_name,
+        token=token,
+        token_file=token_file,
+        user=user,
+        password=password,
+        password_file=password_file,
+    )
+    if channels is None:
+        security = security_for(endpoints, options.over(SecurityOptions.from_environment()))
+        return connect_with(endpoints, security, timeout_s=timeout_s, rng=rng)
+    if options.given():
+        raise ValueError("TLS and credential options cannot be combined with `channels`")
+    # An in-process broker or a simulation does not outlive its event loop, so it needs no guard.
+    return Connecting(_connected(endpoints, timeout_s, channels, rng or Random(), guard=False))
+
+
+def security_for(endpoints: Sequence[str], options: SecurityOptions) -> ChannelSecurity:
+    """Loads the files that `options` name. Raises ValueError, also if credentials would be sent to
+    one of `endpoints` unprotected."""
+    security = ChannelSecurity(options)
+    for endpoint in endpoints:
+        if exposure := security.exposure(endpoint):
+            raise ValueError(exposure)
+    return security
+
+
+def connect_with(
+    endpoints: Sequence[str],
+    security: ChannelSecurity,
+    *,
+    timeout_s: float,
+    rng: Random | None = None,
+) -> Connecting:
+    """Connects with settings that are already resolved, without consulting the environment."""
+    channels = partial(open_channel, security=security)
+    return Connecting(_connected(endpoints, timeout_s, channels, rng or Random(), guard=True))
 
 
 async def _connected(
-    endpoints: Sequence[str], timeout_s: float, channels: ChannelFactory | None, rng: Random
+    endpoints: Sequence[str],
+    timeout_s: float,
+    channels: ChannelFactory,
+    rng: Random,
+    *,
+    guard: bool,
 ) -> Client:
-    connection = Connection(endpoints, channels=channels or open_channel, rng=rng)
+    connection = Connection(endpoints, channels=channels, rng=rng)
     try:
         await connection.metadata([], timeout_s=timeout_s)
     except BaseException as error:
         await asyncio.shield(connection.close())
         if not isinstance(error, QuorumqError) or not (error.retriable or not error.outcome_known):
+            raise
+        if isinstance(error, TlsFailed | Unauthenticated):
             raise
         asked = ", ".join(endpoints)
         raise Unavailable(
@@ -423,6 +491,6 @@ async def _connected(
             f"{unreachable_hint(endpoints)}"
         ) from None
     client = Client(connection)
-    if channels is None:  # an in-process broker or a simulation does not outlive its event loop
+    if guard:
         await ClientGuard(client).start()
     return client

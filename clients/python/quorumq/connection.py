@@ -22,7 +22,9 @@ from quorumq.errors import (
     OutcomeUnknown,
     QuorumqError,
     RequestTimeout,
+    TlsFailed,
     TopicReplaced,
+    Unauthenticated,
     Unavailable,
     Unreachable,
     WrongCluster,
@@ -42,8 +44,19 @@ CONNECT_TIMEOUT_S = 2.0
 ATTEMPT_TIMEOUT_S = 12.0  # above the 10 s that a node holds a request at most
 METADATA_TIMEOUT_S = 1.5
 NEW_TOPIC_KNOWN_WITHIN_S = 10.0
+# While one seed has other TLS settings, this is how long the others have to come up.
+TLS_GRACE_S = 2.0
+REJECTING_NODE_AVOIDED_S = 10.0
+SECOND_OPINIONS_MAX = 2
 
-_TRY_ANOTHER_NODE = ("UNREACHABLE", "WRONG_CLUSTER", "CONNECTION_LOST", "TIMEOUT", "NODE_DRAINING")
+_TRY_ANOTHER_NODE = (
+    "UNREACHABLE",
+    "WRONG_CLUSTER",
+    "TLS_FAILED",
+    "CONNECTION_LOST",
+    "TIMEOUT",
+    "NODE_DRAINING",
+)
 
 Link = ProduceLink[bytes, ProduceStreamResponse]
 
@@ -286,7 +299,8 @@ class Connection:
         """Ask nodes until one answers. Repeats what is certainly not done, and what may be done if
         the method is repeatable. Raises the last error when `timeout_s` is over."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
+        began_at = loop.time()
+        deadline = began_at + timeout_s
         in_doubt = False
         failures = 0
         answered = ""  # the last error that came from a node
@@ -309,11 +323,46 @@ class Connection:
                 elif not isinstance(error, Unreachable | ConnectionLost | RequestTimeout):
                     answered = str(error)
                 wait_s = self._wait_s(node, error, method.repeatable, failures)
-                if wait_s is None or loop.time() + wait_s >= deadline:
+                if await self.others_accept(node, error):
+                    wait_s = 0.0
+                is_last = wait_s is None or loop.time() + wait_s >= deadline
+                if isinstance(error, Unreachable):
+                    self._check_tls(in_doubt, is_last, waited_s=loop.time() - began_at)
+                if wait_s is None or is_last:
                     if in_doubt and error.outcome_known:
                         error.outcome_known = False  # an earlier attempt may have done it
                     raise
             await asyncio.sleep(wait_s)
+
+    def _check_tls(self, in_doubt: bool, is_last: bool, *, waited_s: float) -> None:
+        """Raises TlsFailed if the TLS settings are why no node can be used."""
+        causes = [node.unreachable for node in self._nodes.values()]
+        problems = [cause for cause in causes if isinstance(cause, TlsFailed)]
+        if not problems or None in causes:
+            return
+        never_connected = not self._pin.cluster_id
+        if is_last or len(problems) == len(causes) or (never_connected and waited_s > TLS_GRACE_S):
+            raise TlsFailed(problems[0].message, outcome_known=not in_doubt) from None
+
+    async def others_accept(self, node: NodeConnection, error: QuorumqError) -> bool:
+        """Returns whether `node` rejected credentials that another node accepts. It may have other
+        settings or an outdated catalog, and is then avoided for a while."""
+        if not isinstance(error, Unauthenticated) or error.retriable:
+            return False
+        now = asyncio.get_running_loop().time()
+        others = [one for one in self._nodes.values() if one is not node and one.usable(now)]
+        for other in sorted(others, key=lambda one: one.failures)[:SECOND_OPINIONS_MAX]:
+            request = admin_pb2.GetMetadataRequest()
+            try:
+                await _attempt(other, self._pin, methods.GET_METADATA, request, METADATA_TIMEOUT_S)
+            except QuorumqError:
+                continue
+            other.succeeded()
+            node.failed()
+            node.avoid(REJECTING_NODE_AVOIDED_S)
+            self._current = other
+            return True
+        return False
 
     def _wait_s(
         self, node: NodeConnection, error: QuorumqError, repeatable: bool, failures: int
@@ -466,10 +515,10 @@ async def _attempt(
         await node.channel.ready(min(timeout_s, CONNECT_TIMEOUT_S))
     except CallFailed as failure:
         error = from_status(failure.code, failure.details, failure.trailers)
-        if error.reason == "THROTTLED":
+        if error.reason in ("THROTTLED", "UNAUTHENTICATED"):
             raise error from None
         node.failed()
-        kind = WrongCluster if isinstance(error, WrongCluster) else Unreachable
+        kind = type(error) if isinstance(error, WrongCluster | TlsFailed) else Unreachable
         node.unreachable = kind(failure.details)  # never raised, so it holds no request alive
         raise kind(failure.details) from None
     node.unreachable = None

@@ -88,6 +88,12 @@ class WrongCluster(Unreachable):
     reason = "WRONG_CLUSTER"
 
 
+class TlsFailed(Unreachable):
+    """The TLS settings of the client and the node do not match. The message names the remedy."""
+
+    reason = "TLS_FAILED"
+
+
 class ResourceExhausted(_KnownError):
     """A bound is reached (THROTTLED, WINDOW_EXCEEDED, DEDUP_FULL): certainly not stored."""
 
@@ -407,7 +413,7 @@ def from_status(code: grpc.StatusCode, details: str, trailers: Metadata) -> Quor
     if isinstance(reason, str) and reason:
         reason = reason.removeprefix("REASON_")
         after = values.get("quorumq-retry-after-ms")
-        return BY_REASON.get(reason, QuorumqError)(
+        return (TlsFailed if reason == TlsFailed.reason else BY_REASON.get(reason, QuorumqError))(
             details,
             reason=reason,
             retriable=values.get("quorumq-retriable") == "true",

@@ -17,6 +17,7 @@ import os
 import threading
 
 from quorumq.channel import Channel
+from quorumq.channel_security import ChannelSecurity
 from quorumq.errors import Closed
 from quorumq.grpc_channel import GrpcChannel
 from quorumq.grpc_setup import FORK_HANDLERS_DISABLED, FORK_VARIABLE
@@ -57,14 +58,14 @@ class _ForkState:
         self.resume()
 
 
-def open_channel(endpoint: str) -> Channel:
+def open_channel(endpoint: str, security: ChannelSecurity | None = None) -> Channel:
     """Returns a channel that works in this process."""
     if _state.inherited_grpc:
         from quorumq.h2_channel import Http2Channel
 
-        return Http2Channel(endpoint)
+        return Http2Channel(endpoint, security)
     _state.has_connected = True
-    return GrpcChannel(endpoint)
+    return GrpcChannel(endpoint, security)
 
 
 def inherited_error() -> Closed:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Generic, Self
 from weakref import WeakSet
 
@@ -11,12 +12,15 @@ import grpc
 import grpc.aio
 
 from quorumq.channel import CallFailed, Method, Q, R, RequestStream, ResponseStream
+from quorumq.channel_security import ChannelSecurity, Presented
 from quorumq.cluster_pin import WRONG_CLUSTER_TRAILER, ClusterPin
 from quorumq.connection import report
 from quorumq.errors import Metadata
 from quorumq.http_proxy import is_loopback, proxy_hint
 from quorumq.methods import GET_METADATA
 from quorumq.tasks import Tasks
+from quorumq.tls_diagnosis import diagnose, tls_failure
+from quorumq.tls_files import TlsMaterial
 from quorumq.v1.admin_pb2 import GetMetadataRequest
 
 MESSAGE_BYTES_MAX = 20 * 1024 * 1024  # a batch of 16 MiB and what stands around it
@@ -28,6 +32,8 @@ _HANDSHAKE_TIMEOUT_S = 5
 # that. A channel that has been failing for this long is therefore replaced.
 _REPLACE_AFTER_S = _HANDSHAKE_TIMEOUT_S + 1
 _FAILING_WAIT_S = 0.25  # how long a caller waits for an endpoint whose last attempt failed
+_DIAGNOSE_EVERY_S = 1.0
+_HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 
 _OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -57,9 +63,16 @@ class GrpcChannel:
     nodes ignore that header, so `ready` also asks each new connection for its cluster id.
     """
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, security: ChannelSecurity | None = None) -> None:
         self._endpoint = endpoint
-        self._channel = _open(endpoint)
+        self._security = security or ChannelSecurity()
+        self._exposure = self._security.exposure(endpoint)
+        self._material = self._security.material()
+        self._channel = _open(endpoint, self._security, self._material)
+        self._has_old_certificate = False  # a node rejected it, and the files hold another one
+        self._tls_problem = ""  # why connecting fails, if TLS is the cause
+        self._diagnosis: asyncio.Task[None] | None = None
+        self._diagnose_at = 0.0  # loop time
         self._calls: dict[str, Any] = {}  # a multicallable of each path in use
         self._streams: WeakSet[_Responses[Any]] = WeakSet()
         self._pin = ClusterPin()
@@ -79,6 +92,8 @@ class GrpcChannel:
     async def ready(self, timeout_s: float) -> None:
         if self._verified and self._is_connected():
             return
+        if self._exposure:
+            raise tls_failure(self._exposure)
         try:
             async with asyncio.timeout(timeout_s):
                 await self._connect()
@@ -94,10 +109,14 @@ class GrpcChannel:
     async def _connect(self) -> None:
         while not self._closed:
             state = self._channel.get_state(try_to_connect=True)
-            if state == grpc.ChannelConnectivity.READY:
-                self._failing_since = None
+            if state == grpc.ChannelConnectivity.READY and not self._has_old_certificate:
+                self._failing_since, self._tls_problem = None, ""
                 return
             self._verified = False
+            if self._has_old_certificate or self._material != self._security.material():
+                self._failing_since, self._tls_problem = None, ""
+                await self._replace()
+                continue
             if state != grpc.ChannelConnectivity.TRANSIENT_FAILURE:
                 wait_s = None if self._failing_since is None else _FAILING_WAIT_S
                 async with asyncio.timeout(wait_s):
@@ -108,6 +127,7 @@ class GrpcChannel:
                 self._failing_since = now
             if now - self._failing_since < _REPLACE_AFTER_S:
                 # gRPC retries in the background. Meanwhile the caller can use another node.
+                await self._join_diagnosis(now)
                 raise self._no_connection()
             self._failing_since = now
             await self._replace()
@@ -115,10 +135,33 @@ class GrpcChannel:
 
     async def _replace(self) -> None:
         """Drops the connection and the resolved addresses."""
-        old, self._channel = self._channel, _open(self._endpoint)
+        self._material, self._has_old_certificate = self._security.material(), False
+        old, self._channel = self._channel, _open(self._endpoint, self._security, self._material)
         self._calls = {}
         self._verified = False
         await old.close()
+
+    async def _join_diagnosis(self, now: float) -> None:
+        """Waits only briefly. A slower diagnosis is reported to the next caller."""
+        task = self._diagnosis
+        if (task is None or task.done()) and now >= self._diagnose_at:
+            self._diagnose_at = now + _DIAGNOSE_EVERY_S
+            name = f"diagnosis of {self._endpoint}"
+            self._diagnosis = self._tasks.start(self._diagnose(), name=name)
+            await asyncio.wait([self._diagnosis], timeout=_FAILING_WAIT_S)
+
+    async def _diagnose(self) -> None:
+        """gRPC reveals why it cannot connect only in the status of a call."""
+        channel, problem = self._channel, ""
+        try:
+            check: Any = channel.unary_unary(_HEALTH_CHECK)
+            await check(b"", timeout=_HANDSHAKE_TIMEOUT_S)
+        except grpc.aio.AioRpcError as error:
+            problem = await diagnose(self._endpoint, self._security, error.details() or "")
+        except grpc.aio.UsageError:
+            return  # The channel was closed meanwhile.
+        if channel is self._channel:
+            self._tls_problem = problem
 
     async def _join_verification(self) -> None:
         """Concurrent callers share one request, which outlives their timeouts."""
@@ -135,32 +178,44 @@ class GrpcChannel:
         try:
             # Without the header, nodes of every version answer with their own id.
             response = await self._unary(
-                GET_METADATA, GetMetadataRequest(), _HANDSHAKE_TIMEOUT_S, None
+                GET_METADATA, GetMetadataRequest(), _HANDSHAKE_TIMEOUT_S, ()
             )
             self._pin.check(self._endpoint, response.cluster_id)
         except CallFailed as failure:
             if WRONG_CLUSTER_TRAILER in failure.trailers and not self._closed:
                 await self._replace()  # the name may resolve to the right cluster next time
-            if failure.code == grpc.StatusCode.ABORTED:
+            if failure.code in (grpc.StatusCode.ABORTED, grpc.StatusCode.UNAUTHENTICATED):
                 return CallFailed(failure.code, failure.details, failure.trailers)
             return self._no_connection(f": {failure.details}")
         self._verified = bool(response.cluster_id)
         return None if self._verified else self._no_connection(": it has not joined a cluster yet")
 
-    def _call_failed(self, code: grpc.StatusCode, trailers: Metadata) -> None:
+    def _call_failed(self, sent: Presented, failure: CallFailed, was_accepted: bool) -> CallFailed:
+        """Returns the failure to raise."""
         # gRPC may reconnect before `ready` is called again, which would then miss the change.
-        if code == grpc.StatusCode.UNAVAILABLE or WRONG_CLUSTER_TRAILER in trailers:
+        if failure.code == grpc.StatusCode.UNAVAILABLE or WRONG_CLUSTER_TRAILER in failure.trailers:
             self._verified = False
+        is_rejected = failure.code == grpc.StatusCode.UNAUTHENTICATED
+        if is_rejected and self._security.has_new_certificate(self._material):
+            self._has_old_certificate, self._verified = True, False
+        return self._security.explain(failure, sent, was_accepted=was_accepted)
+
+    def _present(self) -> Presented:
+        if self._exposure:
+            raise tls_failure(self._exposure)
+        return self._security.present(self._material)
 
     def _no_connection(self, cause: str = "") -> CallFailed:
+        if self._tls_problem:
+            return tls_failure(self._tls_problem)
         details = f"no connection to {self._endpoint}{cause or proxy_hint(self._endpoint)}"
         return CallFailed(grpc.StatusCode.UNAVAILABLE, details)
 
     async def unary(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
-        return await self._unary(method, request, timeout_s, self._pin.metadata)
+        return await self._unary(method, request, timeout_s, self._pin.metadata or ())
 
     async def _unary(
-        self, method: Method[Q, R], request: Q, timeout_s: float, metadata: Metadata | None
+        self, method: Method[Q, R], request: Q, timeout_s: float, metadata: Metadata
     ) -> R:
         call = self._calls.get(method.path)
         if call is None:
@@ -169,12 +224,14 @@ class GrpcChannel:
                 request_serializer=method.encode_request,
                 response_deserializer=method.decode_response,
             )
+        sent = self._present()
+        metadata = (*metadata, *sent.metadata)
         try:
             response: R = await call(request, timeout=timeout_s, metadata=metadata)
+            self._security.accepted()
             return response
         except grpc.aio.AioRpcError as error:
-            self._call_failed(error.code(), _pairs(error.trailing_metadata()))
-            raise _failure(error) from None
+            raise self._call_failed(sent, _failure(error), False) from None
         except grpc.aio.UsageError as error:
             raise CallFailed(grpc.StatusCode.CANCELLED, str(error)) from None
         except asyncio.CancelledError:
@@ -189,7 +246,9 @@ class GrpcChannel:
             request_serializer=method.encode_request,
             response_deserializer=method.decode_response,
         )
-        stream = _Responses[R](call(request, metadata=self._pin.metadata), self._call_failed)
+        sent = self._present()
+        opened = call(request, metadata=(*(self._pin.metadata or ()), *sent.metadata))
+        stream = _Responses[R](opened, self._security.accepted, partial(self._call_failed, sent))
         self._streams.add(stream)
         return stream
 
@@ -199,7 +258,9 @@ class GrpcChannel:
             request_serializer=method.encode_request,
             response_deserializer=method.decode_response,
         )
-        stream = _Requests[Q, R](call(metadata=self._pin.metadata), self._call_failed)
+        sent = self._present()
+        opened = call(metadata=(*(self._pin.metadata or ()), *sent.metadata))
+        stream = _Requests[Q, R](opened, self._security.accepted, partial(self._call_failed, sent))
         self._streams.add(stream)
         return stream
 
@@ -212,8 +273,15 @@ class GrpcChannel:
 
 
 class _Responses(Generic[R]):
-    def __init__(self, call: Any, on_failure: Callable[[grpc.StatusCode, Metadata], None]) -> None:
+    def __init__(
+        self,
+        call: Any,
+        on_accepted: Callable[[], None],
+        on_failure: Callable[[CallFailed, bool], CallFailed],
+    ) -> None:
         self._call = call
+        self._was_accepted = False
+        self._on_accepted = on_accepted
         self._on_failure = on_failure
 
     def __aiter__(self) -> Self:
@@ -224,16 +292,18 @@ class _Responses(Generic[R]):
         try:
             response: R = await call.read()
             if response is not grpc.aio.EOF:
+                if not self._was_accepted:
+                    self._was_accepted = True
+                    self._on_accepted()
                 return response
             code = await call.code()
             if code == grpc.StatusCode.OK:
                 raise StopAsyncIteration
             details, trailers = await call.details(), await call.trailing_metadata()
-            self._on_failure(code, _pairs(trailers))
-            raise CallFailed(code, details or "", _pairs(trailers))
+            failure = CallFailed(code, details or "", _pairs(trailers))
+            raise self._on_failure(failure, self._was_accepted)
         except grpc.aio.AioRpcError as error:
-            self._on_failure(error.code(), _pairs(error.trailing_metadata()))
-            raise _failure(error) from None
+            raise self._on_failure(_failure(error), self._was_accepted) from None
         except asyncio.CancelledError:
             # grpc.aio raises this too when the call itself was cancelled: tell the two apart.
             if call.cancelled() and not _task_is_cancelled():
@@ -278,9 +348,17 @@ class _Requests(_Responses[R], Generic[Q, R]):
             raise _failure(error) from None
 
 
-def _open(endpoint: str) -> grpc.aio.Channel:
+def _open(
+    endpoint: str, security: ChannelSecurity, material: TlsMaterial | None
+) -> grpc.aio.Channel:
     use_proxy = ("grpc.enable_http_proxy", int(not is_loopback(endpoint)))
-    return grpc.aio.insecure_channel(endpoint, options=(*_OPTIONS, use_proxy))
+    options: list[tuple[str, int | str]] = [*_OPTIONS, use_proxy]
+    if material is None:
+        return grpc.aio.insecure_channel(endpoint, options=options)
+    if name := security.options.server_name:
+        options.append(("grpc.ssl_target_name_override", name))
+    credentials = grpc.ssl_channel_credentials(material.ca, material.key, material.certificate)
+    return grpc.aio.secure_channel(endpoint, credentials, options=options)
 
 
 def _task_is_cancelled() -> bool:

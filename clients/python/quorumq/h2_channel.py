@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import math
+from functools import partial
 
 from grpc import StatusCode
 
 from quorumq.channel import CallFailed, Method, Q, R, RequestStream, ResponseStream
+from quorumq.channel_security import ChannelSecurity, Presented
 from quorumq.cluster_pin import ClusterPin
 from quorumq.connection import report
 from quorumq.h2_connection import Http2Call, Http2Connection
 from quorumq.methods import GET_METADATA
 from quorumq.tasks import Tasks
+from quorumq.tls_diagnosis import diagnose, tls_failure
 from quorumq.v1.admin_pb2 import GetMetadataRequest
 
 HANDSHAKE_TIMEOUT_S = 10.0
@@ -24,8 +27,10 @@ class Http2Channel:
 
     It checks the cluster id as GrpcChannel does. It does not use HTTP proxies."""
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, security: ChannelSecurity | None = None) -> None:
         self._endpoint = endpoint
+        self._security = security or ChannelSecurity()
+        self._material = self._security.material()  # of the current connection
         self._pin = ClusterPin()
         self._connection = Http2Connection(endpoint)
         self._opening: asyncio.Task[None] | None = None
@@ -81,13 +86,20 @@ class Http2Channel:
         await self._tasks.close()
 
     def _current(self) -> Http2Connection:
-        if not self._closed and (self._opening is None or self._connection.failure is not None):
+        opening = self._opening
+        has_failed = opening is None or (opening.done() and self._connection.failure is not None)
+        if has_failed and not self._closed:
             self._connection = Http2Connection(self._endpoint)
+            self._material = self._security.material()
             name = f"connection to {self._endpoint}"
             self._opening = self._tasks.start(self._open(self._connection), name=name)
         return self._connection
 
     async def _open(self, connection: Http2Connection) -> None:
+        if exposure := self._security.exposure(self._endpoint):
+            connection.failure = tls_failure(exposure)
+            connection.fail(exposure)
+            return
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 await self._connect(connection)
@@ -95,17 +107,27 @@ class Http2Channel:
                 if self._pin.cluster_id:
                     await self._verify(connection)
         except CallFailed as failure:
-            if failure.code is StatusCode.ABORTED:
+            if failure.code in (StatusCode.ABORTED, StatusCode.UNAUTHENTICATED):
                 connection.failure = failure  # keeps the reason, such as WRONG_CLUSTER
             connection.fail(failure.details)
         # At exit, resolving a name raises RuntimeError, because that needs a new thread.
         except (OSError, RuntimeError, OverflowError, UnicodeError) as error:
-            connection.fail(str(error) or "timed out")
+            connection.fail(
+                str(error) or ("reset" if isinstance(error, ConnectionError) else "timed out")
+            )
+        if connection.failure is not None and not connection.is_established:
+            cause = connection.failure.details.removeprefix(f"no connection to {self._endpoint}")
+            if problem := await diagnose(self._endpoint, self._security, cause):
+                connection.failure = tls_failure(problem)
 
     async def _connect(self, connection: Http2Connection) -> None:
         host, _, port = self._endpoint.rpartition(":")
         loop = asyncio.get_running_loop()
-        await loop.create_connection(lambda: connection, host.strip("[]"), int(port))
+        context = None if self._material is None else self._material.context
+        name = None if context is None else self._security.server_name(self._endpoint)
+        await loop.create_connection(
+            lambda: connection, host.strip("[]"), int(port), ssl=context, server_hostname=name
+        )
 
     async def _verify(self, connection: Http2Connection) -> None:
         # Without the cluster id header, nodes of every version answer with their own id.
@@ -120,15 +142,28 @@ class Http2Channel:
         return call
 
     def _call(self, connection: Http2Connection, method: Method[Q, R]) -> Http2Call[Q, R]:
+        sent = self._security.present(self._material)
         headers = [
             (":method", "POST"),
-            (":scheme", "http"),
+            (":scheme", "http" if self._material is None else "https"),
             (":path", method.path),
             (":authority", self._endpoint),
             ("te", "trailers"),
             ("content-type", "application/grpc"),
+            *sent.metadata,
         ]
-        return Http2Call(connection, method, headers)
+        call = Http2Call(connection, method, headers)
+        call.on_accepted = self._security.accepted
+        call.on_failure = partial(self._call_failed, connection, sent)
+        return call
+
+    def _call_failed(
+        self, connection: Http2Connection, sent: Presented, failure: CallFailed, was_accepted: bool
+    ) -> CallFailed:
+        is_rejected = failure.code is StatusCode.UNAUTHENTICATED
+        if is_rejected and self._security.has_new_certificate(sent.material):
+            asyncio.get_running_loop().call_soon(connection.fail, "the client certificate changed")
+        return self._security.explain(failure, sent, was_accepted=was_accepted)
 
 
 async def _only_response(call: Http2Call[Q, R], request: Q) -> R:

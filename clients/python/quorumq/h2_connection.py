@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import struct
 from base64 import b64decode
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Generic, Self, cast
 from urllib.parse import unquote
@@ -42,6 +43,10 @@ class Http2Call(Generic[Q, R]):
         self.unsent = bytearray()
         self.ends_after_unsent = False
         self.writable = asyncio.Event()
+        # The channel sets these to learn of the first response and to reword a failure.
+        self.on_accepted: Callable[[], None] | None = None
+        self.on_failure: Callable[[CallFailed, bool], CallFailed] | None = None
+        self._was_accepted = False
         self._connection = connection
         self._method = method
         self._partial = bytearray()
@@ -95,6 +100,9 @@ class Http2Call(Generic[Q, R]):
 
     def receive(self, data: bytes, window_bytes: int) -> None:
         """Splits the payload of DATA frames into messages."""
+        if not self._was_accepted and self.on_accepted is not None:
+            self._was_accepted = True
+            self.on_accepted()
         self._window_used_bytes += window_bytes
         self._partial += data
         while len(self._partial) >= _PREFIX.size:
@@ -112,6 +120,8 @@ class Http2Call(Generic[Q, R]):
 
     def finish(self, status: CallFailed) -> None:
         """Ends the call. Messages that have arrived can still be read."""
+        if self.on_failure is not None and status.code is not StatusCode.OK:
+            status = self.on_failure(status, self._was_accepted)
         self._status = status
         self.unsent.clear()
         self._readable.set()
@@ -137,6 +147,7 @@ class Http2Connection(asyncio.Protocol):
         self._endpoint = endpoint
         self._h2 = H2Connection()
         self._transport: asyncio.Transport | None = None
+        self.is_established = False  # the node has sent its settings
         self._calls: dict[int, Http2Call[Any, Any]] = {}  # by stream id
         self._sending: dict[Http2Call[Any, Any], None] = {}  # calls with something to send
         self._is_paused = False
@@ -174,8 +185,10 @@ class Http2Connection(asyncio.Protocol):
         if self._keepalive is not None:
             self._keepalive.cancel()
         if self._transport is not None and not self._transport.is_closing():
-            with suppress(OSError):
-                self._transport.write_eof()  # a forked child may keep the descriptor open
+            # A forked child may keep the descriptor open. TLS transports have no `write_eof`.
+            if (raw := self._transport.get_extra_info("socket")) is not None:
+                with suppress(OSError), socket.fromfd(raw.fileno(), raw.family, raw.type) as copy:
+                    copy.shutdown(socket.SHUT_WR)
             self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -221,6 +234,7 @@ class Http2Connection(asyncio.Protocol):
     def _handle(self, event: events.Event) -> None:
         call = self._calls.get(getattr(event, "stream_id", 0))
         if isinstance(event, events.RemoteSettingsChanged):
+            self.is_established = True
             self.handshake_ended.set()
         elif isinstance(event, events.ConnectionTerminated):
             self.fail("the node sent GOAWAY")  # h2 accepts no frames after it

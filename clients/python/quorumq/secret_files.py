@@ -1,0 +1,40 @@
+"""Reads the small text files that hold tokens, passwords, keys and certificates."""
+
+from __future__ import annotations
+
+import codecs
+import os
+
+from quorumq.security_options import FilePath
+
+FILE_BYTES_MAX = 4 * 1024 * 1024  # A system's CA bundle has about 200 KB.
+
+
+def read_text(name: str, path: FilePath) -> str:
+    """Returns the contents of the file that the option `name` gives. Raises ValueError."""
+    try:
+        with open(path, "rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise ValueError(f"cannot read {name} {os.fspath(path)}: {error.strerror}") from None
+    return decode_text(f"{name} {os.fspath(path)}", data)
+
+
+def decode_text(source: str, data: bytes) -> str:
+    """Decodes UTF-8, or the UTF-16 that Windows PowerShell writes, and drops a byte order mark."""
+    if len(data) > FILE_BYTES_MAX:
+        raise ValueError(f"{source} is larger than {FILE_BYTES_MAX} bytes")
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    try:
+        return data.decode("utf-16" if is_utf16 else "utf-8-sig")
+    except UnicodeError:
+        pass  # That error holds the contents, so it must not become the context of ours.
+    raise ValueError(f"{source} is not UTF-8 text")
+
+
+def read_secret(name: str, path: FilePath) -> str:
+    """Returns a token or password without the line ending. Spaces can be part of a password."""
+    secret = read_text(name, path).rstrip("\r\n")
+    if not secret:
+        raise ValueError(f"{name} {os.fspath(path)} is empty")
+    return secret

@@ -1,0 +1,111 @@
+"""Loads and validates a client's CA bundle, certificate and key."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NoReturn
+
+from quorumq.secret_files import read_text
+from quorumq.security_options import SecurityOptions
+
+_VALIDITY_ERRORS = {9: "is not valid yet", 10: "has expired"}  # OpenSSL's X509_V_ERR_CERT_*
+
+
+@dataclass(frozen=True, slots=True)
+class TlsMaterial:
+    """Holds one version of the files, as PEM for gRPC and as a context for the ssl module."""
+
+    ca: bytes | None = field(repr=False)  # None leaves the choice of CAs to the TLS library.
+    certificate: bytes | None = field(repr=False)
+    key: bytes | None = field(repr=False)
+    context: ssl.SSLContext = field(compare=False)
+
+
+class TlsLoader:
+    """Reads the files, and parses them only if their contents have changed."""
+
+    def __init__(self, options: SecurityOptions) -> None:
+        self._options = options
+        self._last: TlsMaterial | None = None
+
+    def load(self) -> TlsMaterial:
+        """Raises ValueError with the name of the file that cannot be used."""
+        options, last = self._options, self._last
+        # gRPC would otherwise use a bundle of its own instead of the system's.
+        ca_file = options.ca_file or ssl.get_default_verify_paths().cafile
+        paths = {"ca_file": ca_file, "cert_file": options.cert_file, "key_file": options.key_file}
+        ca, certificate, key = (
+            None if path is None else read_text(name, path).encode("ascii", "ignore")
+            for name, path in paths.items()
+        )
+        if last is not None and (ca, certificate, key) == (last.ca, last.certificate, last.key):
+            return last
+        context = client_context()
+        if ca is None:
+            context.load_default_certs()
+        else:
+            _trust(context, ca, f"ca_file {ca_file}")
+        if certificate is not None:
+            _trust(client_context(), certificate, f"cert_file {options.cert_file}")
+            _load_certificate(context, options)
+        self._last = TlsMaterial(ca, certificate, key, context)
+        return self._last
+
+
+def client_context(*, verify: bool = True) -> ssl.SSLContext:
+    """Returns a context for HTTP/2 that trusts no CA yet."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.set_alpn_protocols(["h2"])
+    if not verify:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def validity_problem(options: SecurityOptions, material: TlsMaterial) -> str:
+    """Returns "has expired" or "is not valid yet" if that is true of the client certificate.
+
+    The ssl module cannot parse a certificate, so this presents it in a handshake in memory."""
+    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), client_context(verify=False)
+    server.verify_mode = ssl.CERT_REQUIRED
+    server.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    upstream, downstream = ssl.MemoryBIO(), ssl.MemoryBIO()
+    try:
+        _trust(server, material.certificate or b"", "cert_file")
+        for context in (server, client):
+            _load_certificate(context, options)
+        ends = client.wrap_bio(downstream, upstream), server.wrap_bio(upstream, downstream, True)
+        for end in ends * 3:
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+    except (ssl.SSLError, ValueError) as error:
+        return _VALIDITY_ERRORS.get(getattr(error, "verify_code", 0), "")
+    return ""
+
+
+def _trust(context: ssl.SSLContext, pem: bytes, source: str) -> None:
+    try:
+        context.load_verify_locations(cadata=pem.decode())
+    except (ssl.SSLError, ValueError):
+        raise ValueError(f"{source} does not hold certificates in PEM format") from None
+
+
+def _load_certificate(context: ssl.SSLContext, options: SecurityOptions) -> None:
+    assert options.cert_file is not None
+    assert options.key_file is not None
+    key = f"key_file {os.fspath(options.key_file)}"
+
+    def refuse_passphrase() -> NoReturn:
+        # Without this callback, OpenSSL would prompt on the terminal.
+        raise ValueError(f"{key} is encrypted; decrypt it with `openssl pkey`")
+
+    try:
+        context.load_cert_chain(options.cert_file, options.key_file, refuse_passphrase)
+    except OSError:
+        raise ValueError(
+            f"{key} is not the PEM private key of cert_file {os.fspath(options.cert_file)}"
+        ) from None
