@@ -12,10 +12,14 @@ from cluster.api import Cluster
 from cluster.tasks import TaskGroup
 from node.admin.limits import LIMITS
 from node.admin.service import AdminService
+from node.api.admission import Admission
 from node.api.broker import BrokerApi
+from node.auth.audit import AuditLog
+from node.auth.authenticator import Authenticator
 from node.auth.credentials import Origin
+from node.auth.namespace_usage import NamespaceUsage
 from node.auth.options import SecurityOptions
-from node.auth.permissions import Authorizer
+from node.auth.service import SecurityAdmin
 from node.config import default_of
 from node.consume.service import ConsumeService
 from node.metadata.catalog_access import CatalogAccess
@@ -41,7 +45,6 @@ class ServiceOptions:
     read_streams_max: int = default_of("read_streams_max")
     read_inflight_bytes_max: int = default_of("read_inflight_bytes_max")
     limits: Mapping[str, int] = field(default_factory=dict)  # this node's own, by name
-    authorizer: Authorizer | None = None
     security: SecurityOptions = field(default_factory=SecurityOptions)
 
 
@@ -95,13 +98,38 @@ class Services:
             reading=self._reading,
             disk=disk,
         )
-        self.api = BrokerApi(
+        self._audit = AuditLog(options.security.audit_file, cluster.node_id)
+        admin = self._admin(cluster, router, access, disk, options)
+        self.api = self._api(cluster, router, access, counters, admin, options.security)
+
+    def _api(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        counters: NodeCounters,
+        admin: AdminService,
+        options: SecurityOptions,
+    ) -> BrokerApi:
+        wall_ms = cluster.platform.clock.wall_ms
+        authenticator = Authenticator(access, options, wall_ms=wall_ms, tasks=self._tasks)
+        admission = Admission(
+            access, options, authenticator=authenticator, audit=self._audit, counters=counters
+        )
+        if admission.is_enabled:
+            self._tasks.start(admission.review_tickets(), name="revocation")
+        usage = NamespaceUsage(cluster, router)
+        self._tasks.start(usage.run(), name="namespace usage")
+        return BrokerApi(
             produce=self._producing,
             producers=ProducerService(cluster, router, counters),
             read=self._reading,
             consume=self._consuming,
-            admin=self._admin(cluster, router, access, disk, options),
-            authorizer=options.authorizer,
+            admin=admin,
+            security=SecurityAdmin(router, access, usage),
+            admission=admission,
+            usage=usage,
+            wall_ms=wall_ms,
         )
 
     def _admin(
@@ -164,3 +192,4 @@ class Services:
         self._consuming.leading.close()
         await self._channels.close()
         await self._tasks.cancel_and_wait()
+        self._audit.close()

@@ -337,6 +337,7 @@ class AdminOperations:
         await self._access.fresh(Deadline.of(call))
         catalog = self._access.catalog
         rows = catalog.running_operations() if request.running_only else catalog.operations()
+        rows = [row for row in rows if call.may_list(row.owner_name or None)]
         rest = [row for row in reversed(rows) if after is None or row.number < int(after)]
         token = token_of(str(rest[size - 1].number)) if len(rest) > size else ""
         return pb.ListOperationsResponse(

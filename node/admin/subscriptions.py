@@ -278,6 +278,7 @@ class AdminSubscriptions:
             (topic, row)
             for topic in topics
             for row in self._access.catalog.subscriptions_of(topic.number)
+            if call.may_list(topic.name, row.name)
         ]
         # The separator sorts before everything that names are made of.
         chosen, token = page(

@@ -220,7 +220,8 @@ class AdminTopics:
         topics = []
         for topic in self._access.catalog.topics():
             its_namespace, _, short = topic.name.partition("/")
-            if namespace in (None, its_namespace) and short.startswith(request.name_prefix):
+            matches = namespace in (None, its_namespace) and short.startswith(request.name_prefix)
+            if matches and call.may_list(topic.name):
                 topics.append(topic)
         topics.sort(key=lambda topic: topic.name)
         chosen, token = page(

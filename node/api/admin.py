@@ -2,73 +2,146 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from functools import partial
+
 from node.admin.service import AdminService
-from node.api.admission import AccessRule, Admission
-from node.auth.permissions import Action
+from node.api.admission import Admission
+from node.api.context import RequestContext
+from node.api.rules import ADMIN_CLUSTER, AUTHENTICATED, AccessRule
+from node.auth.permissions import Action, Permission
+from quorumq.v1 import admin_pb2 as pb
 
 _DESCRIBE_CLUSTER = AccessRule(Action.DESCRIBE, None)
 _DESCRIBE_TOPIC = AccessRule(Action.DESCRIBE)
 _DESCRIBE_SUBSCRIPTION = AccessRule(Action.DESCRIBE, "topic", "subscription")
-_ADMIN_CLUSTER = AccessRule(Action.ADMIN, None)
 _ADMIN_TOPIC = AccessRule(Action.ADMIN)
 _ADMIN_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "subscription")
 _DEFINE_TOPIC = AccessRule(Action.ADMIN, "name")
 _DEFINE_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "name")
 _DEAD_LETTER_TARGET = AccessRule(Action.PRODUCE, "config.dead_letter_topic", is_optional=True)
+_REDRIVE_SOURCE = AccessRule(Action.ADMIN, "source_topic", "source_subscription")
 
 
 class AdminApi:
     """Offers each RPC of admin.proto as `await api.admin.rpc_name(request, context)`."""
 
     def __init__(self, service: AdminService, admission: Admission) -> None:
-        call = admission.unary
-        topics, partitions, operations = service.topics, service.partitions, service.operations
-        subscriptions, consumers = service.subscriptions, service.consumers
-        self.create_topic = call(topics.create_topic, _DEFINE_TOPIC)
-        self.alter_topic = call(topics.alter_topic, _DEFINE_TOPIC)
-        self.delete_topic = call(topics.delete_topic, _DEFINE_TOPIC)
-        self.describe_topic = call(partitions.describe_topic, AccessRule(Action.DESCRIBE, "name"))
-        self.list_topics = call(topics.list_topics, _DESCRIBE_CLUSTER)
-        self.create_subscription = call(
-            subscriptions.create_subscription, _DEFINE_SUBSCRIPTION, _DEAD_LETTER_TARGET
+        self._catalog = admission.catalog
+        self._add_topic_calls(service, admission)
+        self._add_subscription_calls(service, admission)
+        self._add_cluster_calls(service, admission)
+
+    def _add_topic_calls(self, service: AdminService, admission: Admission) -> None:
+        query, change = admission.query, admission.change
+        topics, partitions = service.topics, service.partitions
+        self.create_topic = change("CreateTopic", topics.create_topic, _DEFINE_TOPIC)
+        self.alter_topic = change("AlterTopic", topics.alter_topic, _DEFINE_TOPIC)
+        self.delete_topic = change("DeleteTopic", topics.delete_topic, _DEFINE_TOPIC)
+        self.describe_topic = query(
+            "DescribeTopic", partitions.describe_topic, AccessRule(Action.DESCRIBE, "name")
         )
-        self.alter_subscription = call(
-            subscriptions.alter_subscription, _DEFINE_SUBSCRIPTION, _DEAD_LETTER_TARGET
+        self.list_topics = query("ListTopics", topics.list_topics, AUTHENTICATED)
+        self.get_metadata = query(
+            "GetMetadata",
+            service.metadata.get_metadata,
+            AccessRule(Action.DESCRIBE, "topics", is_optional=True, via_subscription=True),
         )
-        self.delete_subscription = call(subscriptions.delete_subscription, _DEFINE_SUBSCRIPTION)
-        self.describe_subscription = call(
-            subscriptions.describe_subscription, AccessRule(Action.DESCRIBE, "topic", "name")
+        self.list_offsets = query(
+            "ListOffsets",
+            partitions.list_offsets,
+            AccessRule(Action.DESCRIBE, via_subscription=True),
         )
-        self.list_subscriptions = call(subscriptions.list_subscriptions, _DESCRIBE_TOPIC)
-        self.get_metadata = call(
-            service.metadata.get_metadata, AccessRule(Action.DESCRIBE, "topics")
+        self.get_record = admission.download(
+            "GetRecord", partitions.get_record, AccessRule(Action.CONSUME)
         )
-        self.list_offsets = call(partitions.list_offsets, _DESCRIBE_TOPIC)
-        self.get_record = call(partitions.get_record, AccessRule(Action.CONSUME))
-        self.delete_records = call(partitions.delete_records, _ADMIN_TOPIC)
-        self.list_producers = call(partitions.list_producers, _DESCRIBE_TOPIC)
-        self.list_leases = call(consumers.list_leases, _DESCRIBE_SUBSCRIPTION)
-        self.release_leases = call(consumers.release_leases, _ADMIN_SUBSCRIPTION)
-        self.list_sessions = call(consumers.list_sessions, _DESCRIBE_SUBSCRIPTION)
-        self.kick_session = call(consumers.kick_session, _ADMIN_SUBSCRIPTION)
-        self.seek = call(subscriptions.seek, _ADMIN_SUBSCRIPTION)
-        self.purge = call(subscriptions.purge, _ADMIN_SUBSCRIPTION)
-        self.browse_records = call(
-            service.records.browse_records, AccessRule(Action.CONSUME, "topic", "subscription")
+        self.delete_records = change("DeleteRecords", partitions.delete_records, _ADMIN_TOPIC)
+        self.list_producers = query("ListProducers", partitions.list_producers, _DESCRIBE_TOPIC)
+
+    def _add_subscription_calls(self, service: AdminService, admission: Admission) -> None:
+        query, change = admission.query, admission.change
+        subscriptions, consumers, records = (
+            service.subscriptions,
+            service.consumers,
+            service.records,
         )
-        self.cancel_records = call(service.records.cancel_records, _ADMIN_SUBSCRIPTION)
-        self.redrive = call(
-            operations.redrive,
+        define = _DEFINE_SUBSCRIPTION, _DEAD_LETTER_TARGET
+        self.create_subscription = change(
+            "CreateSubscription", subscriptions.create_subscription, *define
+        )
+        self.alter_subscription = change(
+            "AlterSubscription", subscriptions.alter_subscription, *define
+        )
+        self.delete_subscription = change(
+            "DeleteSubscription", subscriptions.delete_subscription, _DEFINE_SUBSCRIPTION
+        )
+        self.describe_subscription = query(
+            "DescribeSubscription",
+            subscriptions.describe_subscription,
+            AccessRule(Action.DESCRIBE, "topic", "name"),
+        )
+        self.list_subscriptions = query(
+            "ListSubscriptions",
+            subscriptions.list_subscriptions,
+            AccessRule(Action.DESCRIBE, is_optional=True, via_subscription=True),
+        )
+        self.list_leases = query("ListLeases", consumers.list_leases, _DESCRIBE_SUBSCRIPTION)
+        self.release_leases = change("ReleaseLeases", consumers.release_leases, _ADMIN_SUBSCRIPTION)
+        self.list_sessions = query("ListSessions", consumers.list_sessions, _DESCRIBE_SUBSCRIPTION)
+        self.kick_session = change("KickSession", consumers.kick_session, _ADMIN_SUBSCRIPTION)
+        self.seek = change("Seek", subscriptions.seek, _ADMIN_SUBSCRIPTION)
+        self.purge = change("Purge", subscriptions.purge, _ADMIN_SUBSCRIPTION)
+        self.browse_records = admission.download(
+            "BrowseRecords",
+            records.browse_records,
+            AccessRule(Action.CONSUME, "topic", "subscription"),
+        )
+        self.cancel_records = change("CancelRecords", records.cancel_records, _ADMIN_SUBSCRIPTION)
+        self.redrive = change(
+            "Redrive",
+            service.operations.redrive,
             AccessRule(Action.ADMIN, "dead_letter_topic"),
-            AccessRule(Action.ADMIN, "source_topic", "source_subscription"),
+            AccessRule(None, "source_topic"),
+            _redrive_source_rule,
         )
-        self.get_cluster = call(service.cluster.get_cluster, _DESCRIBE_CLUSTER)
-        self.add_node = call(operations.add_node, _ADMIN_CLUSTER)
-        self.drain_node = call(operations.drain_node, _ADMIN_CLUSTER)
-        self.remove_node = call(operations.remove_node, _ADMIN_CLUSTER)
-        self.move_replica = call(operations.move_replica, _ADMIN_TOPIC)
-        self.transfer_leader = call(service.leaders.transfer_leader, _ADMIN_TOPIC)
-        self.recover_partition = call(operations.recover_partition, _ADMIN_TOPIC)
-        self.get_operation = call(operations.get_operation, _DESCRIBE_CLUSTER)
-        self.cancel_operation = call(operations.cancel_operation, _ADMIN_CLUSTER)
-        self.list_operations = call(operations.list_operations, _DESCRIBE_CLUSTER)
+
+    def _add_cluster_calls(self, service: AdminService, admission: Admission) -> None:
+        query, change, operations = admission.query, admission.change, service.operations
+        self.get_cluster = query("GetCluster", service.cluster.get_cluster, _DESCRIBE_CLUSTER)
+        self.add_node = change("AddNode", operations.add_node, ADMIN_CLUSTER)
+        self.drain_node = change("DrainNode", operations.drain_node, ADMIN_CLUSTER)
+        self.remove_node = change("RemoveNode", operations.remove_node, ADMIN_CLUSTER)
+        # Placement affects the load of all topics, so a topic's administrator cannot change it.
+        place = AccessRule(None), ADMIN_CLUSTER
+        self.move_replica = change("MoveReplica", operations.move_replica, *place)
+        self.transfer_leader = change("TransferLeader", service.leaders.transfer_leader, *place)
+        self.recover_partition = change("RecoverPartition", operations.recover_partition, *place)
+        self.get_operation = query(
+            "GetOperation", operations.get_operation, partial(self._operation_rule, Action.DESCRIBE)
+        )
+        self.cancel_operation = change(
+            "CancelOperation",
+            operations.cancel_operation,
+            partial(self._operation_rule, Action.ADMIN),
+        )
+        self.list_operations = query("ListOperations", operations.list_operations, AUTHENTICATED)
+
+    def _operation_rule(
+        self,
+        action: Action,
+        request: pb.GetOperationRequest | pb.CancelOperationRequest,
+        context: RequestContext,
+    ) -> Iterator[Permission]:
+        """Requires the action on the operation's topic, or on the cluster if it has none."""
+        operation = self._catalog.operation(request.operation_id)
+        on_topic = Permission(action, (operation.owner_name or None) if operation else None)
+        # A denial names the cluster, so that it does not reveal the topic.
+        yield on_topic if context.has(on_topic) else Permission(action)
+
+
+def _redrive_source_rule(
+    request: pb.RedriveRequest, context: RequestContext
+) -> Iterator[Permission]:
+    """A redrive writes to the source, and a request without one may write to any topic."""
+    if not (request.discard or request.dry_run):
+        yield from _REDRIVE_SOURCE(request, context)

@@ -1,94 +1,202 @@
-"""Resolves the names in a request and authorizes it, before any service sees it."""
+"""Authenticates, authorizes and audits every call, before any service sees it."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from dataclasses import dataclass
-from typing import Any, TypeVar
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, NoReturn, TypeVar
 
 from google.protobuf.message import Message
 
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
-from node.auth.permissions import Action, Authorizer, Permission
+from node.api.rules import AccessRule, Rule, denied
+from node.api.ticket import Ticket
+from node.auth.audit import AuditLog
+from node.auth.authenticator import Authenticator, unless_outdated
+from node.auth.authorizer import Authorizer
+from node.auth.credentials import Origin
+from node.auth.options import AuthMode, SecurityOptions
+from node.auth.permissions import ANONYMOUS, Permission
+from node.auth.quotas import PrincipalQuotas, Traffic
+from node.metadata.catalog_access import FRESH_S, CatalogAccess
+from node.observability.counters import NodeCounters
+from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, refused_of
 from quorumq.channel import CallFailed
 
 Q = TypeVar("Q", bound=Message)
-R = TypeVar("R")
+R = TypeVar("R", bound=Message)
+Serve = Callable[[Q, RequestContext], Awaitable[R]]
+ApiCall = Callable[[Q, RequestContext], Coroutine[Any, Any, R]]
 
-
-@dataclass(frozen=True, slots=True)
-class AccessRule:
-    """States which permission a request needs, and which of its fields name the resource."""
-
-    # None means that the field is resolved in the caller's namespace but needs no permission.
-    action: Action | None
-    # The dotted path of a string field, which may be repeated. None means the whole cluster.
-    topic_field: str | None = "topic"
-    subscription_field: str | None = None
-    # An empty field normally means every topic. If it is optional, it means none.
-    is_optional: bool = False
-
-    def qualify(self, request: Message, context: RequestContext) -> None:
-        """Adds the caller's namespace to the names in the request."""
-        if self.topic_field is None:
-            return
-        parent, field = _locate(request, self.topic_field)
-        value = getattr(parent, field)
-        if not isinstance(value, str):
-            value[:] = [context.qualify(name) for name in value]
-        elif value:
-            setattr(parent, field, context.qualify(value))
-
-    def permissions(self, request: Message, context: RequestContext) -> Iterator[Permission]:
-        """Yields the permissions that this rule requires for the request."""
-        value = getattr(*_locate(request, self.topic_field)) if self.topic_field else ""
-        if self.action is None or (self.is_optional and not value):
-            return
-        if not value:
-            yield Permission(self.action)
-            return
-        subscription = getattr(request, self.subscription_field) if self.subscription_field else ""
-        for name in [value] if isinstance(value, str) else value:
-            yield Permission(self.action, context.qualify(name), subscription or None)
-
-
-def _locate(message: Message, path: str) -> tuple[Message, str]:
-    *parents, field = path.split(".")
-    for parent in parents:
-        message = getattr(message, parent)
-    return message, field
+REVIEW_EVERY_S = 1.0
 
 
 class Admission:
-    """Applies access rules to requests. Without an authorizer, every principal is admitted."""
+    """Decides whether a call may start and whether it may continue.
 
-    def __init__(self, authorizer: Authorizer | None) -> None:
-        self._authorizer = authorizer
+    While authentication is disabled, it only resolves names in the caller's namespace.
+    """
 
-    def admit(self, request: Message, context: RequestContext, *rules: AccessRule) -> None:
-        """Qualifies the request's names in place, and raises RequestRefused if it is denied."""
-        for rule in rules:
-            if context.namespace != DEFAULT_NAMESPACE:  # The services assume the default.
-                rule.qualify(request, context)
-            if self._authorizer is not None:
-                for permission in rule.permissions(request, context):
-                    self._authorizer(context.principal, permission)
-
-    def unary(
+    def __init__(
         self,
-        serve: Callable[[Q, RequestContext], Awaitable[R]],
-        rule: AccessRule,
-        *more: AccessRule,
-    ) -> Callable[[Q, RequestContext], Coroutine[Any, Any, R]]:
-        """Returns an API call that admits a request and then passes it to a service."""
+        access: CatalogAccess,
+        options: SecurityOptions,
+        *,
+        authenticator: Authenticator,
+        audit: AuditLog,
+        counters: NodeCounters,
+    ) -> None:
+        self.mode = options.mode
+        self.is_enabled = options.mode is not AuthMode.DISABLED
+        self.catalog = access.catalog
+        self.authorizer = Authorizer(access.catalog)
+        self.quotas = PrincipalQuotas(access.catalog, counters)
+        self._access = access
+        self._authenticator = authenticator
+        self._audit = audit
+        self._audits_changes = self.is_enabled or options.audit_file is not None
+        self._counters = counters
+        self._tickets: dict[Ticket, None] = {}
 
+    async def admit(self, operation: str, context: RequestContext) -> Ticket:
+        """Authenticates the caller. The ticket must be used as a context manager at once."""
+        if not self.is_enabled:
+            return Ticket(operation, context)
+        origin = context.origin()
+        try:
+            await self._authenticate(context, origin)
+        except RequestRefused as refused:
+            self._audit.denial(operation, context.principal, origin.host, refused)
+            raise
+        context.authorizer = None if context.principal.is_unrestricted else self.authorizer
+        self.quotas.enter(context.principal, origin.connection_id)
+        ticket = Ticket(operation, context, origin, self._release)
+        self._tickets[ticket] = None
+        return ticket
+
+    async def authorize(self, ticket: Ticket, request: Any, *rules: Rule) -> None:
+        """Qualifies the request's names in place, and raises RequestRefused if it is denied."""
+        context = ticket.context
+        if context.namespace != DEFAULT_NAMESPACE:  # The services assume the default.
+            for rule in rules:
+                if isinstance(rule, AccessRule):
+                    rule.qualify(request, context)
+        if context.authorizer is None:
+            return
+        try:
+            return self._check(ticket, request, rules)
+        except RequestRefused as refused:
+            if refused.reason not in ("PERMISSION_DENIED", "PRODUCER_EXPIRED"):
+                raise
+        # The right may have been granted through another node a moment ago.
+        is_fresh = await self._access.fresh(Deadline(FRESH_S))
+        try:
+            with unless_outdated(is_fresh):
+                self._check(ticket, request, rules)
+        except RequestRefused as refused:
+            self._audit.denial(ticket.operation, context.principal, ticket.origin.host, refused)
+            raise
+
+    def query(self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule) -> ApiCall[Q, R]:
+        """Returns an API call that admits a request and then passes it to a service."""
+        return self._call(operation, (rule, *more), lambda t, request: serve(request, t.context))
+
+    def change(self, operation: str, serve: Serve[Q, R], rule: Rule, *more: Rule) -> ApiCall[Q, R]:
+        """Does the same for an administrative change, which the audit log records."""
+        if not self._audits_changes:
+            return self.query(operation, serve, rule, *more)
+
+        async def audited(ticket: Ticket, request: Q) -> R:
+            context, outcome = ticket.context, "OUTCOME_UNKNOWN"
+            caller = operation, context.principal, context.client_host(), request
+            # This entry remains if the node dies after the change has committed.
+            self._audit.change(*caller, "STARTED")
+            try:
+                with AS_REFUSALS:
+                    response = await serve(request, context)
+                outcome = "OK"
+                return response
+            except RequestRefused as refused:
+                outcome = refused.reason
+                raise
+            finally:
+                self._audit.change(*caller, outcome)
+
+        return self._call(operation, (rule, *more), audited)
+
+    def download(self, operation: str, serve: Serve[Q, R], *rules: Rule) -> ApiCall[Q, R]:
+        """Does the same for a call that returns records, and that may wait for them."""
+
+        async def metered(ticket: Ticket, request: Q) -> R:
+            context = ticket.context
+            self.quotas.check(context.principal, Traffic.CONSUME)
+            response = await ticket.guard(lambda: serve(request, context))
+            if context.authorizer is not None:
+                self.quotas.charge(context.principal, Traffic.CONSUME, response.ByteSize())
+            return response
+
+        return self._call(operation, rules, metered)
+
+    async def review_tickets(self) -> NoReturn:
+        """Revokes calls whose credentials or rights have ended since they were admitted."""
+        reviewed_version = 0
+        while True:
+            await asyncio.sleep(REVIEW_EVERY_S)
+            self._authenticator.root_token.reload()
+            self.quotas.forget_idle()
+            has_changed, reviewed_version = (
+                reviewed_version != self.catalog.version,
+                self.catalog.version,
+            )
+            for ticket in self._tickets:
+                if ticket.revocation is None and (why := self._revocation(ticket, has_changed)):
+                    principal, host = ticket.context.principal, ticket.origin.host
+                    self._audit.denial(ticket.operation, principal, host, why)
+                    ticket.revoke(why)
+
+    def _call(
+        self, operation: str, rules: tuple[Rule, ...], run: Callable[[Ticket, Q], Awaitable[R]]
+    ) -> ApiCall[Q, R]:
         async def call(request: Q, context: RequestContext) -> R:
-            with AS_REFUSALS:
-                self.admit(request, context, rule, *more)
-                return await serve(request, context)
+            with AS_REFUSALS, await self.admit(operation, context) as ticket:
+                await self.authorize(ticket, request, *rules)
+                return await run(ticket, request)
 
         return call
+
+    async def _authenticate(self, context: RequestContext, origin: Origin) -> None:
+        if context.principal is ANONYMOUS:
+            context.principal = await self._authenticator.authenticate(
+                context.credentials(), origin
+            )
+            self._counters.anonymous_requests += context.principal is ANONYMOUS
+        elif why := self._authenticator.why_invalid(context.principal):
+            raise RequestRefused("UNAUTHENTICATED", why)
+
+    def _check(self, ticket: Ticket, request: Any, rules: tuple[Rule, ...]) -> None:
+        context = ticket.context
+        for rule in rules:
+            for permission in rule(request, context):
+                if not context.has(permission):
+                    raise _lacks(context, permission)
+                ticket.depends_on(permission)
+
+    def _revocation(self, ticket: Ticket, rights_changed: bool) -> RequestRefused | None:
+        context = ticket.context
+        if why := self._authenticator.why_invalid(context.principal):
+            return RequestRefused("UNAUTHENTICATED", why)
+        if rights_changed and ticket.permissions and not any(map(context.has, ticket.permissions)):
+            return _lacks(context, next(iter(ticket.permissions)))
+        return None
+
+    def _release(self, ticket: Ticket) -> None:
+        del self._tickets[ticket]
+        self.quotas.leave(ticket.context.principal, ticket.origin.connection_id)
+
+
+def _lacks(context: RequestContext, permission: Permission) -> RequestRefused:
+    return denied(f"{context.principal.name} lacks the right {permission}")
 
 
 class _AsRefusals:

@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, aclosing
 from functools import partial
 
 from node.admin.service import AdminService
 from node.api.admin import AdminApi
-from node.api.admission import AS_REFUSALS, AccessRule, Admission
+from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
+from node.api.producers import ProducerOwnership
+from node.api.publishing import PublishApi
+from node.api.rules import AccessRule, denied
+from node.api.security import SecurityApi
+from node.api.sessions import own_session
 from node.api.subscriber import Subscriber, open_subscriber
-from node.auth.permissions import Action, Authorizer
+from node.auth.namespace_usage import NamespaceUsage
+from node.auth.permissions import Action, Permission
+from node.auth.quotas import Traffic
+from node.auth.service import SecurityAdmin
 from node.consume.service import ConsumeService
 from node.produce.producers import ProducerService
 from node.produce.service import ProduceService
 from node.read.service import Evict, ReadService
 from node.rpc.call import Send
 from node.rpc.errors import bad_request
-from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
-_PRODUCE = AccessRule(Action.PRODUCE)
 _READ = AccessRule(Action.CONSUME)
 _CONSUME = AccessRule(Action.CONSUME, "topic", "subscription")
 
@@ -43,43 +49,36 @@ class BrokerApi:
         read: ReadService,
         consume: ConsumeService,
         admin: AdminService,
-        authorizer: Authorizer | None,
+        security: SecurityAdmin,
+        admission: Admission,
+        usage: NamespaceUsage,
+        wall_ms: Callable[[], int],
     ) -> None:
-        self._produce = produce
         self._read = read
         self._consume = consume
-        self._admission = admission = Admission(authorizer)
+        self._admission = admission
+        self._quotas = admission.quotas
+        self._wall_ms = wall_ms
         self.admin = AdminApi(admin, admission)
-        self.open_producer = admission.unary(
-            producers.open_producer, AccessRule(Action.PRODUCE, "topics"), AccessRule(None, "name")
+        self.security = SecurityApi(security, admission)
+        ownership = ProducerOwnership(producers, admission)
+        publishing = PublishApi(produce, admission, ownership, usage)
+        self.publish = publishing.publish
+        self.publish_stream = publishing.publish_stream
+        self.open_producer = admission.query(
+            "OpenProducer",
+            ownership.open,
+            AccessRule(Action.PRODUCE, "topics"),
+            AccessRule(None, "name"),
+            ownership.name_rule,
         )
-        self.receive = admission.unary(consume.pull, _CONSUME)
-        self.commit = admission.unary(consume.positions.commit, _CONSUME)
-        self.get_positions = admission.unary(
-            consume.positions.get_positions, AccessRule(Action.DESCRIBE, "topic", "subscription")
+        self.receive = admission.download("Pull", consume.pull, _CONSUME, own_session)
+        self.commit = admission.query("Commit", consume.positions.commit, _CONSUME)
+        self.get_positions = admission.query(
+            "GetPositions",
+            consume.positions.get_positions,
+            AccessRule(Action.DESCRIBE, "topic", "subscription"),
         )
-
-    async def publish(
-        self, received: ReceivedProduce, context: RequestContext
-    ) -> wire.ProduceResponse:
-        """Stores one batch, and returns when it is durable on a majority of the replicas."""
-        with AS_REFUSALS:
-            self._admission.admit(received.request, context, _PRODUCE)
-            return await self._produce.produce(received, context)
-
-    async def publish_stream(
-        self,
-        requests: AsyncIterator[ReceivedProduce],
-        send: Send[wire.ProduceStreamResponse],
-        context: RequestContext,
-    ) -> None:
-        """Stores pipelined batches in order. A batch that fails has the error in its response."""
-        with AS_REFUSALS:
-            await self._produce.produce_stream(
-                requests,
-                send,
-                admit=lambda request: self._admission.admit(request, context, _PRODUCE),
-            )
 
     async def fetch(
         self,
@@ -93,18 +92,25 @@ class BrokerApi:
         If the caller stops iterating while other readers wait for memory, `evict` is called with
         its task.
         """
-        with AS_REFUSALS:
-            self._admission.admit(request, context, _READ)
+        with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
+            await self._admission.authorize(ticket, request, _READ)
             async with aclosing(self._read.read(request, context, evict=evict)) as responses:
-                async for response in responses:
+                read = partial(anext, responses, None)
+                while (response := await ticket.guard(read)) is not None:
+                    for step_s in self._pauses(context, response):
+                        yield wire.ReadResponse(heartbeat=self._heartbeat())
+                        await ticket.sleep(step_s)
                     yield response
                     del response  # An idle stream would keep the batch in memory.
 
     async def settle(self, request: pb.AckRequest, context: RequestContext) -> pb.AckResponse:
         """Acknowledges, releases, retries, dead-letters or extends leased records."""
-        with AS_REFUSALS:
+        with AS_REFUSALS, await self._admission.admit("Ack", context) as ticket:
+            is_named = bool(request.topic)
             await self._consume.resolve_receipts(request, context)
-            self._admission.admit(request, context, _CONSUME)
+            await self._admission.authorize(
+                ticket, request, _CONSUME if is_named else _receipt_rule
+            )
             return await self._consume.ack(request, context)
 
     def subscribe(
@@ -120,9 +126,40 @@ class BrokerApi:
         context: RequestContext,
     ) -> None:
         """Runs a consumer session for a client that sends its own heartbeats and can resume it."""
-        with AS_REFUSALS:
-            first = await anext(aiter(requests), None)
+        with AS_REFUSALS, await self._admission.admit("Consume", context) as ticket:
+            first = await ticket.guard(partial(anext, aiter(requests), None))
             if first is None or first.WhichOneof("command") != "open":
                 raise bad_request("open", "must come first")
-            self._admission.admit(first.open, context, _CONSUME)
-            await self._consume.consume(first.open, requests, send, context)
+            await self._admission.authorize(ticket, first.open, _CONSUME, own_session)
+            if context.authorizer is not None:
+                send = partial(self._send_paced, send, context)
+            await ticket.guard(partial(self._consume.consume, first.open, requests, send, context))
+
+    async def _send_paced(
+        self, send: Send[wire.ConsumeResponse], context: RequestContext, event: wire.ConsumeResponse
+    ) -> None:
+        for step_s in self._pauses(context, event):
+            await send(wire.ConsumeResponse(heartbeat=self._heartbeat()))
+            await asyncio.sleep(step_s)
+        await send(event)
+
+    def _pauses(
+        self, context: RequestContext, event: wire.ReadResponse | wire.ConsumeResponse
+    ) -> Iterable[float]:
+        """Returns the pauses that the caller's quota requires before this event."""
+        if self._quotas.limits(context.principal, Traffic.CONSUME) and event.HasField("delivery"):
+            return self._quotas.pauses(context.principal, Traffic.CONSUME, event.ByteSize())
+        return ()
+
+    def _heartbeat(self) -> wire.Heartbeat:
+        """Returns what a paused stream sends, so that its client does not take it for dead."""
+        return wire.Heartbeat(sent_at_ms=self._wall_ms())
+
+
+def _receipt_rule(request: pb.AckRequest, context: RequestContext) -> Iterator[Permission]:
+    """Works like `_CONSUME`, but its denial does not reveal whose receipts these are."""
+    for permission in _CONSUME(request, context):
+        if not context.has(permission):
+            name = context.principal.name
+            raise denied(f"{name} lacks the right 'consume' on the subscription of these receipts")
+        yield permission

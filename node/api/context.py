@@ -6,22 +6,35 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from node.auth.permissions import ANONYMOUS, Principal
+from node.auth.authorizer import Authorizer
+from node.auth.credentials import Credentials, Origin
+from node.auth.permissions import ANONYMOUS, Action, Permission, Principal
 
 DEFAULT_NAMESPACE = "default"
 
 
+def _no_credentials() -> None:
+    return None
+
+
 @dataclass(slots=True)
 class RequestContext:
-    """Accompanies every API call. Services see it as a `node.rpc.call.Call`."""
+    """Accompanies every API call. Services see it as a `node.rpc.call.Call`.
+
+    The first call that is given a context authenticates it and sets `principal`. An adapter whose
+    clients log in once per connection passes that principal to later calls.
+    """
 
     principal: Principal = ANONYMOUS
     # Topic and producer names without a namespace are resolved in this one.
     namespace: str = DEFAULT_NAMESPACE
     # The event loop's time at which the caller stops waiting. Without it, HOLD_S applies.
     deadline: float | None = None
-    # This is a function because few requests need the address, and looking it up has a cost.
-    client_host: Callable[[], str] = str
+    # These are functions because they have a cost that a node without authentication avoids.
+    origin: Callable[[], Origin] = Origin
+    credentials: Callable[[], Credentials | None] = _no_credentials
+    # Admission sets this if the principal's rights are restricted.
+    authorizer: Authorizer | None = None
 
     def time_remaining(self) -> float | None:
         """Returns the seconds until the deadline, or None if there is none."""
@@ -29,6 +42,17 @@ class RequestContext:
             return None
         return max(0.0, self.deadline - asyncio.get_running_loop().time())
 
+    def client_host(self) -> str:
+        return self.origin().host
+
     def qualify(self, name: str) -> str:
         """Returns a name with its namespace. An empty name stays empty."""
         return f"{self.namespace}/{name}" if name and "/" not in name else name
+
+    def has(self, permission: Permission) -> bool:
+        return self.authorizer is None or self.authorizer.allows(self.principal, permission)
+
+    def may_list(self, topic: str | None, subscription: str | None = None) -> bool:
+        return self.authorizer is None or self.has(
+            Permission(Action.DESCRIBE, topic, subscription, via_subscription=subscription is None)
+        )

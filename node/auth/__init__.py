@@ -1,1 +1,1 @@
-"""Defines principals and the permissions that `node.api` checks on every request."""
+"""Authenticates callers, and holds their rights and quotas. `node.api` enforces them."""

@@ -7,6 +7,14 @@ from enum import StrEnum
 from pathlib import Path
 
 from node.config import NodeConfig
+from node.startup import EXIT_CONFIG, StartupError
+
+
+class AuditFileUnusable(StartupError):
+    """The audit file cannot be opened for writing."""
+
+    exit_code = EXIT_CONFIG
+    reason = "CONFIG"
 
 
 class AuthMode(StrEnum):
@@ -39,6 +47,13 @@ class SecurityOptions:
 
     @classmethod
     def of(cls, config: NodeConfig) -> SecurityOptions:
+        """Raises AuditFileUnusable if the audit file cannot be written."""
+        if config.audit_file is not None:
+            try:
+                config.audit_file.open("a").close()
+            except OSError as error:
+                text = f"audit_file: cannot write to {config.audit_file}: {error.strerror}"
+                raise AuditFileUnusable(text) from error
         oidc = OidcOptions(
             issuer=config.oidc_issuer,
             audience=config.oidc_audience,

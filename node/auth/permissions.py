@@ -2,41 +2,65 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
+
+from node.metadata.security_model import Action
+
+__all__ = ["ANONYMOUS", "ROOT_NAME", "Action", "AuthMethod", "Permission", "Principal"]
+
+ROOT_NAME = "root"
+
+
+class AuthMethod(StrEnum):
+    """States how a principal proved its identity."""
+
+    NONE = "none"
+    PASSWORD = "password"
+    TOKEN = "token"
+    CERTIFICATE = "certificate"
+    OIDC = "oidc"
+    ROOT_TOKEN = "root token"
 
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """Identifies a caller, as established by a protocol adapter."""
+    """Identifies a caller, together with what must stay valid for its calls to continue."""
 
     name: str
+    method: AuthMethod = AuthMethod.NONE
+    groups: tuple[str, ...] = ()
+    expires_at_ms: int = 0  # 0 means never
+    # The user's row, which distinguishes it from a later user of the same name.
+    user_number: int = 0
+    # Depending on the method, this is a verifier, a token id, or the id or digest of a key.
+    proof: str = field(default="", repr=False)
+
+    @property
+    def is_unrestricted(self) -> bool:
+        """Returns whether ACLs and quotas are bypassed. Anonymous callers are rejected earlier
+        if the node requires authentication."""
+        return self.method is AuthMethod.NONE or self.method is AuthMethod.ROOT_TOKEN
 
 
 ANONYMOUS = Principal("anonymous")
-
-
-class Action(StrEnum):
-    """Classifies requests for authorization."""
-
-    PRODUCE = "produce"
-    CONSUME = "consume"
-    DESCRIBE = "describe"
-    ADMIN = "admin"
 
 
 @dataclass(frozen=True, slots=True)
 class Permission:
     """Allows an action on a subscription, on a topic or, if `topic` is None, on the cluster.
 
-    Topic names include their namespace.
+    Topic names include their namespace. With `via_subscription`, a right on any one subscription
+    of the topic suffices.
     """
 
     action: Action
     topic: str | None = None
     subscription: str | None = None
+    via_subscription: bool = False
 
-
-# An authorizer raises RequestRefused if the principal lacks the permission.
-Authorizer = Callable[[Principal, Permission], None]
+    def __str__(self) -> str:
+        resource = "the cluster" if self.topic is None else f"topic {self.topic[:401]}"
+        if self.subscription is not None:
+            resource = f"subscription {self.subscription[:200]} of {resource}"
+        return f"'{self.action.name.lower()}' on {resource}"

@@ -119,6 +119,12 @@ class NodeCounters:
     throttled_requests: int = _counter(
         "Requests that this node refused because one of its limits was reached."
     )
+    quota_throttled_requests: int = _counter(
+        "Requests and deliveries that this node refused or delayed because of a principal's quota."
+    )
+    anonymous_requests: int = _counter(
+        "Calls without credentials that this node served because its auth_mode is permissive."
+    )
     damaged_frames: int = _counter(
         "Messages from other nodes that arrived damaged. Each of them ended its connection."
     )

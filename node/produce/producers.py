@@ -8,6 +8,7 @@ from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.tasks import TaskGroup
 from node.metadata import commands as t
+from node.metadata.catalog_access import public_reason
 from node.metadata.model import Topic, is_topic_name
 from node.metadata.partition_router import PartitionRouter, propose
 from node.metadata.producer_ids import ProducerIds
@@ -39,10 +40,15 @@ class ProducerService:
         )
 
     async def open_producer(
-        self, request: pb.OpenProducerRequest, call: Call
+        self,
+        request: pb.OpenProducerRequest,
+        call: Call,
+        *,
+        owner: str = "",
+        takes_over: bool = False,
     ) -> pb.OpenProducerResponse:
         """Raises RequestRefused. A nameless identity is new, so there is nothing older to fence,
-        and no partition is asked."""
+        and no partition is asked. `owner` and `takes_over` are those of OpenNamedProducer."""
         deadline = Deadline.of(call)
         if not 1 <= len(request.topics) <= TOPICS_MAX:
             raise bad_request(
@@ -52,7 +58,7 @@ class ProducerService:
         topics = list({topic.number: topic for topic in topics}.values())
         named = request.HasField("name")
         if named:
-            producer_id, epoch = await self._named(request.name, deadline)
+            producer_id, epoch = await self._named(request.name, owner, takes_over, deadline)
         else:
             timeout_ms = max(1, int(deadline.left_s() * 1000))
             producer_id, epoch = await self._producer_ids.next(timeout_ms=timeout_ms), 1
@@ -67,17 +73,18 @@ class ProducerService:
         self._counters.producers_opened += 1
         return response
 
-    async def _named(self, name: str, deadline: Deadline) -> tuple[int, int]:
+    async def _named(
+        self, name: str, owner: str, takes_over: bool, deadline: Deadline
+    ) -> tuple[int, int]:
         full = name if "/" in name else f"default/{name}"
         if not is_topic_name(full):
             raise RequestRefused("BAD_NAME", f"{name!r} is no producer name: [namespace/]name")
         reply = await self._controller.propose(
-            t.OpenNamedProducer(name=full), timeout_ms=max(1, int(deadline.left_s() * 1000))
+            t.OpenNamedProducer(name=full, owner=owner, takes_over=takes_over),
+            timeout_ms=max(1, int(deadline.left_s() * 1000)),
         )
         if isinstance(reply, c.CatalogRefused):
-            raise RequestRefused(
-                "QUOTA" if reply.reason == c.CatalogReason.QUOTA else "BAD_NAME", reply.message
-            )
+            raise RequestRefused(public_reason(reply.reason), reply.message)
         assert isinstance(reply, t.NamedProducerOpened), f"{reply!r}"
         return reply.producer_id, reply.epoch
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -31,7 +31,7 @@ from node.rpc.produce_request import ReceivedProduce
 from node.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
 
-Admit = Callable[[wire.ProduceRequest], None]
+Admit = Callable[[ReceivedProduce], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +142,7 @@ class ProduceService:
                         received = received._replace(leader_term=0)  # that is for nodes to say
                     await self._take(received, session, admit)
                     await asyncio.sleep(0)  # it leaves before more is asked for
-            except RequestRefused as refused:  # a request that cannot be decoded, so nor answered
+            except RequestRefused as refused:  # undecodable, over quota, or revoked
                 session.refusal = refused
 
         self._sessions[session] = None
@@ -190,7 +190,7 @@ class ProduceService:
         answer = partial(session.answer, pending)
         try:
             if admit is not None:
-                admit(request)
+                await admit(received)
             topic = await self._topic(received, Deadline(HOLD_S))
             if request.HasField("partition"):
                 session.order(pending, self._router.group_id(topic, request.partition))

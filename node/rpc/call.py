@@ -47,8 +47,11 @@ class Call(Protocol):
     def time_remaining(self) -> float | None:
         """Seconds until the caller's deadline; None = it has none."""
 
-    @property
-    def client_host(self) -> Callable[[], str]: ...
+    def client_host(self) -> str:
+        """Returns the caller's address, or an empty string if it is unknown."""
+
+    def may_list(self, topic: str | None, subscription: str | None = None) -> bool:
+        """Returns whether a listing may show this resource. None stands for the cluster."""
 
 
 class Deadline:

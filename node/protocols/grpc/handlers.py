@@ -9,9 +9,11 @@ from typing import Any
 
 import grpc.aio
 
+from node.api.admin import AdminApi
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
-from node.auth.credentials import Origin
+from node.api.security import SecurityApi
+from node.auth.credentials import Credentials, Origin, parse_authorization
 from node.protocols.grpc.ending import end_call
 from node.rpc import methods as opaque
 from node.rpc.call import Handler
@@ -19,6 +21,8 @@ from quorumq import methods
 from quorumq.channel import Kind, Method
 
 _GrpcContext = grpc.aio.ServicerContext[Any, Any]
+_Table = list[tuple[Method[Any, Any], Callable[..., Any]]]
+OriginOf = Callable[[str], Origin]
 
 
 def direct_origin(peer: str) -> Origin:
@@ -26,10 +30,14 @@ def direct_origin(peer: str) -> Origin:
     return Origin(host=peer.partition(":")[2].rpartition(":")[0], connection_id=peer)
 
 
-def grpc_handlers(api: BrokerApi, origin_of: Callable[[str], Origin]) -> dict[str, Handler]:
+def grpc_handlers(api: BrokerApi, origin_of: OriginOf) -> dict[str, Handler]:
     """Returns the handlers of the public services, by method path."""
-    admin = api.admin
-    table: list[tuple[Method[Any, Any], Callable[..., Any]]] = [
+    table = *_messaging(api), *_admin(api.admin), *_security(api.security)
+    return {method.path: _handler(method, function, origin_of) for method, function in table}
+
+
+def _messaging(api: BrokerApi) -> _Table:
+    return [
         (opaque.PRODUCE, api.publish),
         (opaque.PRODUCE_STREAM, api.publish_stream),
         (methods.OPEN_PRODUCER, api.open_producer),
@@ -39,6 +47,11 @@ def grpc_handlers(api: BrokerApi, origin_of: Callable[[str], Origin]) -> dict[st
         (opaque.CONSUME, api.consume),
         (opaque.PULL, api.receive),
         (methods.ACK, api.settle),
+    ]
+
+
+def _admin(admin: AdminApi) -> _Table:
+    return [
         (methods.CREATE_TOPIC, admin.create_topic),
         (methods.ALTER_TOPIC, admin.alter_topic),
         (methods.DELETE_TOPIC, admin.delete_topic),
@@ -74,21 +87,47 @@ def grpc_handlers(api: BrokerApi, origin_of: Callable[[str], Origin]) -> dict[st
         (methods.CANCEL_OPERATION, admin.cancel_operation),
         (methods.LIST_OPERATIONS, admin.list_operations),
     ]
-    return {method.path: _handler(method, function) for method, function in table}
 
 
-def _handler(method: Method[Any, Any], function: Callable[..., Any]) -> Handler:
+def _security(security: SecurityApi) -> _Table:
+    return [
+        (methods.WHO_AM_I, security.who_am_i),
+        (methods.CREATE_USER, security.create_user),
+        (methods.ALTER_USER, security.alter_user),
+        (methods.DELETE_USER, security.delete_user),
+        (methods.LIST_USERS, security.list_users),
+        (methods.CREATE_TOKEN, security.create_token),
+        (methods.REVOKE_TOKEN, security.revoke_token),
+        (methods.LIST_TOKENS, security.list_tokens),
+        (methods.GRANT_ACCESS, security.grant_access),
+        (methods.REVOKE_ACCESS, security.revoke_access),
+        (methods.LIST_ACLS, security.list_acls),
+        (methods.SET_QUOTA, security.set_quota),
+        (methods.LIST_QUOTAS, security.list_quotas),
+    ]
+
+
+def _handler(
+    method: Method[Any, Any], function: Callable[..., Any], origin_of: OriginOf
+) -> Handler:
     if method.kind is Kind.BIDI_STREAM:
         return Handler(
-            method, lambda requests, call: function(requests, call.write, _context(call))
+            method, lambda requests, call: function(requests, call.write, _context(call, origin_of))
         )
-    return Handler(method, lambda request, call: function(request, _context(call)))
+    return Handler(method, lambda request, call: function(request, _context(call, origin_of)))
 
 
-def _context(call: _GrpcContext) -> RequestContext:
+def _context(call: _GrpcContext, origin_of: OriginOf) -> RequestContext:
     remaining_s = call.time_remaining()
     return RequestContext(
         deadline=None if remaining_s is None else asyncio.get_running_loop().time() + remaining_s,
-        # gRPC names a peer "ipv4:host:port" or "ipv6:[host]:port".
-        client_host=lambda: call.peer().partition(":")[2].rpartition(":")[0],
+        origin=lambda: origin_of(call.peer()),
+        credentials=lambda: _credentials(call),
     )
+
+
+def _credentials(call: _GrpcContext) -> Credentials | None:
+    for name, value in call.invocation_metadata() or ():
+        if name == "authorization":
+            return parse_authorization(str(value))
+    return None

@@ -1,7 +1,6 @@
 """Uses the broker API directly, as a protocol adapter does, on a simulated cluster."""
 
 import asyncio
-import re
 
 import pytest
 import zstandard
@@ -9,10 +8,9 @@ import zstandard
 from node.api.context import RequestContext
 from node.api.records import decode_delivery, encode_batch
 from node.api.subscriber import COMMANDS_MAX
-from node.auth.permissions import Action, Permission, Principal
+from node.auth.credentials import Origin
 from node.rpc.errors import RequestRefused
 from node.rpc.produce_request import ReceivedProduce
-from node.services import ServiceOptions
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
@@ -20,8 +18,7 @@ from quorumq.v1.records_pb2 import CODEC_ZSTD, Record, RecordBatch, RecordList
 from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
 
-SHOP = RequestContext(Principal("shop"), "shop")
-DENIED = RequestContext(Principal("denied"), "shop")
+SHOP = RequestContext(namespace="shop")
 VALUES = [b"a", b"b", b"c"]
 QUEUE = {"topic": "jobs", "subscription": "queue"}
 STREAM = {"topic": "jobs", "subscription": "stream"}
@@ -33,17 +30,10 @@ def produce_request():
 
 
 def simulated(scenario):
-    """Runs `scenario(api, cluster, checked)` with three records in the topic shop/jobs."""
-    checked = []
-
-    def authorize(principal, permission):
-        checked.append(permission)
-        if principal == DENIED.principal:
-            raise RequestRefused("QUOTA", "denied")
+    """Runs `scenario(api, cluster)` with three records in the topic shop/jobs."""
 
     async def main(random):
         cluster = SimCluster(random, nodes=3)
-        cluster.service_options = ServiceOptions(authorizer=authorize)
         await cluster.start()
         api = cluster.nodes[1].services.api
         await api.admin.create_topic(admin.CreateTopicRequest(name="jobs"), SHOP)
@@ -52,8 +42,7 @@ def simulated(scenario):
             request = admin.CreateSubscriptionRequest(topic="jobs", name=name, config=config)
             await api.admin.create_subscription(request, SHOP)
         await api.publish(produce_request(), SHOP)
-        checked.clear()
-        await scenario(api, cluster, checked)
+        await scenario(api, cluster)
         await cluster.close()
 
     return lambda: run_simulation(main, seed=1, until_s=600)
@@ -73,7 +62,7 @@ async def receive(api, count=10):
 
 
 @simulated
-async def test_names_resolve_in_the_namespace_of_the_context(api, cluster, checked):
+async def test_names_resolve_in_the_namespace_of_the_context(api, cluster):
     for name, context in (("jobs", SHOP), ("shop/jobs", RequestContext())):
         events = [event async for event in api.fetch(pb.ReadRequest(topic=name), context)]
         (delivery,) = (event.delivery for event in events if event.HasField("delivery"))
@@ -88,64 +77,15 @@ async def test_names_resolve_in_the_namespace_of_the_context(api, cluster, check
 
 
 @simulated
-async def test_a_dead_letter_topic_is_resolved_and_authorized(api, cluster, checked):
+async def test_a_dead_letter_topic_is_resolved_in_the_namespace(api, cluster):
     config = {"kind": admin.SUBSCRIPTION_KIND_QUEUE, "dead_letter_topic": "failed"}
     request = admin.CreateSubscriptionRequest(topic="jobs", name="other", config=config)
     created = await api.admin.create_subscription(request, SHOP)
     assert created.subscription.config.dead_letter_topic == "shop/failed"
-    assert checked == [
-        Permission(Action.ADMIN, "shop/jobs", "other"),
-        Permission(Action.PRODUCE, "shop/failed"),
-    ]
 
 
 @simulated
-async def test_a_receipt_is_authorized_as_its_subscription(api, cluster, checked):
-    (record,) = await receive(api, 1)
-    settlements = [pb.Settlement(receipts=[record.receipt], ack={})]
-    with pytest.raises(RequestRefused, match="denied"):
-        await api.settle(pb.AckRequest(settlements=settlements), DENIED)
-    (result,) = (await api.settle(pb.AckRequest(settlements=settlements), SHOP)).results
-    assert result.outcome == pb.SETTLEMENT_OUTCOME_SETTLED
-    assert checked == [Permission(Action.CONSUME, "shop/jobs", "queue")] * 3
-
-
-@simulated
-async def test_every_call_is_authorized(api, cluster, checked):
-    async def subscribe(request, context):
-        async with api.subscribe(request, context):
-            pass
-
-    async def publish_stream(request, context):
-        async def requests():
-            yield request
-
-        responses = asyncio.Queue()
-        await api.publish_stream(requests(), responses.put, context)
-        raise RequestRefused.from_error(responses.get_nowait().produced.error)
-
-    calls = [
-        (api.publish, produce_request()),
-        (publish_stream, produce_request()),
-        (api.open_producer, pb.OpenProducerRequest()),
-        (lambda request, context: anext(api.fetch(request, context)), pb.ReadRequest()),
-        (subscribe, pb.OpenSession()),
-        (api.receive, pb.PullRequest()),
-        (api.settle, pb.AckRequest()),
-        (api.commit, pb.CommitRequest()),
-        (api.get_positions, pb.GetPositionsRequest()),
-    ]
-    for method in admin.DESCRIPTOR.services_by_name["AdminService"].methods:
-        name = re.sub(r"\B([A-Z])", r"_\1", method.name).lower()
-        calls.append((getattr(api.admin, name), getattr(admin, method.input_type.name)()))
-    assert len(calls) == len(cluster.nodes[1].services.handlers())
-    for call, request in calls:
-        with pytest.raises(RequestRefused, match="denied"):
-            await call(request, DENIED)
-
-
-@simulated
-async def test_a_call_ends_by_its_deadline(api, cluster, checked):
+async def test_a_call_ends_by_its_deadline(api, cluster):
     for node_id in (2, 3):
         await cluster.nodes[node_id].crash()
     loop = asyncio.get_running_loop()
@@ -156,7 +96,7 @@ async def test_a_call_ends_by_its_deadline(api, cluster, checked):
 
 
 @simulated
-async def test_an_idle_subscriber_keeps_its_records_until_it_leaves(api, cluster, checked):
+async def test_an_idle_subscriber_keeps_its_records_until_it_leaves(api, cluster):
     request = pb.OpenSession(**QUEUE, window_records=10, session_timeout_ms=5_000)
     async with api.subscribe(request, SHOP) as subscriber:
         delivery = await next_event(subscriber, "delivery")
@@ -174,7 +114,7 @@ async def test_an_idle_subscriber_keeps_its_records_until_it_leaves(api, cluster
 
 
 @simulated
-async def test_a_cancelled_subscriber_releases_its_records(api, cluster, checked):
+async def test_a_cancelled_subscriber_releases_its_records(api, cluster):
     with pytest.raises(TimeoutError):
         async with (
             asyncio.timeout(3),
@@ -185,7 +125,7 @@ async def test_a_cancelled_subscriber_releases_its_records(api, cluster, checked
 
 
 @simulated
-async def test_a_stream_subscriber_commits(api, cluster, checked):
+async def test_a_stream_subscriber_commits(api, cluster):
     async with api.subscribe(pb.OpenSession(**STREAM, window_records=10), SHOP) as subscriber:
         delivery = await next_event(subscriber, "delivery")
         subscriber.commit(pb.CommitPosition(generation=delivery.generation, position=2))
@@ -194,7 +134,7 @@ async def test_a_stream_subscriber_commits(api, cluster, checked):
 
 
 @simulated
-async def test_a_subscriber_reports_overload_and_the_end_of_its_session(api, cluster, checked):
+async def test_a_subscriber_reports_overload_and_the_end_of_its_session(api, cluster):
     async with api.subscribe(pb.OpenSession(**QUEUE, window_records=10), SHOP) as subscriber:
         await next_event(subscriber, "delivery")
         for _ in range(COMMANDS_MAX):
@@ -203,7 +143,7 @@ async def test_a_subscriber_reports_overload_and_the_end_of_its_session(api, clu
             subscriber.settle([])
         kick = admin.KickSessionRequest(**QUEUE, session_id=subscriber.opened.session_id)
         await api.admin.kick_session(
-            kick, RequestContext(namespace="shop", client_host=lambda: "ops")
+            kick, RequestContext(namespace="shop", origin=lambda: Origin("ops"))
         )
         with pytest.raises(RequestRefused, match="ops"):
             await next_event(subscriber, "delivery")

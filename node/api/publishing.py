@@ -1,0 +1,97 @@
+"""Admits produced batches: rights, producer ownership, reply topics and quotas."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import partial
+
+from node.api.admission import AS_REFUSALS, Admission
+from node.api.context import RequestContext
+from node.api.producers import ProducerOwnership
+from node.api.reply_topics import reply_topic_rule
+from node.api.rules import AccessRule
+from node.api.ticket import Ticket
+from node.auth.namespace_usage import NamespaceUsage
+from node.auth.permissions import Action
+from node.auth.quotas import Traffic
+from node.produce.service import ProduceService
+from node.rpc.call import HOLD_S, Send
+from node.rpc.produce_request import ReceivedProduce
+from node.v1 import wire_pb2 as wire
+
+_PRODUCE = AccessRule(Action.PRODUCE)
+
+
+class PublishApi:
+    """Implements `BrokerApi.publish` and `BrokerApi.publish_stream`."""
+
+    def __init__(
+        self,
+        service: ProduceService,
+        admission: Admission,
+        ownership: ProducerOwnership,
+        usage: NamespaceUsage,
+    ) -> None:
+        self._service = service
+        self._admission = admission
+        self._quotas = admission.quotas
+        self._usage = usage
+        self._rules = _PRODUCE, ownership.identity_rule
+        self._reply_rule = partial(reply_topic_rule, admission.catalog)
+
+    async def publish(
+        self, received: ReceivedProduce, context: RequestContext
+    ) -> wire.ProduceResponse:
+        """Stores one batch, and returns when it is durable on a majority of the replicas."""
+        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+            self._quotas.check(context.principal, Traffic.PRODUCE)
+            self._quotas.charge(context.principal, Traffic.PRODUCE, _size(received))
+            await self._admit(ticket, received)
+            return await self._service.produce(received, context)
+
+    async def publish_stream(
+        self,
+        requests: AsyncIterator[ReceivedProduce],
+        send: Send[wire.ProduceStreamResponse],
+        context: RequestContext,
+    ) -> None:
+        """Stores pipelined batches in order. A batch that fails has the error in its response.
+
+        If the stream is revoked or throttled, the batches that it has accepted are still answered.
+        """
+        with AS_REFUSALS, await self._admission.admit("ProduceStream", context) as ticket:
+            if self._admission.is_enabled:
+                requests = self._paced(requests, ticket)
+            await self._service.produce_stream(requests, send, admit=partial(self._admit, ticket))
+
+    async def _admit(self, ticket: Ticket, received: ReceivedProduce) -> None:
+        await self._admission.authorize(ticket, received.request, *self._rules)
+        if ticket.context.authorizer is not None:
+            with AS_REFUSALS:
+                await self._admission.authorize(ticket, received, self._reply_rule)
+        self._usage.check(ticket.context.qualify(received.request.topic))
+
+    async def _paced(
+        self, requests: AsyncIterator[ReceivedProduce], ticket: Ticket
+    ) -> AsyncIterator[ReceivedProduce]:
+        """Pauses a stream that exceeds its quota. Rejecting a batch instead would make all batches
+        behind it fail their sequence check.
+
+        After HOLD_S of pauses the stream ends with THROTTLED, before its client takes the node
+        for hung.
+        """
+        principal, paused_s = ticket.context.principal, 0.0
+        read = partial(anext, aiter(requests), None)
+        while (received := await ticket.guard(read)) is not None:
+            self._quotas.check(principal, Traffic.PRODUCE, wait_s_max=max(0.0, HOLD_S - paused_s))
+            paused_before_s = paused_s
+            for step_s in self._quotas.pauses(principal, Traffic.PRODUCE, _size(received)):
+                await ticket.sleep(step_s)
+                paused_s += step_s
+            if paused_s == paused_before_s:
+                paused_s = 0.0
+            yield received
+
+
+def _size(received: ReceivedProduce) -> int:
+    return len(received.batch or b"")

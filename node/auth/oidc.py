@@ -1,0 +1,149 @@
+"""Verifies OpenID Connect JWTs against the issuer's JSON Web Key Set."""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import json
+import logging
+import math
+import urllib.request
+from typing import Any, NoReturn
+
+import jwt
+
+from node.auth.options import OidcOptions
+from node.auth.permissions import AuthMethod, Principal
+from node.rpc.errors import RequestRefused
+
+logger = logging.getLogger(__name__)
+
+KEYS_REFRESH_S = 300.0
+FETCH_INTERVAL_S_MIN = 5.0  # Tokens with unknown key ids must not flood the issuer.
+CLOCK_LEEWAY_S = 30
+GROUPS_MAX = 200
+_FETCH_TIMEOUT_S = 3.0
+_KEY_SET_BYTES_MAX = 1 << 20
+# Symmetric algorithms are excluded, because anyone who can read the key set could sign with them.
+_ALGORITHMS = (
+    *("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
+    *("ES256", "ES384", "ES512", "EdDSA"),
+)
+
+
+class OidcVerifier:
+    """Turns a JWT into a principal. It keeps the last keys while the issuer is unreachable."""
+
+    def __init__(self, options: OidcOptions) -> None:
+        self._options = options
+        self._keys: dict[str, dict[str, Any]] = {}  # by key id
+        self._fetching = asyncio.Lock()
+        self._fetched_at = -math.inf
+
+    def has_key(self, key_id: str) -> bool:
+        return key_id in self._keys
+
+    async def refresh_keys(self) -> NoReturn:
+        """Fetches the keys periodically, so that a withdrawn key stops being accepted."""
+        while True:
+            await self._fetch()
+            await asyncio.sleep(KEYS_REFRESH_S)
+
+    async def verify(self, token: str) -> Principal:
+        """Raises RequestRefused: UNAUTHENTICATED, or THROTTLED while keys cannot be fetched."""
+        try:
+            header = jwt.get_unverified_header(token)
+            if header.get("alg") not in _ALGORITHMS:
+                raise jwt.InvalidAlgorithmError("its signature algorithm is not accepted")
+            key_id = await self._key_id(header.get("kid", ""))
+            claims = await asyncio.to_thread(self._decode, token, self._keys[key_id], header["alg"])
+            return self._principal(claims, key_id)
+        # PyJWT lets other exceptions through for claims and keys of an unexpected type.
+        except (jwt.PyJWTError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise RequestRefused("UNAUTHENTICATED", f"the JWT is invalid: {error}") from None
+
+    async def _key_id(self, named: str) -> str:
+        if self._find(named) is None and not await self._fetch() and self._find(named) is None:
+            raise RequestRefused(
+                "THROTTLED",
+                "the JWT's signing key is unknown, and the issuer's keys could not be fetched now",
+                retry_after_ms=1_000,
+            )
+        key_id = self._find(named)
+        if key_id is None:
+            raise jwt.InvalidKeyError("its signing key is not among the issuer's keys")
+        return key_id
+
+    def _find(self, named: str) -> str | None:
+        if not named and len(self._keys) == 1:
+            return next(iter(self._keys))
+        return named if named in self._keys else None
+
+    async def _fetch(self) -> bool:
+        """Returns whether the keys are current, which is unknown if they were fetched just now."""
+        loop = asyncio.get_running_loop()
+        async with self._fetching:
+            if loop.time() - self._fetched_at < FETCH_INTERVAL_S_MIN:
+                return False
+            self._fetched_at = loop.time()
+            try:
+                self._keys = await asyncio.to_thread(_download_keys, self._options.jwks_url)
+            except (OSError, ValueError, http.client.HTTPException, RecursionError) as error:
+                logger.warning("cannot fetch the keys from oidc_jwks_url: %s", error)
+                return False
+            return True
+
+    def _decode(self, token: str, key: dict[str, Any], algorithm: str) -> dict[str, Any]:
+        if key.get("alg", algorithm) != algorithm:
+            raise jwt.InvalidAlgorithmError("its signature algorithm is not that of its key")
+        return jwt.decode(
+            token,
+            jwt.PyJWK(key, algorithm).key,
+            algorithms=[algorithm],
+            audience=self._options.audience,
+            issuer=self._options.issuer,
+            leeway=CLOCK_LEEWAY_S,
+            options={"require": ["exp", "iss", "aud"]},
+        )
+
+    def _principal(self, claims: dict[str, Any], key_id: str) -> Principal:
+        options = self._options
+        subject, groups = claims.get(options.subject_claim), claims.get(options.groups_claim, [])
+        if not isinstance(subject, str) or not 1 <= len(subject) <= 255:
+            raise ValueError(f"its claim {options.subject_claim} is not 1 to 255 characters")
+        subject.encode()  # JSON can carry lone surrogates, which no later step could encode.
+        groups = [groups] if isinstance(groups, str) else groups
+        if not isinstance(groups, list) or len(groups) > GROUPS_MAX:
+            raise ValueError(f"its claim {options.groups_claim} is no list of {GROUPS_MAX} at most")
+        names = (group for group in groups if isinstance(group, str) and group.isprintable())
+        return Principal(
+            f"oidc:{subject}",
+            AuthMethod.OIDC,
+            groups=tuple(dict.fromkeys(f"group:{name}" for name in names)),
+            expires_at_ms=min(max(1, int(claims["exp"]) * 1000), 2**53 - 1),
+            proof=key_id,
+        )
+
+
+class _HttpsRedirectsOnly(urllib.request.HTTPRedirectHandler):
+    def redirect_request(self, *arguments: Any, **keywords: Any) -> urllib.request.Request | None:
+        request = super().redirect_request(*arguments, **keywords)
+        return request if request is not None and request.type == "https" else None
+
+
+def _download_keys(url: str) -> dict[str, dict[str, Any]]:
+    handlers: list[urllib.request.BaseHandler] = [_HttpsRedirectsOnly()]
+    if not url.startswith("https://"):  # Plain HTTP is allowed only because it stays on loopback.
+        handlers.append(urllib.request.ProxyHandler({}))
+    with urllib.request.build_opener(*handlers).open(url, timeout=_FETCH_TIMEOUT_S) as response:
+        data = response.read(_KEY_SET_BYTES_MAX + 1)
+    if len(data) > _KEY_SET_BYTES_MAX:
+        raise ValueError(f"the key set has more than {_KEY_SET_BYTES_MAX} bytes")
+    match json.loads(data):
+        case {"keys": list(keys)}:
+            return {
+                str(key.get("kid", "")): key
+                for key in keys
+                if isinstance(key, dict) and key.get("use", "sig") == "sig"
+            }
+    raise ValueError("the document is not a JSON Web Key Set")

@@ -1,0 +1,41 @@
+"""Creates and checks SCRAM verifiers (RFC 5802) in the text form of RFC 5803.
+
+Both functions take milliseconds of CPU time, so they must run in a thread. Passwords are encoded
+as UTF-8 without SASLprep, as Kafka clients encode them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import secrets
+from base64 import b64decode, b64encode
+
+SHA_256, SHA_512 = "SCRAM-SHA-256", "SCRAM-SHA-512"
+# SCRAM clients repeat this work on every connection, and Kafka allows no more than this.
+ITERATIONS = 16_384
+_DIGESTS = {SHA_256: "sha256", SHA_512: "sha512"}
+
+
+def make_verifier(
+    password: str, mechanism: str, *, salt: bytes | None = None, iterations: int = ITERATIONS
+) -> str:
+    """Returns `mechanism$iterations:salt$StoredKey:ServerKey`, by default with a random salt."""
+    salt = secrets.token_bytes(16) if salt is None else salt
+    digest = _DIGESTS[mechanism]
+    salted = hashlib.pbkdf2_hmac(digest, password.encode(), salt, iterations)
+    stored_key = hashlib.new(digest, hmac.digest(salted, b"Client Key", digest)).digest()
+    server_key = hmac.digest(salted, b"Server Key", digest)
+    encoded = [b64encode(part).decode() for part in (salt, stored_key, server_key)]
+    return f"{mechanism}${iterations}:{encoded[0]}${encoded[1]}:{encoded[2]}"
+
+
+def matches(password: str, verifier: str) -> bool:
+    """Returns whether the password fits. An empty verifier fits none, but takes as long."""
+    if not verifier:
+        make_verifier(password, SHA_256)
+        return False
+    mechanism, parameters, _ = verifier.split("$")
+    iterations, salt = parameters.split(":")
+    expected = make_verifier(password, mechanism, salt=b64decode(salt), iterations=int(iterations))
+    return hmac.compare_digest(expected, verifier)
