@@ -50,6 +50,7 @@ def test_every_public_call_is_listed() -> None:
         quorumq.ConsumedRecord,
         MemoryBroker,
         quorumq.Admin,
+        quorumq.Security,
     ):
         for name in vars(kind):
             if not name.startswith("_") and name not in quorumq.ConsumedRecord._fields:

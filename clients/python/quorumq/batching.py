@@ -15,7 +15,14 @@ from typing import Any
 
 from quorumq import wire
 from quorumq.connection import Link
-from quorumq.errors import DeliveryTimeout, NotSent, OutcomeUnknown, QuorumqError, from_message
+from quorumq.errors import (
+    ACCESS_ERRORS,
+    DeliveryTimeout,
+    NotSent,
+    OutcomeUnknown,
+    QuorumqError,
+    from_message,
+)
 from quorumq.records import RecordMetadata, decompressed, zstd_compressed
 from quorumq.v1 import messaging_pb2, records_pb2
 
@@ -400,7 +407,10 @@ class PartitionQueue:
         self.sent = 0
         for batch in batches:
             why = f"given up: {error}"
-            if batch.in_doubt or batch.state is BatchState.SENT:
+            in_doubt = batch.in_doubt or batch.state is BatchState.SENT
+            if isinstance(error, ACCESS_ERRORS):
+                batch.failed(type(error)(error.message, outcome_known=not in_doubt))
+            elif in_doubt:
                 batch.failed(OutcomeUnknown(why))
             else:
                 batch.failed(NotSent(why))

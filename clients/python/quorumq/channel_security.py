@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 from base64 import b64encode
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from grpc import StatusCode
@@ -43,7 +44,7 @@ class ChannelSecurity:
     def __init__(self, options: SecurityOptions | None = None) -> None:
         options = (options or SecurityOptions()).with_absolute_paths()
         options.check()
-        self.options = options
+        self.options = options = _with_pipes_read(options)
         self._renewals = 0  # since a node last accepted the credentials
         self._material: Reloading[TlsMaterial] | None = None
         self._header: Reloading[str] | None = None
@@ -69,7 +70,8 @@ class ChannelSecurity:
             return ""
         return (
             f"refusing to send credentials to {endpoint} without TLS. Set {label('ca_file')}, or"
-            f" set {label('tls')} to true for the system's CAs or to false to allow plaintext"
+            f" {label('tls')} to true for the system's CAs. To allow plaintext, set"
+            f" {label('tls')} to false"
         )
 
     def present(self, material: TlsMaterial | None) -> Presented:
@@ -123,6 +125,17 @@ class ChannelSecurity:
         if options.cert_file:
             return f"Check the certificate {options.cert_file} and the user that it names"
         return f"Set {label('token_file')}, {label('user')} or {label('cert_file')}"
+
+
+def _with_pipes_read(options: SecurityOptions) -> SecurityOptions:
+    """Reads a secret that comes through a pipe, as with `<(command)`, which works only once."""
+    if options.token_file and not os.path.isfile(options.token_file):
+        token = read_secret("token_file", options.token_file)
+        return replace(options, token=token, token_file=None)
+    if options.password_file and not os.path.isfile(options.password_file):
+        password = read_secret("password_file", options.password_file)
+        return replace(options, password=password, password_file=None)
+    return options
 
 
 def _header(options: SecurityOptions) -> str:

@@ -78,6 +78,15 @@ def backoff_s(failures: int, rng: Random) -> float:
     return ceiling * (0.5 + rng.random() / 2)
 
 
+def is_throttled(error: QuorumqError) -> bool:
+    """Returns whether the client should wait, and then try the same node again."""
+    return error.reason == "THROTTLED" and error.retry_after_ms is not None
+
+
+def _is_renewable(error: QuorumqError) -> bool:
+    return isinstance(error, Unauthenticated) and error.retriable
+
+
 class NodeConnection:
     """One endpoint: its channel, its produce link, and how it fared lately."""
 
@@ -161,12 +170,14 @@ class NodeConnection:
             await self._abandoned[0].close()
             self._abandoned = self._abandoned[1:]
 
-    def _link_ended(self, _cause: QuorumqError) -> None:
+    def _link_ended(self, cause: QuorumqError) -> None:
         if self._link is not None:
             self._ended_links = [link for link in self._ended_links if link.outstanding]
             self._ended_links.append(self._link)
             self._link = None
-        self.failed()
+        # A node that throttles has not failed, and leaving it would evade its quota.
+        if self.failures or not (is_throttled(cause) or _is_renewable(cause)):
+            self.failed()
 
 
 class TopicRoute:

@@ -19,6 +19,7 @@ from quorumq.connection import (
     Connection,
     NodeConnection,
     backoff_s,
+    is_throttled,
     report,
 )
 from quorumq.errors import (
@@ -99,10 +100,11 @@ class ConsumeLink:
         """Returns when the session was closed in order. Raises why it can not go on."""
         with suppress(QuorumqError):  # who opens the session is told what is wrong with the topic
             await self._connection.topic(self._opening.topic, timeout_s=METADATA_TIMEOUT_S)
+        throttling: NodeConnection | None = None  # Another node would have a quota of its own.
         while True:
             if self._connection.closed:
                 raise Closed("the client is closed")
-            node = self._connection.pick_for(self._opening.topic)
+            node = throttling or self._connection.pick_for(self._opening.topic)
             try:
                 await node.channel.ready(CONNECT_TIMEOUT_S)
                 await self._talk(node)
@@ -113,6 +115,7 @@ class ConsumeLink:
                 error = from_status(failure.code, failure.details, failure.trailers)
             except ConnectionLost as lost:
                 error = lost
+            throttling = node if is_throttled(error) else None
             await self._failed(node, error)
             if self._is_closing and isinstance(error, SessionLost):
                 return
@@ -311,6 +314,8 @@ class ConsumeLink:
             self._losses.session_lost(error, records=sum(held.left for held in self.settler.held))
             self._opening.ClearField("session_id")
             self._inbox.lose_all(self.settler)
+        elif await self._connection.others_accept(node, error):
+            return
         elif not (error.retriable or not error.outcome_known):
             raise error
         if isinstance(error, ConnectionLost | Unreachable) or error.reason == "NODE_DRAINING":

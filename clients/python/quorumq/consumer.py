@@ -27,7 +27,7 @@ from quorumq.broker_clock import BrokerClock
 from quorumq.connection import Connection, report
 from quorumq.consume_link import ConsumeLink
 from quorumq.consumed import HELD, ConsumedRecord, HeldRecords
-from quorumq.errors import Closed, InternalError, QuorumqError
+from quorumq.errors import ACCESS_ERRORS, Closed, InternalError, QuorumqError
 from quorumq.forking import inherited_error
 from quorumq.handling import ErrorHandler, RecordHandler, RecordHandling
 from quorumq.inbox import Inbox
@@ -198,6 +198,8 @@ class Consumer:
     async def flush(self) -> None:
         """Returns when everything that was settled is answered for. Raises why that can not be."""
         while not self._link.settler.is_idle:
+            if isinstance(self.failure, ACCESS_ERRORS):  # The settlements may have arrived before.
+                raise type(self.failure)(self.failure.message, outcome_known=False)
             self._raise_failure()
             self._link.settler.hurry()
             await self._inbox.changed.wait()

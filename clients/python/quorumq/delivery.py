@@ -27,14 +27,17 @@ from functools import partial
 from math import inf
 
 from quorumq.batching import Batch, BatchState, PartitionQueue
-from quorumq.connection import Connection, Link, TopicRoute, backoff_s
+from quorumq.connection import Connection, Link, NodeConnection, TopicRoute, backoff_s, is_throttled
 from quorumq.errors import (
+    ACCESS_ERRORS,
     NotFound,
     OutcomeUnknown,
+    PermissionDenied,
     ProducerExpired,
     ProducerFailed,
     QuorumqError,
     TopicReplaced,
+    Unauthenticated,
     Unreachable,
     from_message,
     unfinished,
@@ -85,6 +88,7 @@ class Delivery:
         self._pump_asked = False
         self._watch: asyncio.TimerHandle | None = None
         self._closed = False
+        self._is_checking_credentials = False
         self._loop = asyncio.get_running_loop()
         route.listeners.append(self._leader_changed)
 
@@ -122,7 +126,7 @@ class Delivery:
 
     def _pump(self) -> None:
         self._pump_asked = False
-        if self._closed:
+        if self._closed or self._is_checking_credentials:
             return
         listed = self._listed
         while listed and self._in_flight < self._in_flight_max and not self._closed:
@@ -246,6 +250,9 @@ class Delivery:
 
     def _lost(self, batch: Batch, error: QuorumqError) -> None:
         """The link broke before the answer."""
+        link = batch.queue.link
+        if link is not None and link.cause is not None and self._declined(batch, link, link.cause):
+            return
         batch.queue.trouble = str(error)
         batch.in_doubt |= not error.outcome_known
         if batch.in_doubt and not batch.queue.repeatable:
@@ -253,6 +260,35 @@ class Delivery:
         else:
             self._wait(batch)
         self._connection.refresh_soon(self._route)
+
+    def _declined(self, batch: Batch, link: Link, cause: QuorumqError) -> bool:
+        """Handles a stream that a node ended on purpose, after answering all that it had accepted.
+        Returns False if the stream ended otherwise."""
+        if isinstance(cause, Unauthenticated):
+            if not cause.retriable:
+                self._check_credentials(self._connection.node(link.endpoint), cause)
+            self._wait(batch)
+        elif isinstance(cause, PermissionDenied) and batch.refusals > 1:
+            self._refused(batch, cause)
+        elif isinstance(cause, PermissionDenied) or is_throttled(cause):
+            self._retry(batch, cause)  # Topics share a stream, so another may have lost its right.
+        else:
+            return False
+        return True
+
+    def _check_credentials(self, node: NodeConnection, rejection: Unauthenticated) -> None:
+        """Stops the producer unless another node accepts the credentials that `node` rejected."""
+
+        async def check() -> None:
+            if not await self._connection.others_accept(node, rejection) and not self._closed:
+                self._on_fatal(rejection)
+                self.abort(rejection)
+            self._is_checking_credentials = False
+            self._relist()
+
+        if not (self._is_checking_credentials or self._connection.closed):
+            self._is_checking_credentials = True
+            self._connection.tasks.start(check(), name=f"credentials for {self._route.name}")
 
     def _refused(self, batch: Batch, error: QuorumqError) -> None:
         queue = batch.queue
@@ -329,7 +365,7 @@ class Delivery:
             self._pause(queue, error.retry_after_ms / 1000)
         else:
             self._pause(queue, backoff_s(batch.refusals, self._connection.rng))
-        if not isinstance(error, Unreachable):
+        if not (isinstance(error, Unreachable) or is_throttled(error)):
             self._connection.refresh_soon(self._route)
 
     def _wait(self, batch: Batch) -> None:
@@ -339,7 +375,9 @@ class Delivery:
 
     def _fail(self, batch: Batch, error: QuorumqError) -> None:
         """This batch only: without identity the others do not depend on it."""
-        if batch.in_doubt and error.outcome_known:
+        if isinstance(error, ACCESS_ERRORS):
+            error = type(error)(error.message, outcome_known=not batch.in_doubt)
+        elif batch.in_doubt and error.outcome_known:
             error = OutcomeUnknown(f"refused now, but an earlier attempt may be stored: {error}")
         if batch.state is BatchState.SENT:
             self._in_flight -= not batch.queue.is_stuck

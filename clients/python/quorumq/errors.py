@@ -301,6 +301,9 @@ class InternalError(QuorumqError):
     code = grpc.StatusCode.INTERNAL
 
 
+# These keep their class even if an earlier attempt leaves the outcome unknown.
+ACCESS_ERRORS = (Unauthenticated, PermissionDenied)
+
 # What each reason of errors.proto is, and with it how a node answers: node/ looks it up here.
 BY_REASON: dict[str, type[QuorumqError]] = {
     "UNSPECIFIED": OutcomeUnknown,

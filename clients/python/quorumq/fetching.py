@@ -16,7 +16,14 @@ from typing import Generic, NamedTuple
 
 from quorumq import methods
 from quorumq.channel import CallFailed, R, ResponseStream, method
-from quorumq.connection import CONNECT_TIMEOUT_S, Connection, NodeConnection, TopicRoute, backoff_s
+from quorumq.connection import (
+    CONNECT_TIMEOUT_S,
+    Connection,
+    NodeConnection,
+    TopicRoute,
+    backoff_s,
+    is_throttled,
+)
 from quorumq.errors import (
     Closed,
     ConnectionLost,
@@ -184,6 +191,8 @@ class Fetcher:
     ) -> None:
         """Wait as long as there is reason to; or end the partitions if there is no hope."""
         loop = asyncio.get_running_loop()
+        if await self._connection.others_accept(node, error):
+            return
         if not (error.retriable or not error.outcome_known):
             for partition in left:
                 self._positions[partition].ended = True
@@ -198,7 +207,8 @@ class Fetcher:
         elif now - self._failing_since > self._timeout_s:
             self._failing_since = None  # tell once in a while, and go on trying
             self._put(error, 0)
-        self._connection.refresh_soon(self._route)
+        if not is_throttled(error):
+            self._connection.refresh_soon(self._route)
         wait_s = backoff_s(self._failures, self._connection.rng)
         if error.retry_after_ms is not None:
             wait_s = max(wait_s, error.retry_after_ms / 1000)

@@ -327,16 +327,19 @@ class _Responses(Generic[R]):
 
 class _Requests(_Responses[R], Generic[Q, R]):
     async def write(self, request: Q) -> None:
+        # If the node ends the call during `call.write`, grpc.aio replaces its status with INTERNAL
+        # and drops the unread responses. This is that method without the replacement.
         call = self._open_call()
         try:
-            await call.write(request)
-        except grpc.aio.AioRpcError as error:
-            raise _failure(error) from None
-        except (asyncio.InvalidStateError, grpc.aio.UsageError) as error:
-            # The call ended between our look and the write.
-            raise CallFailed(grpc.StatusCode.UNAVAILABLE, str(error)) from None
+            await call._metadata_sent.wait()
+            if call.done() or call._done_writing_flag:
+                raise CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended")
+            await call._cython_call.send_serialized_message(call._request_serializer(request))
+        except (grpc.aio.InternalError, grpc.aio.UsageError):
+            raise CallFailed(grpc.StatusCode.UNAVAILABLE, "the stream has ended") from None
         except asyncio.CancelledError:
-            if call.cancelled() and not _task_is_cancelled():
+            call.cancel()
+            if not _task_is_cancelled():
                 raise CallFailed(grpc.StatusCode.CANCELLED, "the stream was cancelled") from None
             raise
 

@@ -18,6 +18,7 @@ from quorumq.tasks import Tasks
 Done = Callable[[R | QuorumqError], None]
 
 OUTSTANDING_MAX = 1024
+_LAST_ANSWERS_S = 1.0
 
 
 class ProduceLink(Generic[Q, R]):
@@ -66,6 +67,11 @@ class ProduceLink(Generic[Q, R]):
         return self._ended is None
 
     @property
+    def cause(self) -> QuorumqError | None:
+        """Returns why the link ended, or None while it is alive."""
+        return self._ended
+
+    @property
     def connected(self) -> bool:
         """The node was reached, and the link has not ended."""
         return self._stream is not None and self._ended is None
@@ -109,12 +115,13 @@ class ProduceLink(Generic[Q, R]):
 
     async def _write(self) -> None:
         """Connect, then write what is there, in order."""
+        reading: asyncio.Task[None] | None = None
         try:
             await self._channel.ready(self._connect_timeout_s)
             if self._ended is not None:
                 return
             stream = self._stream = self._channel.bidi_stream(self._method)
-            self._tasks.start(self._read(stream), name=f"answers of {self.endpoint}")
+            reading = self._tasks.start(self._read(stream), name=f"answers of {self.endpoint}")
             loop = asyncio.get_running_loop()
             while self._ended is None:
                 if not self._unwritten:
@@ -123,6 +130,8 @@ class ProduceLink(Generic[Q, R]):
                     continue
                 await stream.write(self._next())
         except CallFailed as failure:
+            if reading is not None:  # The remaining answers and the node's status come first.
+                await asyncio.wait([reading], timeout=_LAST_ANSWERS_S)
             self._end(from_status(failure.code, failure.details, failure.trailers))
 
     def _next(self) -> Q:

@@ -26,7 +26,7 @@ from quorumq.batching import RECORDS_MAX, Batch, RecordFuture
 from quorumq.checking import check_record_types, checked_record
 from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
-from quorumq.errors import BufferFull, Closed, ProducerFailed, QuorumqError
+from quorumq.errors import ACCESS_ERRORS, BufferFull, Closed, ProducerFailed, QuorumqError
 from quorumq.opening import OpenedPartition, Renewal, open_identity, without_identity
 from quorumq.partitioner import partition_of
 from quorumq.records import (
@@ -471,7 +471,9 @@ class Producer:
             self._tell_room()
 
     def _failed(self, error: QuorumqError) -> None:
-        kind = type(error) if isinstance(error, ProducerFailed) else ProducerFailed
+        kind = (
+            type(error) if isinstance(error, (ProducerFailed, *ACCESS_ERRORS)) else ProducerFailed
+        )
         self._stop(kind(f"the producer of {self.topic} failed: {error}", reason=error.reason))
 
     def _stop(self, refusal: QuorumqError) -> None:

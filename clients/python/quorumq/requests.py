@@ -20,6 +20,7 @@ from quorumq.errors import (
     Corrupt,
     InvalidRequest,
     OutcomeUnknown,
+    PermissionDenied,
     QuorumqError,
     RecordTooLarge,
     RequestTimeout,
@@ -109,9 +110,15 @@ class Requests:
                 f"the record at {where} asks for no reply: it lacks the header {REPLY_TO} or"
                 f" {CORRELATION_ID}"
             )
-        return await self._send(
-            reply_topic, value, headers=(*header_pairs(headers), (CORRELATION_ID, correlation_id))
-        )
+        headers = (*header_pairs(headers), (CORRELATION_ID, correlation_id))
+        try:
+            return await self._send(reply_topic, value, headers=headers)
+        except PermissionDenied as error:
+            raise PermissionDenied(
+                f"replying to the request at {request.topic} {request.partition}:{request.offset}"
+                f" needs `produce` on its reply topic {reply_topic}: {error.message}",
+                outcome_known=error.outcome_known,
+            ) from None
 
     async def close(self) -> None:
         """Whoever waits for a reply is told."""
@@ -127,7 +134,13 @@ class Requests:
         if reader is None:
             reader = self._readers[topic] = self._new_reader(topic)
             self._tasks.start(self._take(topic, reader), name=f"replies in {topic}")
-        await reader.start()
+        try:
+            await reader.start()
+        except PermissionDenied as error:
+            raise PermissionDenied(
+                f"the request was not sent, because reading its reply needs `consume` on the reply"
+                f" topic {topic}: {error.message}"
+            ) from None
 
     async def _take(self, topic: str, reader: Reader) -> None:
         while True:

@@ -107,7 +107,8 @@ def test_a_reason_newer_than_the_library_keeps_its_number_and_policy() -> None:
         (grpc.StatusCode.DEADLINE_EXCEEDED, errors.RequestTimeout),
         (grpc.StatusCode.UNIMPLEMENTED, errors.FeatureNotEnabled),
         (grpc.StatusCode.UNKNOWN, QuorumqError),
-        (grpc.StatusCode.PERMISSION_DENIED, QuorumqError),
+        (grpc.StatusCode.PERMISSION_DENIED, errors.PermissionDenied),
+        (grpc.StatusCode.UNAUTHENTICATED, errors.Unauthenticated),
     ],
 )
 def test_a_status_that_no_node_gave(code: grpc.StatusCode, kind: type[QuorumqError]) -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
 from quorumq import client as clients
 from quorumq import methods
+from quorumq.channel import Method
 from quorumq.testing.catalog import Answer, MemoryCatalog
 from quorumq.testing.consuming import MemoryConsuming
 from quorumq.testing.in_process import InProcessCall, InProcessNetwork
@@ -14,8 +15,22 @@ from quorumq.testing.operating import MemoryOperating
 from quorumq.testing.subscriptions import MemorySubscriptions
 from quorumq.testing.tables import BrokerRefusal, MemoryClock, ProducerTable, status_of
 from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1 import security_pb2
 
 ENDPOINT = "memory:9000"
+_SECURITY_SERVICE = security_pb2.DESCRIPTOR.services_by_name["SecurityService"].full_name
+_SECURITY_METHODS = [
+    method
+    for method in vars(methods).values()
+    if isinstance(method, Method) and method.path.startswith(f"/{_SECURITY_SERVICE}/")
+]
+
+
+async def _refuse_security(_request: object, _call: object) -> NoReturn:
+    raise BrokerRefusal(
+        "FEATURE_NOT_ENABLED",
+        "MemoryBroker has no users, tokens, ACLs or quotas; use `quorumq dev --secure` to try them",
+    )
 
 
 class MemoryBroker:
@@ -40,6 +55,7 @@ class MemoryBroker:
             Answer(methods.OPEN_PRODUCER, self._open_producer),
             Answer(methods.PRODUCE_STREAM, self._produce_stream),
             Answer(methods.READ, self._read),
+            *(Answer(method, _refuse_security) for method in _SECURITY_METHODS),
             *subscriptions.answers,
             *MemoryConsuming(self._clock, subscriptions).answers,
             *MemoryOperating(self._clock, subscriptions).answers,
