@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import sys
 
+from node.cli.context_file import CONTEXT_VARIABLE, FILE_VARIABLE
 from node.local_node import PORT_SHARE_VARIABLE
+from quorumq.security_options import VARIABLES
+from quorumq.servers import SERVERS_VARIABLE
 
 
 def pytest_configure() -> None:
@@ -13,6 +16,12 @@ def pytest_configure() -> None:
     # commands, each of which would then compile the whole project again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     sys.dont_write_bytecode = False
+
+    # A developer's own clusters and credentials must not reach the tests. Changing XDG_CONFIG_HOME
+    # instead would also hide the settings of pip and git.
+    for variable in (SERVERS_VARIABLE, CONTEXT_VARIABLE, *VARIABLES.values()):
+        os.environ.pop(variable, None)
+    os.environ[FILE_VARIABLE] = os.path.join(os.devnull, "contexts.json")  # It cannot exist.
 
     if worker := os.environ.get("PYTEST_XDIST_WORKER"):
         count = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])

@@ -14,9 +14,10 @@ from node.cli.completion import complete_topic
 from node.cli.groups import CommandGroup
 from node.cli.operations import operate, show_operation, wait_option
 from node.cli.output import Output, as_dict, enum_name, shown_bytes, table
-from node.cli.session import confirm, options, run, settings_of, yes_option
+from node.cli.session import confirm, options, run, settings_of, target_of, yes_option
+from node.cli.target import Target
 from node.config_values import ValueRefused, parse_endpoint
-from quorumq import Client, QuorumqError, connect
+from quorumq import Client, QuorumqError
 from quorumq.errors import from_message
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
@@ -70,7 +71,7 @@ def command() -> None:
 @click.pass_context
 def status(ctx: click.Context) -> None:
     """Show nodes, replica counts and disk space, as reported by the controller leader."""
-    cluster = run(ctx, _seen)
+    cluster = run(ctx, lambda client: _seen(client, target_of(ctx)))
     output = Output(settings_of(ctx).output)
     if output.form != "table":
         output.one(as_dict(cluster))
@@ -94,7 +95,7 @@ def health(ctx: click.Context) -> int:
     A cluster is healthy when the controller has a leader, every node is reachable with enough disk
     space and an accurate clock, and every partition has a leader and all replicas in sync.
     """
-    cluster = run(ctx, _seen)
+    cluster = run(ctx, lambda client: _seen(client, target_of(ctx)))
     problems, seen_by = problems_of(cluster), _viewer(cluster)
     output = Output(settings_of(ctx).output)
     if output.form != "table":
@@ -126,14 +127,15 @@ def cancel(ctx: click.Context, operation_id: str) -> None:
     show_operation(ctx, operation)
 
 
-async def _seen(client: Client) -> pb.GetClusterResponse:
+async def _seen(client: Client, target: Target) -> pb.GetClusterResponse:
     """As the controller's leader sees it. A node that sees no leader may be cut off itself: so the
     others are asked, and its own view is shown only if none of them sees one."""
     cluster = await client.admin.get_cluster()
     if cluster.HasField("controller"):
         return cluster
     others = [node for node in cluster.nodes if node.node_id != cluster.answering_node_id]
-    for seen in await asyncio.gather(*(_seen_through(node.client_endpoint) for node in others)):
+    views = (_seen_through(target, node.client_endpoint) for node in others)
+    for seen in await asyncio.gather(*views):
         if seen is not None and seen.HasField("controller"):
             failures.warn(
                 f"node {cluster.answering_node_id} sees no leader of the controller, and node"
@@ -144,10 +146,10 @@ async def _seen(client: Client) -> pb.GetClusterResponse:
     return cluster
 
 
-async def _seen_through(endpoint: str) -> pb.GetClusterResponse | None:
+async def _seen_through(target: Target, endpoint: str) -> pb.GetClusterResponse | None:
     """None if nobody answers there."""
     try:
-        async with await connect(endpoint, timeout_ms=_OTHERS_TIMEOUT_MS) as client:
+        async with target.connect(endpoint=endpoint, timeout_s=_OTHERS_TIMEOUT_MS / 1000) as client:
             client.admin.timeout_ms = _OTHERS_TIMEOUT_MS
             return await client.admin.get_cluster()
     except (QuorumqError, ValueError):

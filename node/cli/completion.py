@@ -9,8 +9,10 @@ import click
 import uvloop
 from click.shell_completion import get_completion_class
 
+from node.cli.failures import CommandFailed
 from node.cli.session import settings_of
-from quorumq import Client, QuorumqError, connect
+from node.cli.target import resolve
+from quorumq import Client, QuorumqError
 
 _LOOKUP_TIMEOUT_S = 2.0
 
@@ -21,8 +23,8 @@ _LOOKUP_TIMEOUT_S = 2.0
 def command(ctx: click.Context, shell: str) -> None:
     """Print a shell completion script.
 
-    It completes commands, options, topic names and subscription names. To enable it, add one of
-    these lines to the shell's startup file:
+    It completes commands, options, and the names of topics, subscriptions, users and contexts. To
+    enable it, add one of these lines to the shell's startup file:
 
     \b
       eval "$(quorumq completion bash)"
@@ -51,15 +53,25 @@ def complete_subscription(ctx: click.Context, _: click.Parameter, incomplete: st
     return _matching(ctx, names, incomplete)
 
 
+def complete_user(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    async def names(client: Client) -> list[str]:
+        return [user.name for user in await client.security.list_users()]
+
+    return _matching(ctx, names, incomplete)
+
+
 def _matching(
     ctx: click.Context, names: Callable[[Client], Awaitable[list[str]]], incomplete: str
 ) -> list[str]:
     async def look_up() -> list[str]:
-        servers = settings_of(ctx).servers
-        async with asyncio.timeout(_LOOKUP_TIMEOUT_S), await connect(servers) as client:
+        target = resolve(settings_of(ctx), interactive=False)
+        async with (
+            asyncio.timeout(_LOOKUP_TIMEOUT_S),
+            target.connect(timeout_s=_LOOKUP_TIMEOUT_S) as client,
+        ):
             return await names(client)
 
     try:
         return sorted({name for name in uvloop.run(look_up()) if name.startswith(incomplete)})
-    except (QuorumqError, TimeoutError, ValueError):
+    except (QuorumqError, CommandFailed, TimeoutError, ValueError):
         return []  # An error message would be printed into the line that is being edited.

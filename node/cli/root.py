@@ -35,6 +35,12 @@ COMMANDS = {
     "lease": ("node.cli.leases", "List and release leases."),
     "session": ("node.cli.consumer_sessions", "List and terminate consumer sessions."),
     "cluster": ("node.cli.cluster", "Inspect and administer the cluster."),
+    "user": ("node.cli.users", "Create, list, disable and delete users."),
+    "token": ("node.cli.tokens", "Create, list and revoke API tokens."),
+    "acl": ("node.cli.acls", "Grant, revoke and list access rights."),
+    "quota": ("node.cli.quotas", "Limit principals and namespaces."),
+    "whoami": ("node.cli.whoami", "Show the caller's identity and rights."),
+    "context": ("node.cli.contexts", "Save and switch between clusters and credentials."),
     "bench": ("node.cli.bench", "Measure the throughput and latency of a cluster."),
     "completion": ("node.cli.completion", "Print a shell completion script."),
 }
@@ -82,8 +88,8 @@ class LazyCommands(CommandGroup):
 def cli() -> None:
     """quorumq, a replicated message broker.
 
-    --server, --output and --timeout are accepted before or after the command name. Durations and
-    sizes accept units, such as 30s, 7d, 64KiB and 1GB.
+    The options below are accepted before or after the command name. Durations and sizes accept
+    units, such as 30s, 7d, 64KiB and 1GB.
 
     Errors are written to standard error as `error: REASON: message`. Exit codes: 0 success, 2 usage
     error, 3 not found, 4 rejected, 5 unavailable or timed out, 6 outcome unknown, 1 other failure.

@@ -15,12 +15,14 @@ import uvloop
 
 from node.cli import failures
 from node.cli.global_options import GlobalOptions
-from quorumq import Client, connect
-from quorumq.errors import QuorumqError, Unavailable
+from node.cli.target import Target, resolve, with_flags
+from quorumq import Client
+from quorumq.errors import ACCESS_ERRORS, QuorumqError, TlsFailed, Unavailable
 
 T = TypeVar("T")
 
 _CONNECT_TIMEOUT_S = 10.0
+_TARGET = "quorumq.target"
 # Reasons of the client library that mean: no answer. What they make of it depends on the command.
 _NO_ANSWER = ("TIMEOUT", "DELIVERY_TIMEOUT", "CONNECTION_LOST", "OUTCOME_UNKNOWN", "UNSPECIFIED")
 _UNAVAILABLE = ("UNREACHABLE", "UNAVAILABLE", "BUFFER_FULL", "NOT_SENT")
@@ -31,33 +33,46 @@ def settings_of(ctx: click.Context) -> GlobalOptions:
     return ctx.obj
 
 
+def target_of(ctx: click.Context) -> Target:
+    """Resolves the servers and credentials once, so that a password is asked for only once."""
+    if _TARGET not in ctx.meta:
+        ctx.meta[_TARGET] = resolve(settings_of(ctx))
+    target: Target = ctx.meta[_TARGET]
+    return target
+
+
 def run(ctx: click.Context, work: Callable[[Client], Awaitable[T]], *, changes: bool = False) -> T:
     """`changes`: without an answer it may have been done. SIGTERM ends it as Ctrl-C does. Raises
     CommandFailed, click.Abort."""
     settings = settings_of(ctx)
 
-    async def connected() -> T:
-        timeout_ms = int(min(settings.timeout_s, _CONNECT_TIMEOUT_S) * 1000)
+    async def connected(target: Target) -> T:
         try:
-            client = await connect(settings.servers, timeout_ms=timeout_ms)
+            client = await target.connect(timeout_s=min(settings.timeout_s, _CONNECT_TIMEOUT_S))
+        except TlsFailed:
+            raise
         except Unavailable as error:
             where = "--server or QUORUMQ_SERVERS names the nodes to connect to"
-            has_hint = "QUORUMQ_SERVERS" in error.message
+            if target.context is not None:
+                where = f"These are servers of the context {target.context}"
+            has_hint = "QUORUMQ_SERVERS" in error.message and target.context is None
             message = error.message if has_hint else f"{error.message}. {where}"
             raise failures.CommandFailed(error.reason, message) from error
         async with client:
-            client.admin.timeout_ms = int(settings.timeout_s * 1000)
+            client.admin.timeout_ms = client.security.timeout_ms = int(settings.timeout_s * 1000)
             with _ended_by_sigterm():
                 return await work(client)
 
     try:
-        return uvloop.run(connected())
+        return uvloop.run(connected(target_of(ctx)))
     except asyncio.CancelledError:
         raise click.Abort from None
     except QuorumqError as error:
         raise failed(error, changes=changes) from error
     except ValueError as error:  # an endpoint or a name that the library refuses itself
-        raise failures.CommandFailed("USAGE", str(error), exit_code=failures.USAGE) from error
+        raise failures.CommandFailed(
+            "USAGE", with_flags(str(error)), exit_code=failures.USAGE
+        ) from error
 
 
 @contextmanager
@@ -90,7 +105,9 @@ def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:
         code = failures.OUTCOME_UNKNOWN if unknown else failures.UNAVAILABLE
         if reason == "OUTCOME_UNKNOWN" and not unknown:  # there is no outcome: it only looked
             reason = "UNAVAILABLE"
-    return failures.CommandFailed(reason, message, exit_code=code)
+    elif isinstance(error, ACCESS_ERRORS) and changes and not error.outcome_known:
+        code = failures.OUTCOME_UNKNOWN
+    return failures.CommandFailed(reason, with_flags(message), exit_code=code)
 
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

@@ -17,7 +17,7 @@ def variables() -> dict[str, str]:
     return {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith(("PYTHON", "QUORUMQ_", "GIT_"))
+        if not name.startswith(("PYTHON", "QUORUMQ_", "GIT_")) or name == "QUORUMQ_CONTEXT_FILE"
     }
 
 
