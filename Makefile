@@ -4,15 +4,15 @@
 PYTHON ?= python3
 PY := .venv/bin/python
 PROTOS := $(shell find proto -name '*.proto' | LC_ALL=C sort)
-IN_PROCESS_TESTS := tests/simulation tests/conformance tests/unit tests/scenarios tests/tidy
-TYPED := cluster node clients/python jepsen
+IN_PROCESS_TESTS := tests/simulation tests/conformance tests/unit tests/scenarios tests/tidy tests/fuzz
+TYPED := cluster node clients/python jepsen tests/fuzz
 TYPED += bench/compare bench/scenarios/queue_idle.py
 TYPED += $(wildcard bench/soak*.py bench/scenarios/soak*.py)
 GENERATOR := clients/python/hatch_build.py
 
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint released format test stress test-install test-compatibility \
-  jepsen test-languages soak demo cluster wheels lock clean
+  jepsen fuzz test-languages soak demo cluster wheels lock clean
 
 help: ## List these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-19s %s\n", $$1, $$2 }' Makefile
@@ -89,6 +89,15 @@ test-compatibility: setup ## Test data and programs of earlier releases (needs t
 # Hosts are network namespaces: Linux and root. jepsen/README.md says more.
 jepsen: setup ## Inject faults into a five-node cluster (needs root)
 	$(PY) -m jepsen suite ci
+
+# atheris has wheels for few platforms, so it is kept out of the lock and of the environment.
+.venv/fuzz/atheris: | $(PY)
+	$(PY) -m pip install --quiet --disable-pip-version-check --target .venv/fuzz 'atheris>=3,<4'
+
+FUZZ_SECONDS ?= 60
+FUZZ_MEMORY_MB ?= 512
+fuzz: setup .venv/fuzz/atheris ## Fuzz each parser, or those in FUZZ_TARGETS, for FUZZ_SECONDS
+	PYTHONPATH=.venv/fuzz $(PY) -m tests.fuzz --seconds $(FUZZ_SECONDS) --memory-mb $(FUZZ_MEMORY_MB) $(FUZZ_TARGETS)
 
 # Stubs from each language's own generator, and its example (docs/other-languages.md) on real nodes.
 test-languages: setup ## Test the Go, Java and TypeScript examples (needs their toolchains)

@@ -1,0 +1,20 @@
+"""Lists the fuzz targets by name."""
+
+from __future__ import annotations
+
+from tests.fuzz import authorization, batches, filters, peer_frames, peer_messages, receipts
+from tests.fuzz.target import FuzzTarget
+
+TARGETS: dict[str, FuzzTarget] = {
+    "frames": peer_frames.FRAMES,
+    "multiplexer": peer_frames.MULTIPLEXER,
+    "hello": peer_messages.HELLO,
+    "envelopes": peer_messages.ENVELOPES,
+    "catch-up": peer_messages.CATCH_UP,
+    "batch": batches.BATCH,
+    "compressed-batch": batches.COMPRESSED_BATCH,
+    "record-filter": filters.RECORD_FILTER,
+    "subject-filter": filters.SUBJECT_FILTER,
+    "receipt": receipts.RECEIPT,
+    "authorization": authorization.AUTHORIZATION,
+}
