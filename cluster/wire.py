@@ -91,6 +91,7 @@ _SHAPES = (
 _ENVELOPE_TAG = bytes((1 << 3 | 2,))  # StreamRequest.envelopes
 _MESSAGE_TAG = bytes((2 << 3 | 2,))  # Envelope.messages
 _ENTRY_TAG = bytes((12 << 3 | 2,))  # GroupMessage.entries
+_INDEX_MAX = (1 << 64) - 1
 _PIECE_BYTES_MAX = 1 << 20
 _JOINED_BYTES_MAX = 16 << 10  # copying less takes less time than sending it apart
 _SMALL_VARINTS = [bytes((number,)) for number in range(0x80)]
@@ -347,6 +348,8 @@ def _decode_message(wire: pb.GroupMessage) -> Message:
         if type(message) is not AppendEntries:
             raise ValueError(f"{message} with entries")
         first = message.prev_log_index + 1
+        if message.prev_log_index + len(wire.entries) > _INDEX_MAX:
+            raise ValueError(f"{len(wire.entries)} entries from {first} on exceed the last index")
         message.entries = [Entry.decode(first + at, data) for at, data in enumerate(wire.entries)]
     return message
 

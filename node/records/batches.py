@@ -17,11 +17,14 @@ from node.records.ingest import (
     BatchLimits,
     BatchRefused,
     check_dedup_records,
+    check_layout,
     decompress,
     ingest,
     parse,
+    refuse_unknown,
 )
 from node.v1 import wire_pb2 as wire
+from quorumq.v1 import records_pb2
 
 # Tag and length around a record, and its key hash and offset delta: at most so many bytes.
 RECORD_OVERHEAD_BYTES = 16
@@ -60,7 +63,9 @@ def split_by_partition(
     `keyless_partition`, which the caller draws once per request. Shares come in order of partition,
     each keeps the request's order. Raises BatchRefused when the batch cannot be parsed, or has more
     records than one request may have to be split."""
-    opened = _open(batch, uncompressed_bytes_max)
+    opened = parse(wire.OpaqueRecordBatch, batch)
+    check_layout(opened)
+    _expand(opened, uncompressed_bytes_max)
     if not opened.records.records:
         raise BatchRefused(Reason.EMPTY_BATCH, "the batch holds no record")
     if opened.record_count > SPLIT_RECORDS_MAX:
@@ -91,7 +96,12 @@ def split_by_partition(
     if len(places) <= 1:
         whole = next(iter(places), keyless_partition)
         return [PartitionShare(whole, batch, range(opened.record_count))]
-    return [PartitionShare(p, _select(opened, places[p]), places[p]) for p in sorted(places)]
+    shares = [PartitionShare(p, _select(opened, places[p]), places[p]) for p in sorted(places)]
+    # The shares lack the unknown fields around the records, so their leaders cannot refuse them.
+    opened.records.ClearField("records")
+    refuse_unknown(opened.records, "of the record list", opened.records.ByteSize())
+    refuse_unknown(opened, "of the batch", len(batch))
+    return shares
 
 
 def split_by_dedup_id(
@@ -184,8 +194,8 @@ def first_created(
     """Place of the first record created at `time_ms` or later, None if there is none. A record
     without timestamp was created when it was appended."""
     for place, record in enumerate(_open(batch, uncompressed_bytes_max).records.records):
-        timestamps = wire.MergedRecords.FromString(record).timestamp_ms
-        if (timestamps[-1] if timestamps else append_time_ms) >= time_ms:
+        fields = records_pb2.Record.FromString(record)
+        if (fields.timestamp_ms if fields.HasField("timestamp_ms") else append_time_ms) >= time_ms:
             return place
     return None
 
@@ -193,6 +203,12 @@ def first_created(
 def _open(batch: bytes | memoryview, uncompressed_bytes_max: int) -> wire.OpaqueRecordBatch:
     """The batch with its records apart; a compressed body becomes a plain one."""
     opened = parse(wire.OpaqueRecordBatch, batch)
+    _expand(opened, uncompressed_bytes_max)
+    return opened
+
+
+def _expand(opened: wire.OpaqueRecordBatch, uncompressed_bytes_max: int) -> None:
+    """Decompresses the body in place and checks the number of records."""
     if opened.HasField("compressed"):
         body = decompress(opened.compressed, opened.uncompressed_bytes, uncompressed_bytes_max)
         try:
@@ -206,7 +222,6 @@ def _open(batch: bytes | memoryview, uncompressed_bytes_max: int) -> wire.Opaque
             Reason.MALFORMED_BATCH,
             f"record_count is {opened.record_count}, there are {len(opened.records.records)}",
         )
-    return opened
 
 
 def _select(opened: wire.OpaqueRecordBatch, places: Sequence[int]) -> bytes:

@@ -28,6 +28,7 @@ from node.partition.commands import (
 from node.partition.dedup import RECORDS_MAX as DEDUP_RECORDS_MAX
 from node.v1 import command_pb2 as command
 from node.v1 import wire_pb2 as wire
+from quorumq.v1 import records_pb2
 
 BYTES_LIMIT = 16_777_216
 REQUEST_BYTES_MAX = 20 << 20  # the largest batch that a topic may allow, and what is around it
@@ -133,13 +134,13 @@ def ingest(
     text, records, opaque = _take_records(merged, batch, limits)
     content = records.records
     records.ClearField("records")
-    _refuse_unknown(records, "of the record list", len(text))
+    refuse_unknown(records, "of the record list", len(text))
     _check_sizes(merged.record_count, opaque, len(text), limits)
     _refuse_repeated(content, merged.record_count, len(text))
     timestamps = content.timestamp_ms[:]
     content.ClearField("timestamp_ms")  # what plain records have is not measured below
     content.ClearField("value")
-    _refuse_unknown(content, "of a record", len(text))
+    refuse_unknown(content, "of a record", len(text))
     append = Append(
         UNSTAMPED,
         batch,
@@ -209,6 +210,19 @@ def check_dedup_records(record_count: int) -> None:
         )
 
 
+def check_layout(batch: wire.MergedRecordBatch | wire.OpaqueRecordBatch) -> None:
+    """Checks the codec and the columns of a produced batch. Raises BatchRefused."""
+    if batch.HasField("compressed"):
+        if batch.codec != CODEC_ZSTD:
+            raise _not_enabled(f"codec_{batch.codec}", f"codec {batch.codec} is not known")
+    elif batch.codec or batch.uncompressed_bytes:
+        raise _malformed("codec or uncompressed_bytes without compressed")
+    if len(batch.key_hashes) not in (0, batch.record_count):
+        raise _malformed(f"{len(batch.key_hashes)} key_hashes for {batch.record_count} records")
+    if batch.offset_deltas:
+        raise _malformed("offset_deltas are set by nodes only")
+
+
 def parse(kind: type[M], data: bytes | memoryview) -> M:
     """Raises BatchRefused."""
     try:
@@ -254,14 +268,7 @@ def _check_envelope(
         )
     if body == "compressed":
         features |= _required("compression", limits)
-        if batch.codec != CODEC_ZSTD:
-            raise _not_enabled(f"codec_{batch.codec}", f"codec {batch.codec} is not known")
-    elif batch.codec or batch.uncompressed_bytes:
-        raise _malformed("codec or uncompressed_bytes without compressed")
-    if len(batch.key_hashes) not in (0, batch.record_count):
-        raise _malformed(f"{len(batch.key_hashes)} key_hashes for {batch.record_count} records")
-    if batch.offset_deltas:
-        raise _malformed("offset_deltas are set by nodes only")
+    check_layout(batch)
     if batch.producer_state:
         features |= _required("producer_state", limits)
         if len(batch.producer_state) > PRODUCER_STATE_BYTES_MAX:
@@ -278,16 +285,16 @@ def _take_records(
     if not merged.HasField("compressed"):
         records = merged.records
         merged.ClearField("records")
-        _refuse_unknown(merged, "of the batch", len(batch))
+        refuse_unknown(merged, "of the batch", len(batch))
         return batch, records, partial(_opaque_records, batch)
     compressed = merged.compressed
     merged.ClearField("compressed")
-    _refuse_unknown(merged, "of the batch", len(batch))
+    refuse_unknown(merged, "of the batch", len(batch))
     text = decompress(compressed, merged.uncompressed_bytes, limits.batch_bytes_max)
     return text, parse(wire.MergedRecordList, text), partial(parse, wire.OpaqueRecordList, text)
 
 
-def _refuse_unknown(message: Message, where: str, text_bytes: int) -> None:
+def refuse_unknown(message: Message, where: str, text_bytes: int) -> None:
     """What this node does not know it must not store as if it did. `text_bytes`: of what the
     message was parsed from. The library takes 1 µs and 100 bytes for each unknown field, of which
     there may be millions. So how much is unknown is found out first, from the size without it."""
@@ -365,7 +372,7 @@ def _check_headers(content: wire.MergedRecords, opaque: Opaque, text: bytes | me
     data = single.SerializeToString()
     merged = parse(wire.MergedHeaderList, data).headers
     merged.ClearField("value")
-    _refuse_unknown(merged, "of a header", len(data))
+    refuse_unknown(merged, "of a header", len(data))
     names = merged.name[:]
     if len(names) != count:
         raise _malformed("a header has no name: give it one, or leave it out")
@@ -388,16 +395,22 @@ _ZEROS = wire.Schedule(**{name: 0 for name, _, _ in _SCHEDULE}).SerializeToStrin
 def _columns(opaque: Opaque) -> bytes:
     """When each record is to be delivered, 0 where it does not say. Parses none by itself, which
     would take 3 µs: see wire.Schedule."""
-    records = opaque().records
-    if len(records) > SCHEDULED_RECORDS_MAX:
+    listed = opaque()
+    if (count := len(listed.records)) > SCHEDULED_RECORDS_MAX:
         raise BatchRefused(
             Reason.BATCH_TOO_LARGE,
-            f"{len(records)} records in a batch with priorities, delays or times to live,"
+            f"{count} records in a batch with priorities, delays or times to live,"
             f" {SCHEDULED_RECORDS_MAX} are allowed: send smaller batches",
         )
+    # The merged view also accepts packed lists and both members of a oneof. A round trip through
+    # the public message leaves what a consumer sees, so each record adds one value to each column.
+    public = parse(records_pb2.RecordList, listed.SerializeToString())
+    public.DiscardUnknownFields()
+    records = parse(wire.OpaqueRecordList, public.SerializeToString()).records
     padded = wire.OpaqueRecordList(records=[_ZEROS + record for record in records])
-    anew = parse(wire.ScheduleList, padded.SerializeToString()).SerializeToString()
-    merged = parse(wire.MergedRecordList, anew).records
+    schedules = parse(wire.ScheduleList, padded.SerializeToString())
+    schedules.DiscardUnknownFields()  # The keys and values need not be copied again.
+    merged = parse(wire.MergedRecordList, schedules.SerializeToString()).records
     columns = command.Columns()
     if any(merged.priority):
         columns.priorities = bytes(merged.priority)

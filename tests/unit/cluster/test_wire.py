@@ -335,3 +335,12 @@ def test_an_entry_survives_and_is_stored_as_written_down(
 def test_what_is_no_entry_is_refused(data: bytes) -> None:
     with pytest.raises(ValueError, match="entry 4"):
         Entry.decode(4, data)
+
+
+def test_entries_beyond_the_last_index_are_refused() -> None:
+    last = Entry.create(index=2**64 - 1, term=1, kind=EntryKind.NOOP, data=b"")
+    fitting = Envelope(None, [(1, AppendEntries(1, 2, 1, last.index - 1, 1, 0, [last]))])
+    assert decode_stream_request(encode_envelope(fitting)) == [fitting]
+    beyond = Envelope(None, [(1, AppendEntries(1, 2, 1, last.index, 1, 0, [last]))])
+    with pytest.raises(ValueError, match="exceed the last index"):
+        decode_stream_request(encode_envelope(beyond))
