@@ -5,6 +5,8 @@ import json
 
 import pytest
 
+from node.api.context import RequestContext
+from node.auth.credentials import Origin, Password
 from node.auth.failed_logins import USER_FAILURES_BURST
 from node.metadata.security_model import TOKENS_PER_USER_MAX
 from node.rpc.errors import RequestRefused
@@ -157,6 +159,39 @@ async def test_failed_attempts_are_limited_per_host(s):
     await asyncio.sleep(caught.value.error.retry_after_ms / 1000)
     with refused("UNAUTHENTICATED"):
         await s.api.security.who_am_i(WHO, guess())
+
+
+def test_a_throttled_host_cannot_test_guesses_against_a_remembered_password(monkeypatch):
+    hashed = []
+
+    async def without_a_thread(function, *arguments):
+        hashed.append(function)
+        return function(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", without_a_thread)
+
+    @secured
+    async def scenario(s):
+        def login(password, connection):
+            context = RequestContext(
+                origin=lambda: Origin("host", connection),
+                credentials=lambda: Password("user", password),
+            )
+            return s.api.security.who_am_i(WHO, context)
+
+        request = security.CreateUserRequest(name="user", password="the password")
+        await s.manage.security.create_user(request, root())
+        hashed.clear()
+        await login("the password", "first")
+        await login("the password", "second")
+        assert len(hashed) == 1
+        await asyncio.gather(*(login(str(n), "third") for n in range(100)), return_exceptions=True)
+        assert len(hashed) == 1 + USER_FAILURES_BURST
+        with refused("THROTTLED"):
+            await login("the password", "third")
+        await login("the password", "first")
+
+    scenario()
 
 
 @secured
