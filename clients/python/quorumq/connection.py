@@ -353,7 +353,9 @@ class Connection:
             return
         never_connected = not self._pin.cluster_id
         if is_last or len(problems) == len(causes) or (never_connected and waited_s > TLS_GRACE_S):
-            raise TlsFailed(problems[0].message, outcome_known=not in_doubt) from None
+            raise TlsFailed(
+                problems[0].message, outcome_known=never_connected or not in_doubt
+            ) from None
 
     async def others_accept(self, node: NodeConnection, error: QuorumqError) -> bool:
         """Returns whether `node` rejected credentials that another node accepts. It may have other
@@ -542,6 +544,8 @@ async def _attempt(
         error = from_status(failure.code, failure.details, failure.trailers)
         if error.reason in _TRY_ANOTHER_NODE:
             node.failed()
+        if isinstance(error, TlsFailed):
+            node.unreachable = TlsFailed(error.message)
         if isinstance(error, RequestTimeout):
             error.message = (
                 f"{method.path}: no answer from {node.endpoint} within {timeout_s:.3g} s"

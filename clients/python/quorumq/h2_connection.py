@@ -147,7 +147,7 @@ class Http2Connection(asyncio.Protocol):
         self._endpoint = endpoint
         self._h2 = H2Connection()
         self._transport: asyncio.Transport | None = None
-        self.is_established = False  # the node has sent its settings
+        self.is_established = False  # the node has accepted the connection
         self._calls: dict[int, Http2Call[Any, Any]] = {}  # by stream id
         self._sending: dict[Http2Call[Any, Any], None] = {}  # calls with something to send
         self._is_paused = False
@@ -237,7 +237,11 @@ class Http2Connection(asyncio.Protocol):
             self.is_established = True
             self.handshake_ended.set()
         elif isinstance(event, events.ConnectionTerminated):
-            self.fail("the node sent GOAWAY")  # h2 accepts no frames after it
+            cause = "the node sent GOAWAY"
+            if event.error_code == ErrorCodes.INADEQUATE_SECURITY:
+                self.is_established = False
+                cause += f": {(event.additional_data or b'').decode(errors='replace')}"
+            self.fail(cause)  # h2 accepts no frames after it
         elif call is None:
             return
         elif isinstance(event, events.DataReceived):

@@ -19,6 +19,8 @@ from quorumq.security_options import label
 from quorumq.tls_files import TlsMaterial, client_context, validity_problem
 
 PROBE_TIMEOUT_S = 2.0
+# A node says this in a GOAWAY frame to a plaintext client.
+REQUIRES_TLS = "this node requires TLS"
 
 _TRAILERS = (
     ("quorumq-reason", "TLS_FAILED"),
@@ -28,7 +30,9 @@ _TRAILERS = (
 # The client preface and an empty SETTINGS frame (RFC 9113, section 3.4).
 _PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 _FRAME_HEADER_BYTES = 9
-_SETTINGS = 4
+_FRAME_BYTES_MAX = 16_384
+_FRAMES_MAX = 8
+_SETTINGS, _GOAWAY, _ACK = 4, 7, 1
 
 # These match the messages of both gRPC and the ssl module.
 _WRONG_NAME = re.compile(
@@ -39,7 +43,7 @@ _UNTRUSTED = re.compile(
 )
 _NOT_TLS = re.compile(r"WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE")
 _CERTIFICATE_ALERT = re.compile(r"ALERT_(UNKNOWN_CA|\w*CERTIFICATE)")
-_HUNG_UP = re.compile(r"closed|reset|broken pipe|end of tcp|eof|handshake|pars|alert", re.I)
+_HUNG_UP = re.compile(r"closed|reset|broken pipe|end of tcp|eof|handshake|pars|alert|TSI_", re.I)
 
 
 def tls_failure(problem: str) -> CallFailed:
@@ -51,6 +55,8 @@ async def diagnose(endpoint: str, security: ChannelSecurity, error: str) -> str:
     """Returns the cause and remedy of a failure to connect, or nothing if TLS is not to blame.
     `error` is the message of the library that tried to connect."""
     material = security.material()
+    if material is None and REQUIRES_TLS in error:
+        return tls_required(endpoint)
     if material is not None and (problem := _named_problem(endpoint, security, material, error)):
         return problem
     if not _HUNG_UP.search(error) or proxy_hint(endpoint):  # A probe would bypass the proxy.
@@ -97,23 +103,20 @@ async def _probed_problem(
     that is starting or stopping closes connections too."""
     name = security.server_name(endpoint)
     own = None if material is None else material.context
-    is_worth_trying = material is None or material.certificate is not None
-    if is_worth_trying and await _answers(endpoint, client_context(verify=False), name):
-        if await _answers(endpoint, own, name):
-            return ""
-        if material is not None:
-            return _certificate_rejected(endpoint, security, material)
-        return (
-            f"{endpoint} requires TLS. Set {label('ca_file')} to the cluster's CA certificate, or"
-            f" {label('tls')} to true if the system trusts that CA"
-        )
-    if own is not None and await _answers(endpoint, None, name):
-        return "" if await _answers(endpoint, own, name) else _not_tls(endpoint)
-    return ""
+    speaks_tls = await _answers(endpoint, client_context(verify=False), name)
+    if speaks_tls and material is None:
+        problem = tls_required(endpoint)
+    elif speaks_tls and material is not None and material.certificate is not None:
+        problem = _certificate_rejected(endpoint, security, material)
+    elif not speaks_tls and material is not None and await _answers(endpoint, None, name):
+        problem = _not_tls(endpoint)
+    else:
+        return ""
+    return "" if await _answers(endpoint, own, name) else problem
 
 
 async def _answers(endpoint: str, context: ssl.SSLContext | None, name: str) -> bool:
-    """Returns whether the endpoint starts an HTTP/2 connection."""
+    """Returns whether the endpoint acknowledges the settings of an HTTP/2 connection."""
     host, _, port = endpoint.rpartition(":")
     try:
         reader, writer = await asyncio.open_connection(
@@ -121,12 +124,28 @@ async def _answers(endpoint: str, context: ssl.SSLContext | None, name: str) -> 
         )
         try:
             writer.write(_PREFACE)
-            return (await reader.readexactly(_FRAME_HEADER_BYTES))[3] == _SETTINGS
+            for _ in range(_FRAMES_MAX):
+                head = await reader.readexactly(_FRAME_HEADER_BYTES)
+                size, kind, flags = int.from_bytes(head[:3]), head[3], head[4]
+                if kind == _SETTINGS and flags & _ACK:
+                    return True
+                if kind == _GOAWAY or size > _FRAME_BYTES_MAX:
+                    break
+                await reader.readexactly(size)
+            return False
         finally:
             writer.transport.abort()
     # At exit, resolving a name raises RuntimeError, because that needs a new thread.
     except (OSError, EOFError, RuntimeError, OverflowError, ValueError):
         return False
+
+
+def tls_required(endpoint: str) -> str:
+    """Returns the problem of a plaintext connection to a TLS port."""
+    return (
+        f"{endpoint} requires TLS. Set {label('ca_file')} to the cluster's CA certificate, or"
+        f" {label('tls')} to true if the system trusts that CA"
+    )
 
 
 def _not_tls(endpoint: str) -> str:

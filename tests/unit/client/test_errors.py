@@ -116,7 +116,7 @@ def test_a_status_that_no_node_gave(code: grpc.StatusCode, kind: type[QuorumqErr
         error = from_status(code, "proxy says no", trailers)
         assert type(error) is kind
         assert not error.retriable
-        assert error.outcome_known is (kind is errors.FeatureNotEnabled)
+        assert error.outcome_known is (kind in (errors.FeatureNotEnabled, *errors.ACCESS_ERRORS))
 
 
 def test_what_one_can_catch_is_one_tree() -> None:
