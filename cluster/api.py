@@ -27,7 +27,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID, UnknownMachineVersion
 from cluster.controller.partition_driver import PartitionDriver
 from cluster.controller.reconciler import Reconciler
 from cluster.controller.tables import Changes
-from cluster.founding import GREET, REGISTER, Founding, Membership, announced
+from cluster.founding import GREET, REGISTER, Founding, Membership, announced, check_registrant
 from cluster.group import OF_ONE_GROUP, Group, ProposalLost, ProposalOutcomeUnknown
 from cluster.hand_over import hand_over_leaderships
 from cluster.host import Host
@@ -482,6 +482,8 @@ class Cluster:
         self.host.peer_lost(node_id)
 
     async def call(self, node_id: int, method: str, request: bytes) -> bytes:
+        if method == REGISTER.name:
+            check_registrant(node_id, request)
         return await self.calls.answer(method, request)
 
     def catch_up(self, request: CatchUpRequest) -> AsyncIterator[CatchUpChunk]:

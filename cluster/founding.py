@@ -30,6 +30,7 @@ from cluster.calls import PeerCalls, peer_method
 from cluster.controller import commands as c
 from cluster.controller.codec import CODEC
 from cluster.controller.model import UnknownMachineVersion
+from cluster.identity import GREET_METHOD
 from cluster.interfaces import PeerError
 from cluster.v1 import calls_pb2 as pb
 from cluster.v1 import catalog_pb2
@@ -37,7 +38,7 @@ from cluster.v1 import catalog_pb2
 logger = logging.getLogger(__name__)
 
 # Nodes of no cluster yet may make and answer these (identity.OPEN_METHODS_PREFIX).
-GREET = peer_method("founding.greet", pb.GreetRequest, pb.GreetResponse)
+GREET = peer_method(GREET_METHOD, pb.GreetRequest, pb.GreetResponse)
 REGISTER = CODEC.command_method("founding.register")
 _CALL_TIMEOUT_S = 2.0
 _REGISTER_TIMEOUT_S = 10.0
@@ -86,6 +87,18 @@ class Membership:
 
 def announced(message: catalog_pb2.Announcement) -> c.Announcement:
     return c.Announcement(**{f.name: getattr(message, f.name) for f in fields(c.Announcement)})
+
+
+def check_registrant(node_id: int, request: bytes) -> None:
+    """Raises PeerError if the node `node_id` asks to register under another id."""
+    try:
+        command = REGISTER.decode_request(request)
+    except (ValueError, DecodeError) as error:
+        raise PeerError("BAD_REQUEST", f"no request of {REGISTER.name}: {error}") from error
+    if isinstance(command, c.RegisterMember) and command.member.node_id != node_id:
+        raise PeerError(
+            "WRONG_NODE", f"node {node_id} may not register as node {command.member.node_id}"
+        )
 
 
 def _announcement(member: c.Announcement) -> catalog_pb2.Announcement:

@@ -24,12 +24,15 @@ import sys
 import termios
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import cast
 
 from google_crc32c import extend as extend_crc32c
 from google_crc32c import value as crc32c
 
 from cluster.interfaces import PeerError
+from cluster.peer_tls import PeerTls, PeerTlsError
+from cluster.tls_stream import TlsFailed, TlsStream, starts_like_tls
 
 logger = logging.getLogger(__name__)
 
@@ -44,12 +47,17 @@ _READ_BYTES_MAX = 1 << 20  # then others have their turn: uvloop may read 8 MB i
 # How long the peer's kernel may leave bytes unanswered, or the peer unread: a slow reader is not a
 # dead one. Connections that are always read are given up sooner, see `give_up_unread`.
 _UNREAD_MS, _SILENCE_MS = 300_000, 2_000
+HANDSHAKE_TIMEOUT_S = 5.0
 
 Sink = Callable[[bytes], None]
 
 
 class DamagedFrame(Exception):
     """What came is not what was sent."""
+
+
+class UnexpectedTls(Exception):
+    """A peer began a TLS handshake with a node that has no certificate."""
 
 
 class Frames(asyncio.Protocol):
@@ -76,6 +84,7 @@ class Frames(asyncio.Protocol):
         self.queued_bytes_max = QUEUED_BYTES_MAX
         self.queued_frames_max = sys.maxsize
         self.sent_bytes = 0
+        self.tls: TlsStream | None = None
         self._connected = connected
         self._on_damage = on_damage
         self._transport: asyncio.Transport | None = None
@@ -136,6 +145,11 @@ class Frames(asyncio.Protocol):
         """Handed over by `send` and not taken by the network yet."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
+    @property
+    def wire_bytes(self) -> int:
+        """Returns `sent_bytes` plus the overhead of TLS, which the unsent bytes also include."""
+        return self.sent_bytes + (0 if self.tls is None else self.tls.overhead_bytes)
+
     def unacknowledged_bytes(self) -> int:
         """Taken by this machine's network and not yet by the peer's; 0 where nobody can tell."""
         if self.lost or self._transport is None:
@@ -146,6 +160,14 @@ class Frames(asyncio.Protocol):
         except OSError:
             return 0
         return int.from_bytes(answer, sys.byteorder)
+
+    async def handshake(self) -> None:
+        """Returns when TLS is established. Raises ConnectionError."""
+        assert self.tls is not None
+        self.tls.on_ready = lambda: wake(self._receiver)
+        while not self.tls.is_ready or self.lost:
+            self._check()
+            await self._news()
 
     async def drained(self) -> None:
         """Returns when little is unsent. Raises ConnectionError when the connection is over."""
@@ -235,6 +257,7 @@ class Frames(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's is no subclass of it
+        self.tls = transport if isinstance(transport, TlsStream) else None
         self._keep_alive()
         if self._connected is not None:
             self._connected(self)
@@ -264,7 +287,7 @@ class Frames(asyncio.Protocol):
             while end - at >= _HEADER_BYTES:
                 size, complement, crc = _unpack(whole, at)
                 if size ^ complement != _ONES:
-                    raise DamagedFrame("a frame of damaged length")
+                    raise self._bad_length(bytes(whole[at : at + _HEADER_BYTES]))
                 if size > self.frame_bytes_max:
                     raise ValueError(f"a frame of {size} bytes")
                 begin = at + _HEADER_BYTES
@@ -291,6 +314,11 @@ class Frames(asyncio.Protocol):
                 self._transport.pause_reading()
                 asyncio.get_running_loop().call_soon(self._read_on)
 
+    def _bad_length(self, header: bytes) -> Exception:
+        if not self.sent_bytes and starts_like_tls(header):
+            return UnexpectedTls("it uses TLS, and this node has no tls_cert_file")
+        return DamagedFrame("a frame of damaged length")
+
     def _read_on(self) -> None:
         self._read_bytes = 0
         if self._transport is not None and not self._reading_paused:
@@ -298,8 +326,9 @@ class Frames(asyncio.Protocol):
 
     def _fail(self, error: Exception) -> None:
         self.why_lost = error.with_traceback(None)  # which would keep the data
+        if isinstance(error, DamagedFrame | UnexpectedTls):
+            logger.warning("the connection to %s is closed: %s", self.peer_address(), error)
         if isinstance(error, DamagedFrame):
-            logger.warning("the connection to %s is closed: %s", self._peer_address(), error)
             self._on_damage()
         self.abort()
 
@@ -312,7 +341,7 @@ class Frames(asyncio.Protocol):
 
     # --- the socket ------------------------------------------------------------------------------
 
-    def _peer_address(self) -> str:
+    def peer_address(self) -> str:
         name = None if self._transport is None else self._transport.get_extra_info("peername")
         return ":".join(map(str, name[:2])) if name else "a peer"
 
@@ -340,23 +369,53 @@ async def connect(
     *,
     timeout_s: float,
     on_damage: Callable[[], None] = lambda: None,
+    tls: PeerTls | None = None,
 ) -> Frames:
     """To the first of the addresses that takes the connection; `timeout_s` for each. Raises
     PeerError UNREACHABLE."""
     loop = asyncio.get_running_loop()
     trouble = "no address"
     for address in addresses:
+        frames = Frames(on_damage=on_damage)
+        protocol = tls.dial_peer(frames) if tls is not None and tls.dials_with_tls else frames
         try:
             async with asyncio.timeout(timeout_s):
-                _, frames = await loop.create_connection(
-                    lambda: Frames(on_damage=on_damage), address, port
-                )
-            return frames
+                await loop.create_connection(partial(_itself, protocol), address, port)
         except TimeoutError:
             trouble = f"{address}:{port} did not take the connection"
         except (OSError, OverflowError) as error:
             trouble = f"{address}:{port}: {error}"
+        else:
+            if protocol is not frames:
+                await _finish_handshake(frames, f"{address}:{port}")
+            return frames
     raise PeerError("UNREACHABLE", trouble)
+
+
+def _itself(protocol: asyncio.Protocol) -> asyncio.Protocol:
+    return protocol
+
+
+async def _finish_handshake(frames: Frames, endpoint: str) -> None:
+    """Raises PeerError. The connection is closed unless the handshake succeeds."""
+    try:
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+            await frames.handshake()
+    except TimeoutError:
+        frames.abort()
+        raise PeerError("UNREACHABLE", f"{endpoint} does not answer the TLS handshake") from None
+    except ConnectionError:
+        if isinstance(frames.why_lost, TlsFailed):
+            raise PeerTlsError(endpoint, frames.why_lost) from None
+        cause = "it closed the connection during the handshake; it may have no tls_cert_file"
+        raise PeerTlsError(endpoint, cause) from None
+    except asyncio.CancelledError:
+        frames.abort()
+        raise
+
+
+def encode_frame(data: bytes) -> bytes:
+    return _pack(len(data), len(data) ^ _ONES, crc32c(data)) + data
 
 
 def address_of(endpoint: str) -> tuple[str, int]:

@@ -17,6 +17,7 @@ PROTOCOL = 1
 GOOD, REFUSED = b"\0", b"\1"
 # Calls that nodes of no cluster yet may make and answer.
 OPEN_METHODS_PREFIX = "founding."
+GREET_METHOD = "founding.greet"
 
 
 class Identity:

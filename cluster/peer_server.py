@@ -20,10 +20,11 @@ from typing import Any, NoReturn
 
 from google.protobuf.message import DecodeError
 
-from cluster.frames import FRAME_BYTES_MAX, QUEUED_BYTES_MAX, Frames, address_of
+from cluster.frames import FRAME_BYTES_MAX, QUEUED_BYTES_MAX, Frames, address_of, encode_frame
 from cluster.identity import GOOD, OPEN_METHODS_PREFIX, Identity, decode_hello, refusal
 from cluster.interfaces import CatchUpChunk, Peer, PeerError, Receiver
 from cluster.multiplexer import Multiplexer, SharedStream
+from cluster.peer_tls import PeerTls, check_node_id
 from cluster.tasks import FailureReader, TaskGroup
 from cluster.v1 import peer_pb2 as pb
 from cluster.wire import decode_catch_up_request, decode_stream_request, encode_chunk
@@ -39,6 +40,9 @@ HELLO_TIMEOUT_S = 5.0
 STRANGER_TIMEOUT_S = 15.0  # from the hello on: longer than the longest question of an honest one
 PART_S = 1.0  # for the peer to read the last answer
 _BACKLOG = 128
+_TLS_REQUIRED = encode_frame(
+    refusal(PeerError("TLS_REQUIRED", "the peer requires TLS; set tls_cert_file and tls_mode here"))
+)
 
 ServicesFunction = Callable[[SharedStream], Coroutine[Any, Any, None]]
 
@@ -58,6 +62,7 @@ class PeerServer:
         on_failure: FailureReader,
         on_damage: Callable[[], None] = lambda: None,
         services: ServicesFunction | None = None,
+        tls: PeerTls | None = None,
     ) -> None:
         """`services` serves a stream of a service to its end; what it raises is a bug."""
         self._receiver = receiver
@@ -72,6 +77,7 @@ class PeerServer:
         self._streams: dict[int, Frames] = {}  # by peer
         self._server: asyncio.Server | None = None
         self._services = services
+        self._tls = tls
         self._closed = False
 
     async def listen(self, endpoint: str) -> int:
@@ -79,8 +85,9 @@ class PeerServer:
         host, port = address_of(endpoint)
         loop = asyncio.get_running_loop()
 
-        def new_connection() -> Frames:
-            return Frames(connected=self._connected, on_damage=self._on_damage)
+        def new_connection() -> asyncio.Protocol:
+            frames = Frames(connected=self._connected, on_damage=self._on_damage)
+            return frames if self._tls is None else self._tls.accept_peer(frames, _TLS_REQUIRED)
 
         if host == "::":  # everywhere: asyncio would leave IPv4 out
             dual = socket.has_dualstack_ipv6()
@@ -130,8 +137,11 @@ class PeerServer:
         self._pending_handshakes.pop(frames).cancel()
         try:
             hello = decode_hello(frame)
-        except ValueError as error:
-            refused = PeerError("CORRUPT", str(error))
+            check_node_id(frames.tls, hello.node_id)
+        except (ValueError, PeerError) as error:
+            if isinstance(error, PeerError):
+                logger.warning("refused the peer at %s: %s", frames.peer_address(), error.message)
+            refused = error if isinstance(error, PeerError) else PeerError("CORRUPT", str(error))
             self._pending_handshakes[frames] = _abort_later(frames, HELLO_TIMEOUT_S)
             self._start(frames, self._part(frames, refused))
             return

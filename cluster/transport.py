@@ -17,12 +17,17 @@ import logging
 import random
 from collections.abc import AsyncIterator, Callable
 
+from google.protobuf.message import DecodeError
+
 from cluster.frames import Frames, address_of, connect
-from cluster.identity import Identity, answer_of
+from cluster.identity import GREET_METHOD, Identity, answer_of
 from cluster.interfaces import CatchUpChunk, CatchUpRequest, Envelope, PeerError, Receiver
 from cluster.lookups import Lookups
 from cluster.multiplexer import Multiplexer
+from cluster.peer_tls import PeerTls, PeerTlsError, check_node_id
 from cluster.tasks import FailureReader, TaskGroup
+from cluster.tls_stream import TlsFailed
+from cluster.v1 import calls_pb2
 from cluster.v1 import peer_pb2 as pb
 from cluster.wire import decode_chunk, encode_catch_up_request, encode_envelopes
 
@@ -57,7 +62,9 @@ class TcpTransport:
         on_failure: FailureReader,
         on_damage: Callable[[], None] = lambda: None,
         queue_bytes_max: int = QUEUE_BYTES_MAX,
+        tls: PeerTls | None = None,
     ) -> None:
+        self._tls = tls
         self.receiver = receiver
         self.identity = identity
         self.randomness = randomness
@@ -122,7 +129,10 @@ class TcpTransport:
                 answer is None or link is None or not link.keep(frames, told)
             ):
                 frames.abort()
-        return answer_of(answer)
+        body = answer_of(answer)
+        if method == GREET_METHOD and frames.tls is not None:
+            check_node_id(frames.tls, _greeter_of(body))
+        return body
 
     async def fetch_catch_up(
         self, node_id: int, request: CatchUpRequest
@@ -168,7 +178,7 @@ class TcpTransport:
         await self.tasks.cancel_and_wait()
 
     async def connect(self, endpoint: str, node_id: int, purpose: pb.Purpose) -> Frames:
-        """A connection that has said hello. Raises PeerError UNREACHABLE."""
+        """A connection that has said hello. Raises PeerError UNREACHABLE or WRONG_NODE."""
         is_stream = purpose == pb.PURPOSE_STREAM
         timeout_s = STREAM_CONNECT_TIMEOUT_S if is_stream else CONNECT_TIMEOUT_S
         try:
@@ -176,7 +186,14 @@ class TcpTransport:
         except ValueError as error:
             raise PeerError("UNREACHABLE", f"{endpoint!r} is no address: {error}") from None
         addresses = await self._lookups.addresses(host)
-        frames = await connect(addresses, port, timeout_s=timeout_s, on_damage=self._on_damage)
+        frames = await connect(
+            addresses, port, timeout_s=timeout_s, on_damage=self._on_damage, tls=self._tls
+        )
+        try:
+            check_node_id(frames.tls, node_id)
+        except PeerError:
+            frames.abort()
+            raise
         if self.closed:
             frames.abort()
             raise PeerError("UNREACHABLE", "this node is closing")
@@ -191,6 +208,18 @@ class TcpTransport:
         if link is None:
             raise PeerError("UNREACHABLE", f"nobody told where node {node_id} is")
         return link
+
+
+def _cause_of(trouble: PeerError) -> str:
+    return trouble.message if isinstance(trouble, PeerTlsError) else trouble.code
+
+
+def _greeter_of(greeting: bytes) -> int:
+    """Returns the id that a node claims in its greeting, or 0. The caller dialed it by address."""
+    try:
+        return calls_pb2.GreetResponse.FromString(greeting).member.node_id
+    except DecodeError as error:
+        raise PeerError("CORRUPT", f"no answer to {GREET_METHOD}: {error}") from error
 
 
 class _PeerLink:
@@ -239,6 +268,9 @@ class _PeerLink:
         except TimeoutError:
             raise PeerError("UNREACHABLE", f"{self.endpoint} does not answer") from None
         except ConnectionError as error:
+            # In TLS 1.3, the peer rejects a certificate after this end's handshake has finished.
+            if isinstance(frames.why_lost, TlsFailed):
+                raise PeerTlsError(self.endpoint, error) from None
             raise PeerError("UNREACHABLE", f"{self.endpoint}: {error}") from None
         finally:
             if not accepted:
@@ -313,7 +345,9 @@ class _PeerLink:
             trouble = await self._stream()
             if trouble is None:
                 pause_s = BACKOFF_S_MIN
-            elif trouble.code in ("UNREACHABLE", "CLOSED"):
+            elif trouble.code in ("UNREACHABLE", "CLOSED") and not isinstance(
+                trouble, PeerTlsError
+            ):
                 pause_s = min(2 * pause_s, BACKOFF_S_MAX)
             else:
                 pause_s = REFUSED_BACKOFF_S
@@ -360,7 +394,7 @@ class _PeerLink:
                         silent_s = 0.0
             except TimeoutError:
                 waiting = frames.unsent_bytes + frames.unacknowledged_bytes()
-                taken_before, taken_bytes = taken_bytes, frames.sent_bytes - waiting
+                taken_before, taken_bytes = taken_bytes, frames.wire_bytes - waiting
                 is_taking = waiting > 0 and taken_bytes > taken_before
                 silent_s = 0.0 if is_taking else silent_s + SIGN_S
             except (ConnectionError, PeerError):
@@ -379,7 +413,7 @@ class _PeerLink:
     def _note(self, trouble: PeerError | None) -> None:
         """Says once, not at every attempt, why there is no stream."""
         known, self.trouble = self.trouble, trouble
-        if trouble is not None and (known is None or known.code != trouble.code):
+        if trouble is not None and (known is None or _cause_of(known) != _cause_of(trouble)):
             logger.warning(
                 "no connection to node %d at %s: %s", self.node_id, self.endpoint, trouble
             )

@@ -38,6 +38,9 @@ from node.config_values import (
 
 ENVIRONMENT_PREFIX = "QUORUMQ_"
 AUTH_MODES = ("disabled", "permissive", "required")
+TLS_MODES = ("allowed", "preferred", "required")
+# In the file, `[tls]` followed by `mode = ...` is the same as `tls_mode = ...`.
+FILE_TABLES = ("tls", "auth", "oidc")
 LOG_FORMATS = ("json", "console")
 LOG_LEVELS = ("debug", "info", "warning", "error")
 WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
@@ -137,6 +140,26 @@ class NodeConfig:
         "", "Listen address for `/metrics`, `/healthz` and `/readyz`.", shown="disabled"
     )
 
+    # --- TLS
+    tls_cert_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with this node's certificate, followed by any intermediate CAs. Enables TLS on"
+        " all ports.",
+        shown="disabled",
+    )
+    tls_key_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with the certificate's unencrypted private key."
+    )
+    tls_ca_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with the CAs that sign node and client certificates."
+    )
+    tls_mode: str = _setting(
+        "",
+        _parse_keyword,
+        "`required` accepts only TLS. `preferred` also accepts plaintext. `allowed` accepts both,"
+        " and connects to other nodes in plaintext.",
+        shown="`required`, if `tls_cert_file` is set",
+    )
+
     # --- authentication
     auth_mode: str = _setting(
         "disabled",
@@ -145,11 +168,11 @@ class NodeConfig:
         " applies ACLs, but gives callers without credentials full access. `disabled` ignores"
         " credentials.",
     )
-    auth_root_token_file: Path | None = _file(
+    auth_root_token_file: Path | None = _file(  # noqa: RUF009
         "File with a token of at least 32 characters that authenticates as `root`, which has all"
         " rights. Changes apply without a restart."
     )
-    audit_file: Path | None = _file(
+    audit_file: Path | None = _file(  # noqa: RUF009
         "File to which the audit log is appended.", shown="the node's log"
     )
     oidc_issuer: str = _text("", "Required `iss` claim of OIDC tokens.", shown="disabled")
@@ -282,6 +305,8 @@ class NodeConfig:
             set_field(self, "peers", {self.node_id: self.peer_advertise})
         if not self.advertise:
             set_field(self, "advertise", self.listen)
+        if self.tls_cert_file and not self.tls_mode:
+            set_field(self, "tls_mode", "required")
         check(self)
 
 
@@ -358,11 +383,29 @@ def _read_file(path: Path) -> Mapping[str, object]:
         raise ConfigError("config", f"{path} is not TOML: {problem}") from error
     except tomllib.TOMLDecodeError as error:
         raise ConfigError("config", f"{path} is not TOML: {error}") from error
+    content = _flatten(content, path)
     known = [setting.name for setting in SETTINGS]
     unknown = [key for key in content if key not in known]
     if unknown:
         raise ConfigError(unknown[0], "there is no such setting", str(path))
     return content
+
+
+def _flatten(content: Mapping[str, object], path: Path) -> dict[str, object]:
+    """Replaces each of FILE_TABLES by the settings that it contains."""
+    settings = {key: value for key, value in content.items() if key not in FILE_TABLES}
+    for name in FILE_TABLES:
+        entries = content.get(name, {})
+        if not isinstance(entries, dict):
+            raise ConfigError(name, f"must be a table, written [{name}]", str(path))
+        for key, value in entries.items():
+            if any(setting.name == key for setting in SETTINGS):
+                problem = f"must be written above the first table, not in [{name}]"
+                raise ConfigError(key, problem, str(path))
+            if f"{name}_{key}" in settings:
+                raise ConfigError(f"{name}_{key}", f"is also set in [{name}]", str(path))
+            settings[f"{name}_{key}"] = value
+    return settings
 
 
 def check(config: NodeConfig) -> None:
@@ -381,6 +424,7 @@ def check(config: NodeConfig) -> None:
     _check_network(config)
     _check_peers(config)
     _check_sizes(config)
+    _check_tls(config)
     _check_auth(config)
 
 
@@ -447,6 +491,16 @@ def _check_sizes(config: NodeConfig) -> None:
             f"{config.heartbeat_ticks} is more than half of election_ticks,"
             f" {config.election_ticks}: one late heartbeat would end a leadership",
         )
+
+
+def _check_tls(config: NodeConfig) -> None:
+    files = ("tls_cert_file", "tls_key_file", "tls_ca_file")
+    given = [name for name in (*files, "tls_mode") if getattr(config, name)]
+    if config.tls_mode:
+        _check_choice("tls_mode", config.tls_mode, TLS_MODES)
+    for name in files:
+        if given and name not in given:
+            raise ConfigError(name, f"is required with {given[0]}")
 
 
 def _check_auth(config: NodeConfig) -> None:

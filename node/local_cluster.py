@@ -19,9 +19,11 @@ import tempfile
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
+from node.config import variable_of
 from node.local_node import LocalNode, NodeEnded, free_ports, is_free
+from node.tls.directory import LOOPBACK_HOSTS, TlsDirectory
 
 READY_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 20.0
@@ -30,7 +32,9 @@ STOP_TIMEOUT_S = 20.0
 class LocalCluster:
     """Node ids are 1, 2, 3, ... `settings` are those of node/config.py for all nodes. Without
     `base_dir` everything is in a temporary folder that is deleted at the end; a folder that is
-    given is kept. Not safe for use from several tasks at once."""
+    given is kept. Not safe for use from several tasks at once.
+
+    With `secure`, the nodes require TLS and authentication. Connect with `client_options`."""
 
     def __init__(
         self,
@@ -39,6 +43,7 @@ class LocalCluster:
         base_dir: Path | None = None,
         settings: Mapping[str, object] | None = None,
         environment: Mapping[str, str] | None = None,
+        secure: bool = False,
     ) -> None:
         # Set it before the end to look at what a temporary cluster left behind.
         self.keep_files = base_dir is not None or bool(os.environ.get("QUORUMQ_KEEP_FILES"))
@@ -47,6 +52,10 @@ class LocalCluster:
         self._settings = dict(settings or {})
         self._last_id = nodes
         self._environment = dict(environment or {})
+        self.secure = secure
+        self.tls = TlsDirectory(self.base_dir.absolute() / "tls")
+        if secure and not self.tls.ca_file.exists():
+            self.tls.initialize({})
         self.nodes: dict[int, LocalNode] = {}
         ports = self._ports(3 * nodes)
         if taken := [port for port in ports if not is_free(port)]:  # it would answer for the nodes
@@ -68,10 +77,13 @@ class LocalCluster:
 
     def _define(self, node_id: int, ports: Sequence[int]) -> LocalNode:
         client, peer, metrics = ports
+        if self.secure and node_id not in self.tls.node_ids():
+            self.tls.issue_node(node_id, LOOPBACK_HOSTS)
         settings = {
             "listen": f"127.0.0.1:{client}",
             "peer_listen": f"127.0.0.1:{peer}",
             "metrics_listen": f"127.0.0.1:{metrics}",
+            **(self.tls.node_settings(node_id) if self.secure else {}),
             **self._settings,
         }
         node = LocalNode(
@@ -94,6 +106,24 @@ class LocalCluster:
     def servers(self) -> str:
         """For `connect` and `--server`."""
         return ",".join(node.client_endpoint for node in self.nodes.values())
+
+    @property
+    def client_options(self) -> dict[str, Any]:
+        """Returns the keyword arguments with which `connect` authenticates as root."""
+        if not self.secure:
+            return {}
+        return {"ca_file": str(self.tls.ca_file), "token_file": str(self.tls.root_token_file)}
+
+    @property
+    def client_environment(self) -> dict[str, str]:
+        """Returns `client_options` as environment variables."""
+        return {variable_of(name): value for name, value in self.client_options.items()}
+
+    def issue_client_certificate(self, name: str) -> tuple[Path, Path]:
+        """Returns the paths of a certificate and a key that authenticate as the user `name`."""
+        if name in self.tls.users():
+            return self.tls.renew_client(name)
+        return self.tls.issue_client(name)
 
     @property
     def running(self) -> list[int]:

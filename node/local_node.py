@@ -9,7 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # a node that is killed is no news here
@@ -195,12 +195,18 @@ class LocalNode:
         descriptor = os.pidfd_open(self._process.pid)
         loop = asyncio.get_running_loop()
         try:
-            async with grpc.aio.insecure_channel(self.client_endpoint, options=options) as channel:
+            async with self._channel(options) as channel:
                 while not await self._watch_health(channel, descriptor):
                     pass
         finally:
             loop.remove_reader(descriptor)
             os.close(descriptor)
+
+    def _channel(self, options: Sequence[tuple[str, int]]) -> grpc.aio.Channel:
+        if not (ca_file := self.settings.get("tls_ca_file")):
+            return grpc.aio.insecure_channel(self.client_endpoint, options=options)
+        credentials = grpc.ssl_channel_credentials(Path(str(ca_file)).read_bytes())
+        return grpc.aio.secure_channel(self.client_endpoint, credentials, options=options)
 
     async def _watch_health(self, channel: grpc.aio.Channel, descriptor: int) -> bool:
         """True once it serves; False when the connection broke first."""

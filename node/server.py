@@ -52,9 +52,10 @@ from node.partition.commands import NewerMachineVersion
 from node.produce.service import ProduceLimits
 from node.protocols.connection_limit import client_connections_max, raise_open_files_limit
 from node.protocols.grpc.adapter import GrpcAdapter
-from node.protocols.grpc.binding import bind
+from node.protocols.grpc.binding import PrivateSocket, bind
 from node.protocols.grpc.ending import note_starters
 from node.protocols.grpc.options import server_options
+from node.protocols.grpc.relay import DESCRIPTORS_PER_CONNECTION, ClientRelay
 from node.replica import collector
 from node.rpc.errors import status_of
 from node.rpc.peer_channel import PeerChannel, PeerServices
@@ -64,6 +65,9 @@ from node.storage.disk_watch import DiskWatch
 from node.storage.engine import EngineSettings
 from node.storage.folder import FORMAT_VERSION, ROOM_TO_OPEN_BYTES, DataFolder, FolderLimits
 from node.storage.reclaim import ReclaimOptions
+from node.tls.certificates import TlsFileError, hosts_of
+from node.tls.exposure import exposure_warnings, host_warnings
+from node.tls.terminator import TlsTerminator
 
 logger = logging.getLogger(__name__)
 
@@ -107,13 +111,18 @@ class Node:
         self.transport: TcpTransport
         self._peer_server: PeerServer
         self._health = Health()
+        self._tls = _load_tls(config)
         self._connections_max = client_connections_max(
-            raise_open_files_limit(), config.connections_max
+            raise_open_files_limit(),
+            config.connections_max,
+            1 if self._tls is None else DESCRIPTORS_PER_CONNECTION,
         )
         self._grpc_adapter = GrpcAdapter(self.counters, calls_max=config.calls_max)
         self._metrics: MetricsServer | None = None
         self._tasks = TaskGroup("node", on_failure=self._task_failed)
         self._server: grpc.aio.Server | None = None  # of clients
+        self._relay: ClientRelay | None = None
+        self._grpc_socket: PrivateSocket | None = None
 
     async def start(self) -> None:
         """Raises StartupError."""
@@ -154,7 +163,10 @@ class Node:
             on_failure=self._task_failed,
             on_damage=self._frame_damaged,
             services=PeerServices(services.peer_handlers(), status_of=status_of),
+            tls=self._tls,
         )
+        if self._tls is not None:
+            self._tasks.start(self._tls.watch_files(), name="TLS files")
         self._tasks.start(watch_loop(self.counters), name="loop watch")
         opened = collector.spare_replicas(lambda: broker.replicas.opened)
         self._tasks.start(opened, name="garbage collector")
@@ -181,6 +193,7 @@ class Node:
                 self.random,
                 on_failure=self._task_failed,
                 on_damage=self._frame_damaged,
+                tls=self._tls,
             )
             return self.transport
 
@@ -211,7 +224,12 @@ class Node:
             calls_max=self.config.calls_max, connections_max=self._connections_max
         )
         server = grpc.aio.server(options=options)
-        server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(services.handlers()))
+        if self._tls is not None:
+            self._relay = ClientRelay(
+                self._tls, connections_max=self._connections_max, on_failure=self._task_failed
+            )
+        handlers = services.handlers(self._relay.origin_of) if self._relay else services.handlers()
+        server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(handlers))
         self._health.add_to(server)
         await self._serve(server, self.config.listen)
 
@@ -230,6 +248,7 @@ class Node:
             disk_full=lambda: watch.full,
             inflight_bytes=lambda: services.inflight_bytes,
             held_requests=lambda: services.held_requests,
+            tls=self._tls,
         )
         self._metrics = MetricsServer(sources)
         try:
@@ -249,8 +268,7 @@ class Node:
             await self.broker.hand_over_leaderships(within_s=grace_s)
             await self.services.stop(grace_s=min(grace_s, _SERVER_GRACE_S))
             await self._grpc_adapter.fall_quiet(within_s=min(grace_s, _SERVER_GRACE_S))
-            if self._server is not None:
-                await self._server.stop(_SERVER_GRACE_S if grace_s else None)
+            await self._close_client_port(_SERVER_GRACE_S if grace_s else 0.0)
         await self._tasks.cancel_and_wait()
         if self._metrics is not None:
             await self._metrics.close()
@@ -261,6 +279,17 @@ class Node:
         if self.folder is not None:
             self.folder.close()
 
+    async def _close_client_port(self, grace_s: float) -> None:
+        if self._relay is not None:
+            self._relay.stop_listening()
+        if self._server is not None:
+            await self._server.stop(grace_s or None)
+        if self._relay is not None:
+            await self._relay.close(grace_s=grace_s)
+        if self._grpc_socket is not None:
+            self._grpc_socket.close()
+            self._grpc_socket = None
+
     async def _listen_to_peers(self, endpoint: str) -> None:
         try:
             await self._peer_server.listen(endpoint)
@@ -269,7 +298,11 @@ class Node:
 
     async def _serve(self, server: grpc.aio.Server, endpoint: str) -> None:
         try:
-            await bind(server, endpoint)
+            if self._relay is None:
+                await bind(server, endpoint)
+            else:
+                self._grpc_socket = PrivateSocket(server, self.config.data_dir)
+                await self._relay.listen(endpoint, self._grpc_socket.path)
         except OSError as error:
             raise startup.listen_failure("listen", endpoint, error) from error
         await server.start()
@@ -301,6 +334,8 @@ async def run(config: NodeConfig) -> int:
 
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, on_signal)
+    for warning in exposure_warnings(config):
+        logger.warning("%s", warning)
     while True:
         node = Node(config)
         error = await _run_until(node, signalled)
@@ -410,6 +445,18 @@ def broker_options(config: NodeConfig) -> BrokerOptions:
         clock_skew_ms_max=config.clock_skew_ms_max,
         retention_interval_ms=config.retention_interval_ms,
     )
+
+
+def _load_tls(config: NodeConfig) -> TlsTerminator | None:
+    if config.tls_cert_file is None:
+        return None
+    try:
+        tls = TlsTerminator(config)
+    except TlsFileError as error:
+        raise startup.BadTlsFiles(f"cannot set up TLS: {error}") from None
+    for warning in host_warnings(config, hosts_of(tls.material.certificate)):
+        logger.warning("%s", warning)
+    return tls
 
 
 def _open_folder(config: NodeConfig) -> DataFolder:

@@ -20,6 +20,13 @@ class StartupError(Exception):
     reason = "FAILED"
 
 
+class BadTlsFiles(StartupError):
+    """The certificate, its key or the CAs cannot be used."""
+
+    exit_code = EXIT_CONFIG
+    reason = "CONFIG"
+
+
 class PortInUse(StartupError):
     exit_code = 10
     reason = "PORT_IN_USE"

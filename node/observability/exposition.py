@@ -27,14 +27,20 @@ from cluster.api import Cluster
 from node.metadata.catalog import TopicCatalog
 from node.observability.counters import Histogram, NodeCounters
 from node.observability.replica_metrics import gauge, replica_metrics
+from node.observability.tls_metrics import tls_metrics
 from node.replica.local import LocalReplica
 from node.storage.engine import RocksEngine
+from node.tls.terminator import TlsTerminator
 from quorumq.v1 import errors_pb2
 
 _REQUEST_BYTES_MAX = 8 << 10
 _REQUEST_TIMEOUT_S = 5.0
 _CONNECTIONS_MAX = 64
 _CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+_TLS_REQUIRED = (
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
+    b"this port requires TLS; use https://\n"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +56,7 @@ class Sources:
     disk_full: Callable[[], bool]
     inflight_bytes: Callable[[], int]
     held_requests: Callable[[], int]
+    tls: TlsTerminator | None = None
 
 
 class NodeCollector(Collector):
@@ -77,6 +84,8 @@ class NodeCollector(Collector):
         )
         yield from self._of_replicas
         yield from self._disk()
+        if self._sources.tls is not None:
+            yield from tls_metrics(self._sources.tls)
 
     def _node(self) -> Iterator[Metric]:
         sources, cluster = self._sources, self._sources.cluster
@@ -238,12 +247,15 @@ class MetricsServer:
         """`host:port`. Raises OSError when it cannot listen there."""
         host, _, port = endpoint.rpartition(":")
         everywhere = host in ("", "[::]")  # for asyncio, `::` would leave IPv4 out
-        self._server = await asyncio.start_server(
-            self._serve,
-            None if everywhere else host.strip("[]"),
-            int(port),
-            limit=_REQUEST_BYTES_MAX,
+        self._server = await asyncio.get_running_loop().create_server(
+            self._accept, None if everywhere else host.strip("[]"), int(port)
         )
+
+    def _accept(self) -> asyncio.Protocol:
+        reader = asyncio.StreamReader(limit=_REQUEST_BYTES_MAX)
+        protocol = asyncio.StreamReaderProtocol(reader, self._serve)
+        tls = self._sources.tls
+        return protocol if tls is None else tls.accept_http(protocol, _TLS_REQUIRED)
 
     async def close(self) -> None:
         if self._server is not None:
@@ -265,6 +277,7 @@ class MetricsServer:
                     writer.transport.set_write_buffer_limits(0)  # drain() waits for every byte
                     writer.write(answer)
                     await writer.drain()
+                    writer.close()  # This ends TLS with a close_notify alert.
         except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             return  # not worth a line: scanners and half-open connections do this all day
         finally:

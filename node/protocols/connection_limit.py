@@ -34,10 +34,11 @@ def raise_open_files_limit() -> int:
     return soft
 
 
-def client_connections_max(open_files_max: int, configured: int) -> int:
+def client_connections_max(open_files_max: int, configured: int, descriptors_each: int = 1) -> int:
     """Returns how many client connections to admit. `configured` is the setting; 0 is automatic."""
     eighth = open_files_max // 8
     available = max(open_files_max - max(RESERVED_DESCRIPTORS_MIN, eighth), eighth)
+    available //= descriptors_each
     admitted = min(configured or available, available)
     if configured > available or open_files_max < _RECOMMENDED_LIMIT_MIN:
         logger.warning(

@@ -94,6 +94,8 @@ CONNECTIONS = (
     "cluster.peer_server",
     "cluster.transport",
 )
+# The TLS layer, which the client and HTTP ports share with the peer port.
+TLS = ("cluster.peer_tls", "cluster.tls_stream")
 
 PROTOBUF = ("google.protobuf",)
 GRPC = ("grpc", "google.protobuf")
@@ -164,7 +166,7 @@ ROOMS = (
     Room(
         "records",
         ("node.records",),
-        ("node.records", "node.partition", "node.v1"),
+        ("node.records", "node.partition", "node.v1", "quorumq.v1"),
         (*PROTOBUF, "zstandard"),
     ),
     Room(
@@ -200,7 +202,10 @@ ROOMS = (
         ),
         (*PROTOBUF, "structlog"),
     ),
+    Room("tls", ("node.tls",), ("node.tls", "node.config", *TLS), ("cryptography",)),
     *map(_layer, LAYERS),
+    Room("oidc", ("node.auth.oidc",), ("node.auth", "node.rpc"), ("jwt",)),
+    Room("auth options", ("node.auth.options",), ("node.config", "node.startup")),
     # Adapters reach the services through the API only.
     Room(
         "protocols",
@@ -213,8 +218,10 @@ ROOMS = (
             "node.records",
             "node.observability",
             "node.startup",
+            "node.tls",
             "node.v1",
             "cluster.tasks",
+            *TLS,
             "quorumq",
         ),
         SERVING,
@@ -241,6 +248,7 @@ ROOMS = (
         (*GRPC, "google.rpc", "grpc_status", "h2", "zstandard"),
     ),
     Room("bench", ("bench",), ("bench", "quorumq"), (*GRPC, "click", "rich", "uvloop")),
+    Room("launcher", ("bench.secure_launcher",), ("node",), ("click", "uvloop")),
     Room(
         "compare",
         ("bench.compare",),

@@ -1,9 +1,15 @@
-"""Binds a gRPC server to an address, and reports the operating system's error if that fails."""
+"""Binds the sockets of the client port, and reports the operating system's error if that fails."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import errno
+import os
+import secrets
 import socket
+import tempfile
+from pathlib import Path
 
 import grpc.aio
 
@@ -23,3 +29,57 @@ async def bind(server: grpc.aio.Server, endpoint: str) -> None:
         for family, _, _, _, address in sorted(addresses):
             socket.create_server(address, family=family).close()
         raise OSError(str(error)) from error
+
+
+async def listening_sockets(endpoint: str) -> list[socket.socket]:
+    """Binds the addresses that gRPC would bind for `endpoint`. Raises OSError."""
+    host, _, port = endpoint.rpartition(":")
+    addresses = await asyncio.get_running_loop().getaddrinfo(
+        None if host in ("", "*", "[::]", "0.0.0.0") else host.strip("[]"),
+        int(port),
+        type=socket.SOCK_STREAM,
+        flags=socket.AI_PASSIVE,
+    )
+    sockets: list[socket.socket] = []
+    errors: list[OSError] = []
+    for family, _, _, _, address in sorted(set(addresses)):
+        try:
+            sockets.append(socket.create_server(address, family=family))
+        except OSError as error:
+            errors.append(OSError(error.errno, os.strerror(error.errno or 0)))
+    # A name may also resolve to an IPv6 address on a host without IPv6.
+    fatal = [e for e in errors if e.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)]
+    if fatal or not sockets:
+        for bound in sockets:
+            bound.close()
+        raise (fatal or errors)[0]
+    return sockets
+
+
+class PrivateSocket:
+    """Binds a gRPC server to a Unix socket that only this process can connect to, at `path`.
+
+    The socket's file is deleted at once and stays reachable through a descriptor. A killed node
+    thus leaves nothing behind, and a cleaner of temporary files cannot remove it.
+    """
+
+    def __init__(self, server: grpc.aio.Server, fallback_directory: Path) -> None:
+        """Raises OSError. `fallback_directory` is used if there is no temporary directory."""
+        with contextlib.ExitStack() as stack:
+            try:
+                temporary = tempfile.TemporaryDirectory(prefix="quorumq-")
+            except OSError:
+                temporary = tempfile.TemporaryDirectory(dir=fallback_directory)
+            directory = os.open(stack.enter_context(temporary), os.O_PATH)
+            stack.callback(os.close, directory)
+            # The directory's own path may exceed the 107 bytes of a socket address.
+            path = f"/proc/self/fd/{directory}/{secrets.token_hex(8)}"
+            try:
+                server.add_insecure_port(f"unix:{path}")
+            except RuntimeError as error:
+                raise OSError(f"cannot create a Unix socket in {temporary.name}") from error
+            self._descriptor = os.open(path, os.O_PATH)
+        self.path = f"/proc/self/fd/{self._descriptor}"
+
+    def close(self) -> None:
+        os.close(self._descriptor)

@@ -1,0 +1,202 @@
+"""Terminates TLS on the client port, and relays each connection to the gRPC server.
+
+grpcio can only require client certificates or never request them, and cannot accept TLS and
+plaintext on one port. A node with TLS therefore accepts connections itself, and gRPC listens on a
+Unix socket that no other process can reach.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import socket
+import ssl
+import struct
+from collections.abc import Callable
+from typing import cast
+
+from cluster.peer_tls import NODE_URI_PREFIX, peer_uris
+from cluster.tasks import FailureReader, TaskGroup
+from cluster.tls_stream import TlsStream
+from node.auth.credentials import ClientCertificate, Origin
+from node.protocols.grpc.binding import listening_sockets
+from node.rpc.errors import RequestRefused
+from node.tls.terminator import TlsTerminator
+
+logger = logging.getLogger(__name__)
+
+# A connection needs the client's socket and both ends of a Unix socket.
+DESCRIPTORS_PER_CONNECTION = 3
+HANDSHAKE_TIMEOUT_S = 10.0
+# gRPC gives up on a silent client after the same time, but a relay that has stopped reading from
+# gRPC would not notice.
+_UNREAD_TIMEOUT_MS = 30_000
+_BACKLOG = 4_096
+
+
+def _http2_frame(kind: int, payload: bytes) -> bytes:
+    return len(payload).to_bytes(3) + struct.pack(">BBI", kind, 0, 0) + payload
+
+
+# These are an empty SETTINGS frame and a GOAWAY frame with the code INADEQUATE_SECURITY.
+_TLS_REQUIRED = _http2_frame(4, b"") + _http2_frame(
+    7, struct.pack(">II", 0, 12) + b"this node requires TLS"
+)
+
+
+class ClientRelay:
+    """Accepts up to `connections_max` clients, including those that are still in the handshake."""
+
+    def __init__(
+        self, tls: TlsTerminator, *, connections_max: int, on_failure: FailureReader
+    ) -> None:
+        self._tls = tls
+        self._connections_max = connections_max
+        self._tasks = TaskGroup("relay", on_failure=on_failure)
+        self._servers: list[asyncio.Server] = []
+        self._origins: dict[str, Origin] = {}  # by gRPC's name of the peer
+        self._grpc_path = ""
+        self._is_closing = False
+
+    async def listen(self, endpoint: str, grpc_path: str) -> None:
+        """Relays from `endpoint` to the Unix socket at `grpc_path`. Raises OSError."""
+        self._grpc_path = grpc_path
+        loop = asyncio.get_running_loop()
+        for listener in await listening_sockets(endpoint):
+            server = await loop.create_server(self._accept, sock=listener, backlog=_BACKLOG)
+            self._servers.append(server)
+
+    def origin_of(self, peer: str) -> Origin:
+        """Describes the client behind gRPC's name of a peer. Raises RequestRefused."""
+        origin = self._origins.get(peer)
+        if origin is None:
+            raise RequestRefused(
+                "UNAUTHENTICATED", "the call is not from an open client connection"
+            )
+        return origin
+
+    def stop_listening(self) -> None:
+        self._is_closing = True
+        for server in self._servers:
+            server.close()
+
+    async def close(self, *, grace_s: float) -> None:
+        """Lets clients read gRPC's last responses for up to `grace_s`, then closes everything."""
+        self.stop_listening()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(grace_s):
+                await self._tasks.join()
+        await self._tasks.cancel_and_wait()
+
+    def _accept(self) -> TlsStream:
+        client = _RelayEnd()
+        stream = self._tls.accept_client(client, _TLS_REQUIRED)
+        client.on_connected = lambda: self._admit(client, stream)
+        return stream
+
+    def _admit(self, client: _RelayEnd, stream: TlsStream) -> None:
+        if self._is_closing or len(self._tasks) >= self._connections_max:
+            stream.abort()
+            return
+        stream.on_ready = client.changed.set
+        task = self._tasks.start(self._serve(client, stream), name="connection")
+        task.add_done_callback(lambda _: stream.abort())
+
+    async def _serve(self, client: _RelayEnd, stream: TlsStream) -> None:
+        server, name = _RelayEnd(), f"quorumq-{secrets.token_hex(12)}"
+        peer = f"unix-abstract:{name}"
+        try:
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                await client.changed.wait()
+            if client.lost.is_set():
+                return
+            stream.get_extra_info("socket").setsockopt(
+                socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNREAD_TIMEOUT_MS
+            )
+            host = (stream.get_extra_info("peername") or ("",))[0]
+            self._origins[peer] = Origin(host, name, _client_certificate(stream))
+            await self._connect(server, name)
+            client.pair_with(server)
+            server.pair_with(client)
+            await client.lost.wait()
+        except OSError as error:  # This includes the timeout.
+            logger.debug("a client connection was not relayed: %r", error)
+        finally:
+            self._origins.pop(peer, None)
+            if server.transport is not None:
+                server.transport.abort()
+
+    async def _connect(self, server: _RelayEnd, name: str) -> None:
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.setblocking(False)
+            connection.bind(f"\0{name}")  # gRPC reports this address as the peer of each call.
+            connection.connect(self._grpc_path)  # A Unix socket connects or fails immediately.
+            connected = socket.socket(fileno=connection.detach())
+        await asyncio.get_running_loop().create_unix_connection(lambda: server, sock=connected)
+
+
+class _RelayEnd(asyncio.Protocol):
+    """Writes what one connection receives to the other, and reads only while that one keeps up."""
+
+    def __init__(self) -> None:
+        self.on_connected: Callable[[], None] | None = None
+        self.transport: asyncio.Transport | None = None
+        self.lost = asyncio.Event()
+        self.changed = asyncio.Event()  # This is set when the connection is ready or lost.
+        self._other: asyncio.Transport | None = None
+        self._early: list[bytes] = []
+
+    def pair_with(self, other: _RelayEnd) -> None:
+        if self.transport is None or other.transport is None:
+            if other.transport is not None:
+                other.transport.close()
+            return
+        self._other = other.transport
+        early, self._early = self._early, []
+        if early and not self.transport.is_closing():
+            self.transport.resume_reading()
+            self.data_received(b"".join(early))
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+        on_connected, self.on_connected = self.on_connected, None
+        if on_connected is not None:
+            on_connected()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        other, self._other, self.transport = self._other, None, None
+        if other is not None and not other.is_closing():
+            other.close()
+        self.lost.set()
+        self.changed.set()
+
+    def data_received(self, data: bytes) -> None:
+        if self._other is not None:
+            if not self._other.is_closing():
+                self._other.write(data)
+        elif self.transport is not None and not self.transport.is_closing():
+            self._early.append(data)
+            self.transport.pause_reading()
+
+    def pause_writing(self) -> None:
+        if self._other is not None and not self._other.is_closing():
+            self._other.pause_reading()
+
+    def resume_writing(self) -> None:
+        if self._other is not None and not self._other.is_closing():
+            self._other.resume_reading()
+
+
+def _client_certificate(stream: TlsStream) -> ClientCertificate | None:
+    """Returns the identity in the client's certificate. A node certificate carries none."""
+    certificate = stream.peer_certificate()
+    if not certificate or any(uri.startswith(NODE_URI_PREFIX) for uri in peer_uris(stream)):
+        return None
+    names = [value for part in certificate["subject"] for key, value in part if key == "commonName"]
+    if len(names) != 1:
+        return None
+    return ClientCertificate(
+        names[0], int(ssl.cert_time_to_seconds(certificate["notAfter"]) * 1000)
+    )

@@ -1,0 +1,1 @@
+"""Issues, loads and reloads the certificates of a node."""
