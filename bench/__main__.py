@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -30,6 +30,7 @@ from bench.lines import short, table
 from bench.machine import NoYardstick
 from bench.profiler import NoProfiler, Profiler
 from bench.run import Options, measure
+from bench.security_cost import COMPARED, security_cost
 from bench.targets import SCENARIOS
 from quorumq import QuorumqError
 
@@ -68,6 +69,7 @@ _DECORATORS = (
         "--nodes", type=click.IntRange(1, 15), default=3, show_default=True, help="Cluster size."
     ),
     click.option("--set", "settings", multiple=True, metavar="NAME=VALUE", help="A node setting."),
+    click.option("--secure", is_flag=True, help="Use TLS, and the token of a user with ACLs."),
     click.option(
         "--nodes-external",
         metavar="HOST:PORT,...",
@@ -122,6 +124,17 @@ def profile(scenario: str, output: Path, as_json: bool, **given: Any) -> None:
     sys.exit(code)
 
 
+@main.command("security-cost", context_settings=_HELP)
+@click.argument("scenarios", nargs=-1, type=click.Choice(COMPARED))
+@click.option("--rounds", type=click.IntRange(1), default=3, show_default=True)
+@_with_options
+def secured_ratios(scenarios: tuple[str, ...], rounds: int, as_json: bool, **given: Any) -> None:
+    """Alternate secured and plaintext runs, and print the ratios of their throughput."""
+    options, form = _options(**given | {"secure": True}), json.dumps if as_json else table
+    names = scenarios or COMPARED
+    sys.exit(max(_report_one(name, security_cost(name, options, rounds), form) for name in names))
+
+
 def _scenario(name: str) -> click.Command:
     @click.command(name, help=SCENARIOS[name].meaning, context_settings=_HELP)
     @_with_options
@@ -144,8 +157,14 @@ def _options(
     scale: float,
     nodes: int,
     settings: tuple[str, ...],
+    secure: bool,
     nodes_external: str,
 ) -> Options:
+    if secure and nodes_external:
+        raise click.UsageError(
+            "--secure starts a new cluster; for an external one, set QUORUMQ_CA_FILE and"
+            " QUORUMQ_TOKEN"
+        )
     return Options(
         seconds=seconds,
         warmup_s=warmup,
@@ -154,6 +173,7 @@ def _options(
         nodes=nodes,
         settings=dict(setting.partition("=")[::2] for setting in settings),
         external=nodes_external,
+        secure=secure,
     )
 
 
@@ -167,20 +187,19 @@ def _report(
     codes = []
     for size in SCENARIOS[scenario].sizes:
         sized = replace(options, scale=options.scale * size)
-        codes.append(_report_one(scenario, sized, form, profiler))
+        codes.append(_report_one(scenario, measure(scenario, sized, profiler=profiler), form))
     return max(codes)
 
 
 def _report_one(
     scenario: str,
-    options: Options,
+    measurement: Coroutine[Any, Any, dict[str, Any]],
     form: Callable[[dict[str, Any]], str],
-    profiler: Profiler | None,
 ) -> int:
     failed: Exception | None = None
     interrupted = False  # an except* block cannot exit
     try:
-        line = uvloop.run(measure(scenario, options, profiler=profiler))
+        line = uvloop.run(measurement)
     except* (ClusterFailed, NoProfiler, NoYardstick, QuorumqError, grpc.aio.AioRpcError) as group:
         failed = _first(group)
     except* KeyboardInterrupt:

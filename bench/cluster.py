@@ -10,8 +10,11 @@ import asyncio
 import json
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, Self
+
+from bench.access import BenchAccess, create_user
 
 _LINE_BYTES_MAX = 1 << 20
 
@@ -21,6 +24,9 @@ class ClusterFailed(Exception):
 
 
 class MeasuredCluster(Protocol):
+    access: BenchAccess  # of the ordinary user that scenarios run as
+    root_access: BenchAccess
+
     @property
     def servers(self) -> str: ...
     @property
@@ -56,7 +62,11 @@ class LaunchedCluster:
     """Three nodes with a temporary folder each, gone at the end, also when this process is killed:
     the launcher ends with its standard input."""
 
-    def __init__(self, *, nodes: int = 3, settings: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, *, nodes: int = 3, settings: Mapping[str, str] | None = None, secure: bool = False
+    ) -> None:
+        self.access = self.root_access = BenchAccess()
+        self._secure = secure
         self._nodes = nodes
         self._settings = dict(settings or {})
         self._process: asyncio.subprocess.Process | None = None
@@ -92,7 +102,8 @@ class LaunchedCluster:
         await self._ask(f"wipe {node_id}")
 
     async def __aenter__(self) -> Self:
-        arguments = ["-m", "node.cli.local", "--control", "--nodes", str(self._nodes)]
+        launcher = ["bench.secure_launcher"] if self._secure else ["node.cli.local", "--control"]
+        arguments = ["-m", *launcher, "--nodes", str(self._nodes)]
         for name, value in self._settings.items():
             arguments += ["--set", f"{name}={value}"]
         self._process = await asyncio.create_subprocess_exec(
@@ -104,6 +115,11 @@ class LaunchedCluster:
             start_new_session=True,  # Ctrl-C is for us: we then close its standard input
         )
         self._status = await self._answer()
+        if self._secure:
+            tls = Path(self._status["base_dir"], "tls")
+            root = BenchAccess(str(tls / "ca.pem"), (tls / "root.token").read_text().strip())
+            self.root_access = root
+            self.access = await create_user(root, self.servers, "bench", ["admin"], "default/*")
         return self
 
     async def __aexit__(
@@ -141,6 +157,7 @@ class ExternalCluster:
 
     def __init__(self, servers: str) -> None:
         self.servers = servers
+        self.access = self.root_access = BenchAccess()  # The library reads QUORUMQ_TOKEN itself.
         self.pids: dict[int, int] = {}
         self.metrics: dict[int, str] = {}
         self.data_dirs: dict[int, str] = {}

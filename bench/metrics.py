@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 from urllib.error import URLError
 from urllib.request import urlopen
 
@@ -16,7 +17,7 @@ async def metrics(cluster: MeasuredCluster, names: list[str]) -> dict[str, dict[
     found = {}
     for node_id, endpoint in cluster.metrics.items():
         try:
-            page = await asyncio.to_thread(_page, endpoint)
+            page = await asyncio.to_thread(_page, endpoint, cluster.access.ca_file)
         except URLError:
             continue  # it was killed
         found[f"node-{node_id}"] = {name: _value(page, name) for name in names}
@@ -28,7 +29,9 @@ def _value(page: str, name: str) -> float:
     return float(value)
 
 
-def _page(endpoint: str) -> str:
-    with urlopen(f"http://{endpoint}/metrics", timeout=_TIMEOUT_S) as answer:
+def _page(endpoint: str, ca_file: str) -> str:
+    url = f"{'https' if ca_file else 'http'}://{endpoint}/metrics"
+    context = ssl.create_default_context(cafile=ca_file) if ca_file else None
+    with urlopen(url, timeout=_TIMEOUT_S, context=context) as answer:
         text: str = answer.read().decode()
     return text

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from bench.cluster import ExternalCluster, LaunchedCluster, MeasuredCluster
+from bench.cluster import ClusterFailed, ExternalCluster, LaunchedCluster, MeasuredCluster
 from bench.loop_gaps import loop_gaps
 from bench.machine import yardstick
 from bench.profiler import Profiler
@@ -32,11 +32,12 @@ class Options:
     nodes: int = 3
     settings: Mapping[str, str] = field(default_factory=dict)
     external: str = ""
+    secure: bool = False
 
     def cluster(self) -> MeasuredCluster:
         if self.external:
             return ExternalCluster(self.external)
-        return LaunchedCluster(nodes=self.nodes, settings=self.settings)
+        return LaunchedCluster(nodes=self.nodes, settings=self.settings, secure=self.secure)
 
 
 async def measure(
@@ -48,6 +49,10 @@ async def measure(
     machine |= await yardstick()
     module = importlib.import_module(f"bench.scenarios.{scenario.replace('-', '_')}")
     options = replace(options, settings={**SCENARIOS[scenario].settings, **options.settings})
+    if SCENARIOS[scenario].secure:
+        if options.external:
+            raise ClusterFailed("this scenario creates users, so it needs a cluster of its own")
+        options = replace(options, secure=True)
     async with options.cluster() as cluster:
         setup = Setup(
             cluster=cluster,
@@ -87,6 +92,7 @@ def _line(
         "config": {
             "nodes": "external" if options.external else options.nodes,
             "settings": dict(options.settings),
+            "secure": options.secure,
             "warmup_s": options.warmup_s,
             "scale": options.scale,
             **result.config,

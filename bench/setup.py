@@ -12,7 +12,7 @@ from typing import Any
 from bench.cluster import MeasuredCluster
 from bench.profiler import Profiler
 from bench.usage import CLIENT, UsageMeter
-from quorumq import Client, connect
+from quorumq import Client
 
 _SAMPLE_S = 0.5
 
@@ -38,7 +38,13 @@ class Setup:
 
     @asynccontextmanager
     async def client(self) -> AsyncIterator[Client]:
-        async with await connect(self.cluster.servers) as client:
+        async with await self.cluster.access.connect(self.cluster.servers) as client:
+            yield client
+
+    @asynccontextmanager
+    async def administrator(self) -> AsyncIterator[Client]:
+        """Yields a client that may also change nodes, leaders and quotas."""
+        async with await self.cluster.root_access.connect(self.cluster.servers) as client:
             yield client
 
     @asynccontextmanager

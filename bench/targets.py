@@ -40,12 +40,13 @@ class Target:
 @dataclass(frozen=True, slots=True)
 class Scenario:
     """`sizes`: the shares of its full size that it is measured at, a line each. `settings`: node
-    settings that it runs with, unless `--set` overrides them."""
+    settings that it runs with, unless `--set` overrides them. `secure`: it implies `--secure`."""
 
     meaning: str
     targets: tuple[Target, ...]
     sizes: tuple[float, ...] = (1.0,)
     settings: Mapping[str, str] = field(default_factory=dict)
+    secure: bool = False
 
 
 SCENARIOS: Mapping[str, Scenario] = {
@@ -121,6 +122,11 @@ SCENARIOS: Mapping[str, Scenario] = {
     "stream": Scenario(
         "throughput of the slowest of three stream subscriptions reading a backlog",
         (Target("ratio", ">=", 0.3),),
+    ),
+    "noisy-neighbour": Scenario(
+        "p99 produce latency beside a client that offers ten times its quota, relative to alone",
+        (Target("stream_ratio", "<=", 2), Target("unary_ratio", "<=", 2)),
+        secure=True,
     ),
     "idle": Scenario(
         "CPU and memory with 300 idle partitions",

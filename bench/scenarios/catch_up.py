@@ -68,7 +68,7 @@ async def _all_whole(client: Client) -> None:
 async def _begin_anew(setup: Setup, node_id: int) -> None:
     """Without data, and at once: it is removed first, else its place is kept for it for 30 s."""
     await setup.cluster.kill(node_id)
-    async with setup.client() as client:  # one that has no connection to the node
+    async with setup.administrator() as client:  # one that has no connection to the node
         await client.admin.remove_node(node_id, force=True)
     await setup.cluster.wipe(node_id)
     await setup.cluster.start(node_id)

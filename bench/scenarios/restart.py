@@ -7,9 +7,7 @@ from __future__ import annotations
 import asyncio
 from time import perf_counter
 
-import grpc
-import grpc.aio
-
+from bench.access import BenchAccess
 from bench.cluster import MeasuredCluster
 from bench.filling import fill
 from bench.health import whole
@@ -50,7 +48,7 @@ async def run(setup: Setup) -> Result:
             node_id = sorted(endpoints)[number % len(endpoints)]
             killed = perf_counter()
             ready.add(await restart_node(setup, node_id))
-            await _serves(endpoints[node_id])
+            await _serves(endpoints[node_id], setup.cluster.access)
             latencies.add(perf_counter() - killed)
         await whole(client, TOPIC)
     return Result(
@@ -85,28 +83,30 @@ async def restart_node(setup: Setup, node_id: int) -> float:
     return perf_counter() - began
 
 
-async def _serves(endpoint: str) -> None:
+async def _serves(endpoint: str, access: BenchAccess) -> None:
     """A connection of its own: one that was there before would wait its time to connect again."""
     options = (("grpc.use_local_subchannel_pool", 1),)
-    async with grpc.aio.insecure_channel(endpoint, options=options) as channel:
+    async with access.channel(endpoint, options) as channel:
         stub = messaging_pb2_grpc.MessagingServiceStub(channel)
         async with asyncio.TaskGroup() as tasks:
             for partition in range(PARTITIONS):
-                tasks.create_task(_answers(stub, partition))
+                tasks.create_task(_answers(stub, access, partition))
 
 
-async def _answers(stub: messaging_pb2_grpc.MessagingServiceStub, partition: int) -> None:
+async def _answers(
+    stub: messaging_pb2_grpc.MessagingServiceStub, access: BenchAccess, partition: int
+) -> None:
     record = records_pb2.Record(value=b"stored after a restart")
     batch = records_pb2.RecordBatch(
         record_count=1, records=records_pb2.RecordList(records=[record])
     )
     produce = messaging_pb2.ProduceRequest(topic=TOPIC, partition=partition, batch=batch)
-    stored = await stub.Produce(produce, timeout=_TIMEOUT_S)
+    stored = await stub.Produce(produce, timeout=_TIMEOUT_S, metadata=access.metadata)
     where = messaging_pb2.ReadPartition(
         partition=partition, start=messaging_pb2.StartPosition(offset=stored.base_offset)
     )
     read = messaging_pb2.ReadRequest(topic=TOPIC, partitions=[where], max_records=1, follow=True)
-    async for _ in stub.Read(read, timeout=_TIMEOUT_S):
+    async for _ in stub.Read(read, timeout=_TIMEOUT_S, metadata=access.metadata):
         pass
 
 

@@ -46,9 +46,9 @@ async def run(setup: Setup) -> Result:
             )
             async with load.running():
                 await asyncio.sleep(setup.warmup_s)
-                async with setup.measured() as usage:
+                async with setup.administrator() as root, setup.measured() as usage:
                     began = perf_counter()
-                    transfers, failed = await _transfers(client, began + setup.seconds)
+                    transfers, failed = await _transfers(root, began + setup.seconds)
                     seconds = perf_counter() - began
     return Result(
         seconds,

@@ -10,6 +10,7 @@ from time import perf_counter
 import grpc
 import grpc.aio
 
+from bench.access import BenchAccess
 from bench.latencies import Latencies
 from bench.setup import Result, Setup
 from quorumq.v1 import messaging_pb2, messaging_pb2_grpc, records_pb2
@@ -23,16 +24,17 @@ async def run(setup: Setup) -> Result:
         await client.admin.create_topic(
             "bench-unary", partitions=PARTITIONS, replication_factor=setup.replication_factor
         )
-    channels = [grpc.aio.insecure_channel(server) for server in setup.cluster.servers.split(",")]
+    access = setup.cluster.access
+    channels = [access.channel(server) for server in setup.cluster.servers.split(",")]
     try:
         stubs = [
             messaging_pb2_grpc.MessagingServiceStub(channels[i % len(channels)])
             for i in range(STUBS)
         ]
-        await _all(stubs, setup.warmup_s)
+        await _all(stubs, access, setup.warmup_s)
         async with setup.measured() as usage:
             began = perf_counter()
-            latencies, failures = await _all(stubs, setup.seconds)
+            latencies, failures = await _all(stubs, access, setup.seconds)
             seconds = perf_counter() - began
     finally:
         for channel in channels:
@@ -51,16 +53,19 @@ async def run(setup: Setup) -> Result:
 
 
 async def _all(
-    stubs: list[messaging_pb2_grpc.MessagingServiceStub], seconds: float
+    stubs: list[messaging_pb2_grpc.MessagingServiceStub], access: BenchAccess, seconds: float
 ) -> tuple[Latencies, int]:
     latencies = Latencies()
     end = perf_counter() + seconds
-    failures = await asyncio.gather(*(_calls(stub, end, latencies) for stub in stubs))
+    failures = await asyncio.gather(*(_calls(stub, access, end, latencies) for stub in stubs))
     return latencies, sum(failures)
 
 
 async def _calls(
-    stub: messaging_pb2_grpc.MessagingServiceStub, end: float, latencies: Latencies
+    stub: messaging_pb2_grpc.MessagingServiceStub,
+    access: BenchAccess,
+    end: float,
+    latencies: Latencies,
 ) -> int:
     """Back to back until `end`; how many failed."""
     record = records_pb2.Record(value=os.urandom(100))
@@ -74,7 +79,7 @@ async def _calls(
     intended = perf_counter()
     while intended < end:
         try:
-            await stub.Produce(request, timeout=10)
+            await stub.Produce(request, timeout=10, metadata=access.metadata)
         except grpc.aio.AioRpcError:
             failures += 1
             intended = perf_counter()
