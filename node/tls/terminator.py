@@ -57,8 +57,9 @@ class TlsTerminator:
     def accept_peer(self, protocol: asyncio.Protocol, plaintext_refusal: bytes) -> TlsStream:
         return self._accept("peer", self.material.peer_server, protocol, plaintext_refusal)
 
-    def accept_client(self, protocol: asyncio.Protocol, plaintext_refusal: bytes) -> TlsStream:
-        return self._accept("client", self.material.grpc_server, protocol, plaintext_refusal)
+    def accept_client(self, protocol: asyncio.Protocol) -> TlsStream:
+        # A plaintext client gets no explanation: after a GOAWAY frame, gRPC would retry forever.
+        return self._accept("client", self.material.grpc_server, protocol, b"")
 
     def accept_http(self, protocol: asyncio.Protocol, plaintext_refusal: bytes) -> TlsStream:
         return self._accept("HTTP", self.material.http_server, protocol, plaintext_refusal)

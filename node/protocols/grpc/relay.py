@@ -13,7 +13,6 @@ import logging
 import secrets
 import socket
 import ssl
-import struct
 from collections.abc import Callable
 from typing import cast
 
@@ -34,16 +33,6 @@ HANDSHAKE_TIMEOUT_S = 10.0
 # gRPC would not notice.
 _UNREAD_TIMEOUT_MS = 30_000
 _BACKLOG = 4_096
-
-
-def _http2_frame(kind: int, payload: bytes) -> bytes:
-    return len(payload).to_bytes(3) + struct.pack(">BBI", kind, 0, 0) + payload
-
-
-# These are an empty SETTINGS frame and a GOAWAY frame with the code INADEQUATE_SECURITY.
-_TLS_REQUIRED = _http2_frame(4, b"") + _http2_frame(
-    7, struct.pack(">II", 0, 12) + b"this node requires TLS"
-)
 
 
 class ClientRelay:
@@ -92,7 +81,7 @@ class ClientRelay:
 
     def _accept(self) -> TlsStream:
         client = _RelayEnd()
-        stream = self._tls.accept_client(client, _TLS_REQUIRED)
+        stream = self._tls.accept_client(client)
         client.on_connected = lambda: self._admit(client, stream)
         return stream
 
