@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import os
+import shlex
 import signal
 import socket
 import sys
@@ -26,6 +27,7 @@ from node.local_node import LocalNode, NodeEnded, is_free
 
 _READY_TIMEOUT_S = 120.0
 _POLL_INTERVAL_S = 0.2
+_CLIENT_VARIABLES = {"QUORUMQ_CA_FILE": "tls_ca_file", "QUORUMQ_TOKEN_FILE": "auth_root_token_file"}
 _NODE_ENVIRONMENT = {
     "QUORUMQ_CONFIG": "",
     # Otherwise a node.py or cluster.py in the working directory would shadow the server's packages.
@@ -51,6 +53,11 @@ _NODE_ENVIRONMENT = {
     f" Default: {DEFAULT_PORT}, or the port saved in --data-dir.",
 )
 @click.option(
+    "--secure",
+    is_flag=True,
+    help="Require TLS and authentication, with a new CA and root token. Saved in --data-dir.",
+)
+@click.option(
     "--set",
     "settings",
     multiple=True,
@@ -58,7 +65,11 @@ _NODE_ENVIRONMENT = {
     help="Override a setting on all nodes. Can be repeated.",
 )
 def command(
-    nodes: int | None, data_dir: Path | None, port: int | None, settings: tuple[str, ...]
+    nodes: int | None,
+    data_dir: Path | None,
+    port: int | None,
+    secure: bool,
+    settings: tuple[str, ...],
 ) -> None:
     """Run a development cluster on 127.0.0.1 until interrupted.
 
@@ -70,10 +81,12 @@ def command(
     overrides = dict(parse_pairs(settings, option="--set"))
     try:
         with dev_directory.locked_directory(data_dir) as directory:
-            layout = dev_directory.resolve_layout(directory, nodes, port)
+            layout = dev_directory.resolve_layout(directory, nodes, port, secure=secure)
             members = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
             with _reserved_ports(layout):
                 dev_directory.save_layout(directory, layout)
+                if layout.secure:
+                    dev_directory.prepare_certificates(directory, layout)
                 uvloop.run(DevSupervisor(members, is_temporary=data_dir is None).run())
     except OSError as error:
         raise _cluster_failure(f"cannot run the cluster: {error}", []) from error
@@ -97,7 +110,8 @@ def _define_node(
             raise click.UsageError(f"--set cannot change {name}; use `quorumq serve` for that")
         if all(setting.name != name for setting in config.SETTINGS):
             raise click.UsageError(f"there is no setting {name!r}")
-    settings = {**overrides, **managed}
+    secured = dev_directory.tls_directory(directory).node_settings(node_id) if layout.secure else {}
+    settings = {**secured, **overrides, **managed}
     try:
         config.load(settings)
     except config.ConfigError as error:
@@ -220,11 +234,12 @@ class DevSupervisor:
     def _banner(self) -> str:
         first = self._nodes[0]
         lifetime = " (deleted on exit; use --data-dir to keep data)" if self._is_temporary else ""
+        scheme = "https" if first.settings.get("tls_cert_file") else "http"
         lines = [
             f"quorumq is ready. Data and logs: {first.data_dir.parent}{lifetime}\n",
             *(
                 f"  node {node.node_id}  clients {node.client_endpoint}  metrics"
-                f" http://{node.metrics_endpoint}/metrics  pid {node.pid}"
+                f" {scheme}://{node.metrics_endpoint}/metrics  pid {node.pid}"
                 for node in self._nodes
             ),
             "\nIn another terminal:\n",
@@ -232,6 +247,9 @@ class DevSupervisor:
         if first.client_endpoint != f"127.0.0.1:{DEFAULT_PORT}" or os.getenv("QUORUMQ_SERVERS"):
             servers = ",".join(node.client_endpoint for node in self._nodes)
             lines.append(f"  export QUORUMQ_SERVERS={servers}")
+        for variable, setting in _CLIENT_VARIABLES.items():
+            if path := first.settings.get(setting):
+                lines.append(f"  export {variable}={shlex.quote(str(path))}")
         lines += [
             "  quorumq topic create hello",
             "  echo world | quorumq produce hello",

@@ -12,6 +12,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from node.cli import failures
+from node.tls.certificates import TlsFileError
+from node.tls.directory import LOOPBACK_HOSTS, TlsDirectory
 
 DEFAULT_PORT = 9400
 NODES_MAX = 15
@@ -26,6 +28,7 @@ class DevLayout:
 
     nodes: int
     port: int
+    secure: bool = False
 
     @property
     def node_ids(self) -> range:
@@ -53,19 +56,24 @@ def locked_directory(path: Path | None) -> Iterator[Path]:
         yield path
 
 
-def resolve_layout(directory: Path, nodes: int | None, port: int | None) -> DevLayout:
+def resolve_layout(
+    directory: Path, nodes: int | None, port: int | None, *, secure: bool = False
+) -> DevLayout:
     """Returns the saved layout, or a new one. Raises CommandFailed if the options contradict it.
 
-    Membership and peer addresses are replicated state, so a restart cannot change them.
+    Membership and peer addresses are replicated state, so a restart cannot change them. A cluster
+    that was secured once stays so, because a forgotten option must not expose it.
     """
     path = directory / _LAYOUT_FILE
     if not path.exists():
         if (directory / "node-1").exists():
             raise _rejected(f"{directory} contains node data that `quorumq dev` did not create")
-        return DevLayout(nodes or 1, port or DEFAULT_PORT)
+        return DevLayout(nodes or 1, port or DEFAULT_PORT, secure)
     try:
         fields = json.loads(path.read_bytes())
-        saved = DevLayout(int(fields["nodes"]), int(fields["port"]))
+        saved = DevLayout(
+            int(fields["nodes"]), int(fields["port"]), secure or bool(fields.get("secure"))
+        )
     except (ValueError, KeyError, TypeError):
         raise _rejected(f'{path} is not of the form {{"nodes": 3, "port": 9400}}') from None
     for option, given, stored in (("--nodes", nodes, saved.nodes), ("--port", port, saved.port)):
@@ -84,6 +92,23 @@ def save_layout(directory: Path, layout: DevLayout) -> None:
         print(json.dumps(asdict(layout)), file=file, flush=True)
         os.fsync(file)
     temporary.replace(directory / _LAYOUT_FILE)
+
+
+def tls_directory(directory: Path) -> TlsDirectory:
+    return TlsDirectory(directory / "tls")
+
+
+def prepare_certificates(directory: Path, layout: DevLayout) -> None:
+    """Creates the CA and the root token once, and new node certificates at every start."""
+    tls = tls_directory(directory)
+    try:
+        if not tls.ca_file.exists():
+            tls.initialize({})
+        for node_id in layout.node_ids:
+            issue = tls.renew_node if node_id in tls.node_ids() else tls.issue_node
+            issue(node_id, LOOPBACK_HOSTS)
+    except (TlsFileError, ValueError) as error:
+        raise _rejected(str(error)) from None
 
 
 def _rejected(message: str) -> failures.CommandFailed:

@@ -22,6 +22,7 @@ from node.cli.groups import CommandGroup
 COMMANDS = {
     "serve": ("node.cli.serve", "Run a node."),
     "dev": ("node.cli.dev", "Run a local development cluster."),
+    "tls": ("node.cli.tls", "Create a CA and issue certificates."),
     "migrate": ("node.cli.migrate", "Convert a data folder written before the first release."),
     "topic": ("node.cli.topics", "Create, list, describe, alter and delete topics."),
     "produce": ("node.cli.produce", "Produce the lines of a file or of standard input."),
@@ -45,7 +46,7 @@ COMMANDS = {
     "completion": ("node.cli.completion", "Print a shell completion script."),
 }
 # These commands connect to no cluster, so they would silently ignore the global options.
-_LOCAL_COMMANDS = ("serve", "dev", "migrate", "completion")
+_LOCAL_COMMANDS = ("serve", "dev", "tls", "migrate", "completion")
 
 
 class LazyCommands(CommandGroup):

@@ -16,6 +16,7 @@ from node.metadata.catalog import TopicCatalog
 from node.observability.counters import FLUSH_BOUNDS, Histogram, NodeCounters
 from node.observability.exposition import NodeCollector
 from node.observability.replica_metrics import replica_metrics
+from node.tls.authority import CertificateAuthority
 from tests.tidy.source import ROOT
 
 # What follows a metric's name where it is read; a page calls a histogram as a whole by its name.
@@ -38,6 +39,7 @@ def families() -> list[Metric]:
         commit_index=1,
         applied_index=1,
     )
+    certificate = CertificateAuthority.create().certificate
     sources: Any = SimpleNamespace(
         cluster=SimpleNamespace(
             node_id=1, peers=(), clock_ahead_ms=lambda: 0, groups=lambda: (group,)
@@ -56,6 +58,12 @@ def families() -> list[Metric]:
         disk_full=lambda: False,
         inflight_bytes=lambda: 0,
         held_requests=lambda: 0,
+        tls=SimpleNamespace(
+            material=SimpleNamespace(certificate=certificate, authorities=[certificate]),
+            reload_error="",
+            plaintext_connections=0,
+            failures=0,
+        ),
     )
     of_replicas = asyncio.run(replica_metrics(sources.cluster, sources.catalog, ()))
     return list(NodeCollector(sources, of_replicas).collect())
