@@ -24,6 +24,7 @@ from quorumq.arguments import (
 )
 from quorumq.channel import Method, Q, R
 from quorumq.connection import Connection
+from quorumq.errors import PermissionDenied
 from quorumq.grpc_channel import MESSAGE_BYTES_MAX
 from quorumq.offsets import Start, start_position
 from quorumq.records import Record, record_of
@@ -391,7 +392,13 @@ class Admin(ServiceCalls):
             dry_run=dry_run,
             discard=discard,
         )
-        return (await self._call(methods.REDRIVE, request)).operation
+        try:
+            return (await self._call(methods.REDRIVE, request)).operation
+        except PermissionDenied as error:
+            if not (topic or dry_run or discard):
+                hint = "a redrive that names its source topic needs `admin` only on both topics"
+                raise PermissionDenied(f"{error.message}; {hint}") from None
+            raise
 
     async def commit(
         self,

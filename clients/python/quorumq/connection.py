@@ -544,8 +544,6 @@ async def _attempt(
         error = from_status(failure.code, failure.details, failure.trailers)
         if error.reason in _TRY_ANOTHER_NODE:
             node.failed()
-        if isinstance(error, TlsFailed):
-            node.unreachable = TlsFailed(error.message)
         if isinstance(error, RequestTimeout):
             error.message = (
                 f"{method.path}: no answer from {node.endpoint} within {timeout_s:.3g} s"

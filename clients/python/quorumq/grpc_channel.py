@@ -19,7 +19,7 @@ from quorumq.errors import Metadata
 from quorumq.http_proxy import is_loopback, proxy_hint
 from quorumq.methods import GET_METADATA
 from quorumq.tasks import Tasks
-from quorumq.tls_diagnosis import REQUIRES_TLS, diagnose, tls_failure, tls_required
+from quorumq.tls_diagnosis import diagnose, tls_failure
 from quorumq.tls_files import TlsMaterial
 from quorumq.v1.admin_pb2 import GetMetadataRequest
 
@@ -32,7 +32,6 @@ _HANDSHAKE_TIMEOUT_S = 5
 # that. A channel that has been failing for this long is therefore replaced.
 _REPLACE_AFTER_S = _HANDSHAKE_TIMEOUT_S + 1
 _FAILING_WAIT_S = 0.25  # how long a caller waits for an endpoint whose last attempt failed
-_ATTEMPTS_MAX = 3
 _DIAGNOSE_EVERY_S = 1.0
 _HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 
@@ -108,7 +107,6 @@ class GrpcChannel:
         return self._channel.get_state() == grpc.ChannelConnectivity.READY
 
     async def _connect(self) -> None:
-        attempts = 0
         while not self._closed:
             state = self._channel.get_state(try_to_connect=True)
             if state == grpc.ChannelConnectivity.READY and not self._has_old_certificate:
@@ -119,9 +117,7 @@ class GrpcChannel:
                 self._failing_since, self._tls_problem = None, ""
                 await self._replace()
                 continue
-            # A connection that the node accepts and closes at once leads back to IDLE.
-            attempts += state == grpc.ChannelConnectivity.IDLE
-            if state != grpc.ChannelConnectivity.TRANSIENT_FAILURE and attempts <= _ATTEMPTS_MAX:
+            if state != grpc.ChannelConnectivity.TRANSIENT_FAILURE:
                 wait_s = None if self._failing_since is None else _FAILING_WAIT_S
                 async with asyncio.timeout(wait_s):
                     await self._channel.wait_for_state_change(state)
@@ -200,8 +196,6 @@ class GrpcChannel:
         # gRPC may reconnect before `ready` is called again, which would then miss the change.
         if failure.code == grpc.StatusCode.UNAVAILABLE or WRONG_CLUSTER_TRAILER in failure.trailers:
             self._verified = False
-        if failure.code == grpc.StatusCode.UNAVAILABLE and REQUIRES_TLS in failure.details:
-            return tls_failure(tls_required(self._endpoint))
         is_rejected = failure.code == grpc.StatusCode.UNAUTHENTICATED
         if is_rejected and self._security.has_new_certificate(self._material):
             self._has_old_certificate, self._verified = True, False

@@ -237,11 +237,7 @@ class Http2Connection(asyncio.Protocol):
             self.is_established = True
             self.handshake_ended.set()
         elif isinstance(event, events.ConnectionTerminated):
-            cause = "the node sent GOAWAY"
-            if event.error_code == ErrorCodes.INADEQUATE_SECURITY:
-                self.is_established = False
-                cause += f": {(event.additional_data or b'').decode(errors='replace')}"
-            self.fail(cause)  # h2 accepts no frames after it
+            self.fail("the node sent GOAWAY")  # h2 accepts no frames after it
         elif call is None:
             return
         elif isinstance(event, events.DataReceived):

@@ -19,8 +19,6 @@ from quorumq.security_options import label
 from quorumq.tls_files import TlsMaterial, client_context, validity_problem
 
 PROBE_TIMEOUT_S = 2.0
-# A node says this in a GOAWAY frame to a plaintext client.
-REQUIRES_TLS = "this node requires TLS"
 
 _TRAILERS = (
     ("quorumq-reason", "TLS_FAILED"),
@@ -55,8 +53,6 @@ async def diagnose(endpoint: str, security: ChannelSecurity, error: str) -> str:
     """Returns the cause and remedy of a failure to connect, or nothing if TLS is not to blame.
     `error` is the message of the library that tried to connect."""
     material = security.material()
-    if material is None and REQUIRES_TLS in error:
-        return tls_required(endpoint)
     if material is not None and (problem := _named_problem(endpoint, security, material, error)):
         return problem
     if not _HUNG_UP.search(error) or proxy_hint(endpoint):  # A probe would bypass the proxy.
@@ -105,7 +101,7 @@ async def _probed_problem(
     own = None if material is None else material.context
     speaks_tls = await _answers(endpoint, client_context(verify=False), name)
     if speaks_tls and material is None:
-        problem = tls_required(endpoint)
+        problem = _tls_required(endpoint)
     elif speaks_tls and material is not None and material.certificate is not None:
         problem = _certificate_rejected(endpoint, security, material)
     elif not speaks_tls and material is not None and await _answers(endpoint, None, name):
@@ -140,8 +136,7 @@ async def _answers(endpoint: str, context: ssl.SSLContext | None, name: str) -> 
         return False
 
 
-def tls_required(endpoint: str) -> str:
-    """Returns the problem of a plaintext connection to a TLS port."""
+def _tls_required(endpoint: str) -> str:
     return (
         f"{endpoint} requires TLS. Set {label('ca_file')} to the cluster's CA certificate, or"
         f" {label('tls')} to true if the system trusts that CA"
