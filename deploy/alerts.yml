@@ -146,3 +146,19 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }} answered {{ $labels.reason }}: damage on its disk, or a bug. See its log."
+      - alert: QuorumqCertificateExpiresSoon
+        expr: quorumq_tls_expiry_timestamp_seconds - time() < 30 * 86400
+        labels: {severity: ticket}
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. Renew it, or rotate the CA."
+      - alert: QuorumqCertificateAboutToExpire
+        expr: quorumq_tls_expiry_timestamp_seconds - time() < 2 * 86400
+        labels: {severity: page}
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within two days. New connections will fail then."
+      - alert: QuorumqTlsReloadFailed
+        expr: quorumq_tls_reload_failed == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The TLS files of {{ $labels.instance }} are invalid, and it would not start with them. Its log names the cause."
