@@ -15,7 +15,7 @@ from node.cli.groups import CommandGroup
 from node.cli.operations import operate, show_operation, wait_option
 from node.cli.output import Output, as_dict, enum_name, shown_bytes, table
 from node.cli.session import confirm, options, run, settings_of, target_of, yes_option
-from node.cli.target import Target
+from node.cli.target import ClusterTarget
 from node.config_values import ValueRefused, parse_endpoint
 from quorumq import Client, QuorumqError
 from quorumq.errors import from_message
@@ -127,7 +127,7 @@ def cancel(ctx: click.Context, operation_id: str) -> None:
     show_operation(ctx, operation)
 
 
-async def _seen(client: Client, target: Target) -> pb.GetClusterResponse:
+async def _seen(client: Client, target: ClusterTarget) -> pb.GetClusterResponse:
     """As the controller's leader sees it. A node that sees no leader may be cut off itself: so the
     others are asked, and its own view is shown only if none of them sees one."""
     cluster = await client.admin.get_cluster()
@@ -146,7 +146,7 @@ async def _seen(client: Client, target: Target) -> pb.GetClusterResponse:
     return cluster
 
 
-async def _seen_through(target: Target, endpoint: str) -> pb.GetClusterResponse | None:
+async def _seen_through(target: ClusterTarget, endpoint: str) -> pb.GetClusterResponse | None:
     """None if nobody answers there."""
     try:
         async with target.connect(endpoint=endpoint, timeout_s=_OTHERS_TIMEOUT_MS / 1000) as client:

@@ -14,7 +14,7 @@ from typing import Any
 
 from node.cli import failures
 from quorumq.secret_files import read_text
-from quorumq.security_options import VARIABLES, SecurityOptions
+from quorumq.security_options import VARIABLES, ConnectOptions
 from quorumq.servers import bootstrap_endpoints
 
 CONTEXT_VARIABLE = "QUORUMQ_CONTEXT"
@@ -26,7 +26,7 @@ class NamedContext:
     """Describes how to reach one cluster."""
 
     servers: tuple[str, ...]
-    options: SecurityOptions
+    options: ConnectOptions
 
 
 @dataclass(slots=True)
@@ -142,4 +142,4 @@ def _parse_context(entry: Any, directory: Path) -> NamedContext:
             raise ValueError(f"unknown field {name!r}")
         if name.endswith("_file") and value and isinstance(value, str):
             entry[name] = str(directory.absolute() / os.path.expanduser(value))
-    return NamedContext(tuple(servers), SecurityOptions(**entry))
+    return NamedContext(tuple(servers), ConnectOptions(**entry))

@@ -16,7 +16,7 @@ from node.cli.output import Output
 from node.cli.secret_input import ask_secret
 from node.cli.session import settings_of
 from node.cli.target import with_flags
-from quorumq.security_options import VARIABLES, SecurityOptions
+from quorumq.security_options import VARIABLES, ConnectOptions
 from quorumq.servers import bootstrap_endpoints
 
 _NAME = re.compile(r"[A-Za-z0-9._@-]{1,200}")
@@ -68,12 +68,12 @@ def set_context(
     given = {**settings.security, **({store: ask_secret(store)} if store else {})}
     removed: dict[str, Any] = {option.replace("-", "_"): None for option in unset}
     with context_file.editing() as contexts:
-        old = contexts.by_name.get(name, NamedContext((), SecurityOptions()))
+        old = contexts.by_name.get(name, NamedContext((), ConnectOptions()))
         if settings.servers is None and not old.servers:
             raise click.UsageError("a new context needs --server")
         try:
             servers = bootstrap_endpoints(settings.servers or old.servers)
-            options = SecurityOptions(**given).with_absolute_paths()
+            options = ConnectOptions(**given).with_absolute_paths()
             options = options.over(replace(old.options, **removed))
             options.check_conflicts()
         except ValueError as error:

@@ -15,9 +15,9 @@ import uvloop
 
 from node.cli import failures
 from node.cli.global_options import GlobalOptions
-from node.cli.target import Target, resolve, with_flags
+from node.cli.target import ClusterTarget, resolve, with_flags
 from quorumq import Client
-from quorumq.errors import ACCESS_ERRORS, QuorumqError, TlsFailed, Unavailable
+from quorumq.errors import ACCESS_ERRORS, QuorumqError, TlsMismatch, Unavailable
 
 T = TypeVar("T")
 
@@ -33,11 +33,11 @@ def settings_of(ctx: click.Context) -> GlobalOptions:
     return ctx.obj
 
 
-def target_of(ctx: click.Context) -> Target:
+def target_of(ctx: click.Context) -> ClusterTarget:
     """Resolves the servers and credentials once, so that a password is asked for only once."""
     if _TARGET not in ctx.meta:
         ctx.meta[_TARGET] = resolve(settings_of(ctx))
-    target: Target = ctx.meta[_TARGET]
+    target: ClusterTarget = ctx.meta[_TARGET]
     return target
 
 
@@ -46,10 +46,10 @@ def run(ctx: click.Context, work: Callable[[Client], Awaitable[T]], *, changes: 
     CommandFailed, click.Abort."""
     settings = settings_of(ctx)
 
-    async def connected(target: Target) -> T:
+    async def connected(target: ClusterTarget) -> T:
         try:
             client = await target.connect(timeout_s=min(settings.timeout_s, _CONNECT_TIMEOUT_S))
-        except TlsFailed:
+        except TlsMismatch:
             raise
         except Unavailable as error:
             where = "--server or QUORUMQ_SERVERS names the nodes to connect to"

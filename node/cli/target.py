@@ -11,12 +11,12 @@ from node.cli.global_options import GlobalOptions
 from node.cli.secret_input import ask_secret
 from quorumq.channel_security import ChannelSecurity
 from quorumq.client import Connecting, connect_with, security_for
-from quorumq.security_options import VARIABLES, SecurityOptions, label
+from quorumq.security_options import VARIABLES, ConnectOptions, label
 from quorumq.servers import SERVERS_VARIABLE, bootstrap_endpoints
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class ClusterTarget:
     """Holds the outcome of combining flags, environment and context, in that order."""
 
     endpoints: list[str]
@@ -29,9 +29,9 @@ class Target:
         return connect_with(endpoints, self.security, timeout_s=timeout_s)
 
 
-def resolve(settings: GlobalOptions, *, interactive: bool = True) -> Target:
+def resolve(settings: GlobalOptions, *, interactive: bool = True) -> ClusterTarget:
     """Raises ValueError or CommandFailed. Unless `interactive`, it neither prompts nor warns."""
-    options = SecurityOptions(**settings.security).over(SecurityOptions.from_environment())
+    options = ConnectOptions(**settings.security).over(ConnectOptions.from_environment())
     endpoints = bootstrap_endpoints(settings.servers)
     has_servers = settings.servers is not None or os.environ.get(SERVERS_VARIABLE, "").strip()
     contexts = context_file.load()
@@ -50,7 +50,7 @@ def resolve(settings: GlobalOptions, *, interactive: bool = True) -> Target:
     needs_password = options.user and not (options.password or options.password_file)
     if needs_password and interactive and sys.stdin.isatty():
         options = replace(options, password=ask_secret(f"password of {options.user}"))
-    return Target(endpoints, security_for(endpoints, options), name)
+    return ClusterTarget(endpoints, security_for(endpoints, options), name)
 
 
 def with_flags(message: str) -> str:

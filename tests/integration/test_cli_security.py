@@ -152,5 +152,5 @@ async def test_bench_and_tls_errors(secured: LocalCluster) -> None:
     assert measured.json["records"] > 0
     refused = await quorumq(secured, "topic", "list", "--no-tls")
     assert refused.code == failures.REFUSED
-    assert refused.err.startswith("error: TLS_FAILED: ")
+    assert refused.err.startswith("error: TLS_MISMATCH: ")
     assert "requires TLS. Set --ca-file" in refused.err

@@ -15,9 +15,9 @@ import pytest_asyncio
 from node.local_cluster import LocalCluster
 from node.tls.authority import CertificateAuthority, KeyPair
 from quorumq import channel_security, connect, forking
-from quorumq.errors import TlsFailed, Unauthenticated
+from quorumq.errors import TlsMismatch, Unauthenticated
 from quorumq.forking import open_channel
-from quorumq.security_options import SecurityOptions
+from quorumq.security_options import ConnectOptions
 from tests.integration.programs import run_program, stored_values
 
 # A test that waited for this timeout, instead of failing early, would exceed the test's own limit.
@@ -46,7 +46,7 @@ def write(pair: KeyPair, directory: Path) -> dict[str, Any]:
 
 
 async def refusal(servers: str, **options: Any) -> str:
-    with pytest.raises(TlsFailed) as caught:
+    with pytest.raises(TlsMismatch) as caught:
         async with asyncio.timeout(60):
             await connect(servers, timeout_ms=NEVER_MS, **options)
     assert caught.value.outcome_known
@@ -101,7 +101,7 @@ async def test_a_learned_address_gets_no_credentials_in_plaintext(
     secured: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(channel_security, "is_loopback", lambda _endpoint: False)
-    security = channel_security.ChannelSecurity(SecurityOptions(token="secret"))
+    security = channel_security.ChannelSecurity(ConnectOptions(token="secret"))
     channel = open_channel(secured.servers, security)
     with pytest.raises(Exception, match="refusing to send credentials"):
         await channel.ready(30)

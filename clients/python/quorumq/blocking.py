@@ -46,7 +46,7 @@ from quorumq.records import (
     RecordOptions,
 )
 from quorumq.security import Security
-from quorumq.security_options import FilePath, SecurityOptions, Token
+from quorumq.security_options import ConnectOptions, FilePath, Token
 from quorumq.servers import bootstrap_endpoints
 from quorumq.settling import Settler
 
@@ -529,7 +529,7 @@ def connect(
     first use. Its readers, consumers and named producers raise Closed there."""
     endpoints = bootstrap_endpoints(servers)
     timeout_s = seconds("timeout_ms", timeout_ms)
-    options = SecurityOptions(
+    options = ConnectOptions(
         tls=tls,
         ca_file=ca_file,
         cert_file=cert_file,
@@ -541,7 +541,7 @@ def connect(
         password=password,
         password_file=password_file,
     )
-    security = security_for(endpoints, options.over(SecurityOptions.from_environment()))
+    security = security_for(endpoints, options.over(ConnectOptions.from_environment()))
     return _open(endpoints, security, timeout_s)
 
 

@@ -16,8 +16,8 @@ from quorumq.errors import from_status
 from quorumq.http_proxy import is_loopback
 from quorumq.reloading import Reloading
 from quorumq.secret_files import read_secret
-from quorumq.security_options import SecurityOptions, label
-from quorumq.tls_files import TlsLoader, TlsMaterial
+from quorumq.security_options import ConnectOptions, label
+from quorumq.tls_files import ClientTls, TlsLoader
 
 FILE_MAX_AGE_S = 1.0
 # A function may return another token on every call, so a change alone does not justify a retry.
@@ -33,7 +33,7 @@ class Presented:
     """Records the credentials with which one call was made."""
 
     metadata: tuple[tuple[str, str], ...] = field(repr=False)
-    material: TlsMaterial | None
+    material: ClientTls | None
     renewals: int
 
 
@@ -41,12 +41,12 @@ class ChannelSecurity:
     """Raises ValueError for options or files that cannot be used. The default is plaintext without
     credentials."""
 
-    def __init__(self, options: SecurityOptions | None = None) -> None:
-        options = (options or SecurityOptions()).with_absolute_paths()
+    def __init__(self, options: ConnectOptions | None = None) -> None:
+        options = (options or ConnectOptions()).with_absolute_paths()
         options.check()
         self.options = options = _with_pipes_read(options)
         self._renewals = 0  # since a node last accepted the credentials
-        self._material: Reloading[TlsMaterial] | None = None
+        self._material: Reloading[ClientTls] | None = None
         self._header: Reloading[str] | None = None
         if options.uses_tls:
             load = TlsLoader(options).load
@@ -55,7 +55,7 @@ class ChannelSecurity:
             max_age_s = 0.0 if callable(options.token) else FILE_MAX_AGE_S
             self._header = Reloading("credentials", partial(_header, options), max_age_s=max_age_s)
 
-    def material(self) -> TlsMaterial | None:
+    def material(self) -> ClientTls | None:
         """Returns what a new connection should use, or None for plaintext."""
         return None if self._material is None else self._material.get()
 
@@ -74,7 +74,7 @@ class ChannelSecurity:
             f" {label('tls')} to false"
         )
 
-    def present(self, material: TlsMaterial | None) -> Presented:
+    def present(self, material: ClientTls | None) -> Presented:
         """Returns the credentials for a call on a connection that was made with `material`."""
         metadata = () if self._header is None else (("authorization", self._header.get()),)
         return Presented(metadata, material, self._renewals)
@@ -83,7 +83,7 @@ class ChannelSecurity:
         """Notes that a call has received a response."""
         self._renewals = 0
 
-    def has_new_certificate(self, material: TlsMaterial | None) -> bool:
+    def has_new_certificate(self, material: ClientTls | None) -> bool:
         """Returns whether a new connection would present another client certificate."""
         if self._material is None or material is None:
             return False
@@ -127,7 +127,7 @@ class ChannelSecurity:
         return f"Set {label('token_file')}, {label('user')} or {label('cert_file')}"
 
 
-def _with_pipes_read(options: SecurityOptions) -> SecurityOptions:
+def _with_pipes_read(options: ConnectOptions) -> ConnectOptions:
     """Reads a secret that comes through a pipe, as with `<(command)`, which works only once."""
     if options.token_file and not os.path.isfile(options.token_file):
         token = read_secret("token_file", options.token_file)
@@ -138,7 +138,7 @@ def _with_pipes_read(options: SecurityOptions) -> SecurityOptions:
     return options
 
 
-def _header(options: SecurityOptions) -> str:
+def _header(options: ConnectOptions) -> str:
     if options.user is not None:
         password = options.password or read_secret("password_file", options.password_file or "")
         encoded = password.encode(errors="surrogateescape")

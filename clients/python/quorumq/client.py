@@ -23,7 +23,7 @@ from quorumq.client_guard import ClientGuard
 from quorumq.connection import Connection
 from quorumq.consumed import ConsumedRecord
 from quorumq.consumer import WINDOW_BYTES, Consumer
-from quorumq.errors import QuorumqError, TlsFailed, Unauthenticated, Unavailable
+from quorumq.errors import QuorumqError, TlsMismatch, Unauthenticated, Unavailable
 from quorumq.forking import inherited_error, open_channel
 from quorumq.offsets import Start
 from quorumq.producer import BATCH_BYTES_MAX, BUFFER_BYTES_MAX, EXIT_FLUSH_TIMEOUT_S, Producer
@@ -32,7 +32,7 @@ from quorumq.reader import MAX_MESSAGE_BYTES, Reader
 from quorumq.records import Headers, Record, RecordMetadata, RecordOptions
 from quorumq.requests import Requests
 from quorumq.security import Security
-from quorumq.security_options import FilePath, SecurityOptions, Token
+from quorumq.security_options import ConnectOptions, FilePath, Token
 from quorumq.servers import bootstrap_endpoints, unreachable_hint
 from quorumq.stream_positions import PartitionListener
 from quorumq.v1 import messaging_pb2
@@ -418,14 +418,14 @@ def connect(
     Any TLS option turns TLS on, and `tls=True` alone trusts the system's CAs. The credentials are
     a token, a user with a password, or a client certificate. Files are reread when they change. A
     `token` function is called on the event loop before every call, so it should cache its result.
-    Options that are not given come from the QUORUMQ_* variables. Raises TlsFailed, Unauthenticated,
-    and ValueError for options or files that cannot be used.
+    Options that are not given come from the QUORUMQ_* variables. Raises TlsMismatch,
+    Unauthenticated, and ValueError for options or files that cannot be used.
 
     `channels` makes the channel to an endpoint, by default over gRPC; `rng` decides what is left
     to chance: a simulation gives both."""
     endpoints = bootstrap_endpoints(servers)
     timeout_s = seconds("timeout_ms", timeout_ms)
-    options = SecurityOptions(
+    options = ConnectOptions(
         tls=tls,
         ca_file=ca_file,
         cert_file=cert_file,
@@ -438,7 +438,7 @@ def connect(
         password_file=password_file,
     )
     if channels is None:
-        security = security_for(endpoints, options.over(SecurityOptions.from_environment()))
+        security = security_for(endpoints, options.over(ConnectOptions.from_environment()))
         return connect_with(endpoints, security, timeout_s=timeout_s, rng=rng)
     if options.given():
         raise ValueError("TLS and credential options cannot be combined with `channels`")
@@ -446,7 +446,7 @@ def connect(
     return Connecting(_connected(endpoints, timeout_s, channels, rng or Random(), guard=False))
 
 
-def security_for(endpoints: Sequence[str], options: SecurityOptions) -> ChannelSecurity:
+def security_for(endpoints: Sequence[str], options: ConnectOptions) -> ChannelSecurity:
     """Loads the files that `options` name. Raises ValueError, also if credentials would be sent to
     one of `endpoints` unprotected."""
     security = ChannelSecurity(options)
@@ -483,7 +483,7 @@ async def _connected(
         await asyncio.shield(connection.close())
         if not isinstance(error, QuorumqError) or not (error.retriable or not error.outcome_known):
             raise
-        if isinstance(error, TlsFailed | Unauthenticated):
+        if isinstance(error, TlsMismatch | Unauthenticated):
             raise
         asked = ", ".join(endpoints)
         raise Unavailable(

@@ -22,7 +22,7 @@ from quorumq.errors import (
     OutcomeUnknown,
     QuorumqError,
     RequestTimeout,
-    TlsFailed,
+    TlsMismatch,
     TopicReplaced,
     Unauthenticated,
     Unavailable,
@@ -52,7 +52,7 @@ SECOND_OPINIONS_MAX = 2
 _TRY_ANOTHER_NODE = (
     "UNREACHABLE",
     "WRONG_CLUSTER",
-    "TLS_FAILED",
+    "TLS_MISMATCH",
     "CONNECTION_LOST",
     "TIMEOUT",
     "NODE_DRAINING",
@@ -320,8 +320,9 @@ class Connection:
                 raise self.inherited or Closed("the client is closed")
             node = self.pick()
             left_s = deadline - loop.time()
+            was_tried = node.usable(loop.time())
             try:
-                if not node.usable(loop.time()):
+                if not was_tried:
                     raise _no_node_answers(node)
                 response = await _attempt(node, self._pin, method, request, min(left_s, attempt_s))
                 node.succeeded()
@@ -337,7 +338,8 @@ class Connection:
                 if await self.others_accept(node, error):
                     wait_s = 0.0
                 is_last = wait_s is None or loop.time() + wait_s >= deadline
-                if isinstance(error, Unreachable):
+                # During a backoff nothing was tried, and the files may have been corrected since.
+                if isinstance(error, Unreachable) and (was_tried or is_last):
                     self._check_tls(in_doubt, is_last, waited_s=loop.time() - began_at)
                 if wait_s is None or is_last:
                     if in_doubt and error.outcome_known:
@@ -346,14 +348,14 @@ class Connection:
             await asyncio.sleep(wait_s)
 
     def _check_tls(self, in_doubt: bool, is_last: bool, *, waited_s: float) -> None:
-        """Raises TlsFailed if the TLS settings are why no node can be used."""
+        """Raises TlsMismatch if the TLS settings are why no node can be used."""
         causes = [node.unreachable for node in self._nodes.values()]
-        problems = [cause for cause in causes if isinstance(cause, TlsFailed)]
+        problems = [cause for cause in causes if isinstance(cause, TlsMismatch)]
         if not problems or None in causes:
             return
         never_connected = not self._pin.cluster_id
         if is_last or len(problems) == len(causes) or (never_connected and waited_s > TLS_GRACE_S):
-            raise TlsFailed(
+            raise TlsMismatch(
                 problems[0].message, outcome_known=never_connected or not in_doubt
             ) from None
 
@@ -531,7 +533,7 @@ async def _attempt(
         if error.reason in ("THROTTLED", "UNAUTHENTICATED"):
             raise error from None
         node.failed()
-        kind = type(error) if isinstance(error, WrongCluster | TlsFailed) else Unreachable
+        kind = type(error) if isinstance(error, WrongCluster | TlsMismatch) else Unreachable
         node.unreachable = kind(failure.details)  # never raised, so it holds no request alive
         raise kind(failure.details) from None
     node.unreachable = None

@@ -88,10 +88,10 @@ class WrongCluster(Unreachable):
     reason = "WRONG_CLUSTER"
 
 
-class TlsFailed(Unreachable):
+class TlsMismatch(Unreachable):
     """The TLS settings of the client and the node do not match. The message names the remedy."""
 
-    reason = "TLS_FAILED"
+    reason = "TLS_MISMATCH"
 
 
 class ResourceExhausted(_KnownError):
@@ -416,7 +416,9 @@ def from_status(code: grpc.StatusCode, details: str, trailers: Metadata) -> Quor
     if isinstance(reason, str) and reason:
         reason = reason.removeprefix("REASON_")
         after = values.get("quorumq-retry-after-ms")
-        return (TlsFailed if reason == TlsFailed.reason else BY_REASON.get(reason, QuorumqError))(
+        return (
+            TlsMismatch if reason == TlsMismatch.reason else BY_REASON.get(reason, QuorumqError)
+        )(
             details,
             reason=reason,
             retriable=values.get("quorumq-retriable") == "true",

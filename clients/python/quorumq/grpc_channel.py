@@ -20,7 +20,7 @@ from quorumq.http_proxy import is_loopback, proxy_hint
 from quorumq.methods import GET_METADATA
 from quorumq.tasks import Tasks
 from quorumq.tls_diagnosis import diagnose, tls_failure
-from quorumq.tls_files import TlsMaterial
+from quorumq.tls_files import ClientTls
 from quorumq.v1.admin_pb2 import GetMetadataRequest
 
 MESSAGE_BYTES_MAX = 20 * 1024 * 1024  # a batch of 16 MiB and what stands around it
@@ -352,9 +352,7 @@ class _Requests(_Responses[R], Generic[Q, R]):
             raise _failure(error) from None
 
 
-def _open(
-    endpoint: str, security: ChannelSecurity, material: TlsMaterial | None
-) -> grpc.aio.Channel:
+def _open(endpoint: str, security: ChannelSecurity, material: ClientTls | None) -> grpc.aio.Channel:
     use_proxy = ("grpc.enable_http_proxy", int(not is_loopback(endpoint)))
     options: list[tuple[str, int | str]] = [*_OPTIONS, use_proxy]
     if material is None:

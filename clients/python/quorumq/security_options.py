@@ -36,7 +36,7 @@ _BOOLEANS = {
 
 
 @dataclass(frozen=True, slots=True)
-class SecurityOptions:
+class ConnectOptions:
     """Holds the options of `connect` that one source gives. None means that it gives no value."""
 
     tls: bool | None = None
@@ -66,7 +66,7 @@ class SecurityOptions:
                 raise ValueError(f"{name} is empty")
 
     @classmethod
-    def from_environment(cls, environment: Mapping[str, str] = os.environ) -> SecurityOptions:
+    def from_environment(cls, environment: Mapping[str, str] = os.environ) -> ConnectOptions:
         """Reads the QUORUMQ_* variables. An empty variable counts as unset."""
         values: dict[str, Any] = {
             name: value
@@ -88,7 +88,7 @@ class SecurityOptions:
     def uses_tls(self) -> bool:
         return bool(self.tls or self._among(_TLS))
 
-    def over(self, fallback: SecurityOptions) -> SecurityOptions:
+    def over(self, fallback: ConnectOptions) -> ConnectOptions:
         """Fills in options from a source of lower precedence, except those that would contradict
         these options or change the identity that they select."""
         ignored: list[str] = []
@@ -108,9 +108,9 @@ class SecurityOptions:
             if fallback.cert_file is None:
                 ignored.remove("key_file")
         kept = {name: value for name, value in fallback.given().items() if name not in ignored}
-        return SecurityOptions(**(kept | self.given()))
+        return ConnectOptions(**(kept | self.given()))
 
-    def with_absolute_paths(self) -> SecurityOptions:
+    def with_absolute_paths(self) -> ConnectOptions:
         """Returns options whose files can still be reread after a change of directory."""
         paths: dict[str, Any] = {
             name: os.path.abspath(os.path.expanduser(value))

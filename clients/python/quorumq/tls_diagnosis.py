@@ -16,12 +16,12 @@ from quorumq.channel import CallFailed
 from quorumq.channel_security import ChannelSecurity
 from quorumq.http_proxy import proxy_hint
 from quorumq.security_options import label
-from quorumq.tls_files import TlsMaterial, client_context, validity_problem
+from quorumq.tls_files import ClientTls, client_context, validity_problem
 
 PROBE_TIMEOUT_S = 2.0
 
 _TRAILERS = (
-    ("quorumq-reason", "TLS_FAILED"),
+    ("quorumq-reason", "TLS_MISMATCH"),
     ("quorumq-retriable", "true"),
     ("quorumq-outcome", "known"),
 )
@@ -45,7 +45,7 @@ _HUNG_UP = re.compile(r"closed|reset|broken pipe|end of tcp|eof|handshake|pars|a
 
 
 def tls_failure(problem: str) -> CallFailed:
-    """Returns the failure that becomes TlsFailed."""
+    """Returns the failure that becomes TlsMismatch."""
     return CallFailed(StatusCode.ABORTED, problem, _TRAILERS)
 
 
@@ -65,7 +65,7 @@ async def diagnose(endpoint: str, security: ChannelSecurity, error: str) -> str:
 
 
 def _named_problem(
-    endpoint: str, security: ChannelSecurity, material: TlsMaterial, error: str
+    endpoint: str, security: ChannelSecurity, material: ClientTls, error: str
 ) -> str:
     if _WRONG_NAME.search(error):
         return (
@@ -93,7 +93,7 @@ def _named_problem(
 
 
 async def _probed_problem(
-    endpoint: str, security: ChannelSecurity, material: TlsMaterial | None
+    endpoint: str, security: ChannelSecurity, material: ClientTls | None
 ) -> str:
     """Blames a setting only if another one works and the client's own then fails again. A node
     that is starting or stopping closes connections too."""
@@ -150,7 +150,7 @@ def _not_tls(endpoint: str) -> str:
     )
 
 
-def _certificate_rejected(endpoint: str, security: ChannelSecurity, material: TlsMaterial) -> str:
+def _certificate_rejected(endpoint: str, security: ChannelSecurity, material: ClientTls) -> str:
     if material.certificate is None:
         return f"{endpoint} requires a client certificate. Set {label('cert_file')} and its key"
     rejected = f"{endpoint} rejected the client certificate {security.options.cert_file}"

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from typing import NoReturn
 
 from quorumq.secret_files import read_text
-from quorumq.security_options import SecurityOptions
+from quorumq.security_options import ConnectOptions
 
 _VALIDITY_ERRORS = {9: "is not valid yet", 10: "has expired"}  # OpenSSL's X509_V_ERR_CERT_*
 
 
 @dataclass(frozen=True, slots=True)
-class TlsMaterial:
+class ClientTls:
     """Holds one version of the files, as PEM for gRPC and as a context for the ssl module."""
 
     ca: bytes | None = field(repr=False)  # None leaves the choice of CAs to the TLS library.
@@ -27,11 +27,11 @@ class TlsMaterial:
 class TlsLoader:
     """Reads the files, and parses them only if their contents have changed."""
 
-    def __init__(self, options: SecurityOptions) -> None:
+    def __init__(self, options: ConnectOptions) -> None:
         self._options = options
-        self._last: TlsMaterial | None = None
+        self._last: ClientTls | None = None
 
-    def load(self) -> TlsMaterial:
+    def load(self) -> ClientTls:
         """Raises ValueError with the name of the file that cannot be used."""
         options, last = self._options, self._last
         # gRPC would otherwise use a bundle of its own instead of the system's.
@@ -51,7 +51,7 @@ class TlsLoader:
         if certificate is not None:
             _trust(client_context(), certificate, f"cert_file {options.cert_file}")
             _load_certificate(context, options)
-        self._last = TlsMaterial(ca, certificate, key, context)
+        self._last = ClientTls(ca, certificate, key, context)
         return self._last
 
 
@@ -66,7 +66,7 @@ def client_context(*, verify: bool = True) -> ssl.SSLContext:
     return context
 
 
-def validity_problem(options: SecurityOptions, material: TlsMaterial) -> str:
+def validity_problem(options: ConnectOptions, material: ClientTls) -> str:
     """Returns "has expired" or "is not valid yet" if that is true of the client certificate.
 
     The ssl module cannot parse a certificate, so this presents it in a handshake in memory."""
@@ -94,7 +94,7 @@ def _trust(context: ssl.SSLContext, pem: bytes, source: str) -> None:
         raise ValueError(f"{source} does not hold certificates in PEM format") from None
 
 
-def _load_certificate(context: ssl.SSLContext, options: SecurityOptions) -> None:
+def _load_certificate(context: ssl.SSLContext, options: ConnectOptions) -> None:
     assert options.cert_file is not None
     assert options.key_file is not None
     key = f"key_file {os.fspath(options.key_file)}"

@@ -14,7 +14,7 @@ import pytest
 from node.cli import context_file, failures, root
 from node.cli.global_options import GlobalOptions
 from node.cli.target import resolve
-from quorumq.security_options import SecurityOptions
+from quorumq.security_options import ConnectOptions
 
 Capture = pytest.CaptureFixture[str]
 SERVERS = "127.0.0.1:1,127.0.0.1:2"
@@ -75,13 +75,13 @@ def test_use_and_delete(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_flags_beat_the_environment_which_beats_the_context(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert resolve(GlobalOptions()).security.options == SecurityOptions(token="hunter2")
+    assert resolve(GlobalOptions()).security.options == ConnectOptions(token="hunter2")
     monkeypatch.setenv("QUORUMQ_USER", "alice")
     monkeypatch.setenv("QUORUMQ_PASSWORD", "p")
-    assert resolve(GlobalOptions()).security.options == SecurityOptions(user="alice", password="p")
+    assert resolve(GlobalOptions()).security.options == ConnectOptions(user="alice", password="p")
     (file := path.with_name("token")).write_text("t")
     flags = GlobalOptions(security={"token_file": str(file)})
-    assert resolve(flags).security.options == SecurityOptions(token_file=str(file))
+    assert resolve(flags).security.options == ConnectOptions(token_file=str(file))
 
 
 def test_credentials_go_only_to_the_servers_of_their_context(

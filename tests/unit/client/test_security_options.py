@@ -17,7 +17,7 @@ from quorumq.channel import CallFailed
 from quorumq.channel_security import ChannelSecurity
 from quorumq.client import security_for
 from quorumq.errors import FeatureNotEnabled, QuorumqError, from_status
-from quorumq.security_options import SecurityOptions
+from quorumq.security_options import ConnectOptions
 from quorumq.testing import MemoryBroker
 
 Options = dict[str, Any]
@@ -53,14 +53,14 @@ def rejection(security: ChannelSecurity) -> QuorumqError:
     ],
 )
 def test_precedence(upper: Options, lower: Options, inherited: Options) -> None:
-    assert SecurityOptions(**upper).over(SecurityOptions(**lower)).given() == upper | inherited
+    assert ConnectOptions(**upper).over(ConnectOptions(**lower)).given() == upper | inherited
 
 
 def test_the_environment() -> None:
     variables = {"QUORUMQ_TLS": "True", "QUORUMQ_TOKEN": "", "QUORUMQ_CLIENT_KEY_FILE": "k"}
-    assert SecurityOptions.from_environment(variables).given() == {"tls": True, "key_file": "k"}
+    assert ConnectOptions.from_environment(variables).given() == {"tls": True, "key_file": "k"}
     with pytest.raises(ValueError, match="QUORUMQ_TLS must be true or false"):
-        SecurityOptions.from_environment({"QUORUMQ_TLS": "maybe"})
+        ConnectOptions.from_environment({"QUORUMQ_TLS": "maybe"})
 
 
 async def async_token() -> str:
@@ -91,13 +91,13 @@ async def async_token() -> str:
 )
 def test_bad_options_are_named_without_their_secrets(options: Options, message: str) -> None:
     with pytest.raises((ValueError, TypeError), match=message) as caught:
-        ChannelSecurity(SecurityOptions(**options))
+        ChannelSecurity(ConnectOptions(**options))
     assert "hunter2" not in str(caught.value)
 
 
 def test_reprs_hide_secrets() -> None:
-    security = ChannelSecurity(SecurityOptions(token="hunter2"))
-    shown = [security.options, security.present(None), SecurityOptions(password="hunter2")]
+    security = ChannelSecurity(ConnectOptions(token="hunter2"))
+    shown = [security.options, security.present(None), ConnectOptions(password="hunter2")]
     assert "hunter2" not in repr(shown)
 
 
@@ -109,7 +109,7 @@ def test_a_password_file_loses_only_its_mark_and_line_ending(
     tmp_path: Path, content: bytes
 ) -> None:
     (path := tmp_path / "password").write_bytes(content)
-    security = ChannelSecurity(SecurityOptions(user="u", password_file=path))
+    security = ChannelSecurity(ConnectOptions(user="u", password_file=path))
     assert header(security) == "Basic " + b64encode("u: pä ss ".encode()).decode()
 
 
@@ -117,7 +117,7 @@ def test_a_pipe_is_read_once() -> None:
     reader, writer = os.pipe()
     os.write(writer, b"piped\n")
     os.close(writer)
-    security = ChannelSecurity(SecurityOptions(token_file=f"/dev/fd/{reader}"))
+    security = ChannelSecurity(ConnectOptions(token_file=f"/dev/fd/{reader}"))
     os.close(reader)
     assert "Reloading" not in rejection(security).message
     assert header(security) == "Bearer piped"
@@ -128,7 +128,7 @@ def test_a_token_file_that_disappears_keeps_its_last_value(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (path := tmp_path / "token").write_text("first\n")
-    security = ChannelSecurity(SecurityOptions(token_file="token"))
+    security = ChannelSecurity(ConnectOptions(token_file="token"))
     monkeypatch.chdir("/")
     path.unlink()
     error = rejection(security)
@@ -153,17 +153,17 @@ def test_unusable_keys_are_named(tmp_path: Path) -> None:
         (key := tmp_path / "key").write_bytes(content)
         with pytest.raises(ValueError, match=message):
             ChannelSecurity(
-                SecurityOptions(ca_file=certificate, cert_file=certificate, key_file=key)
+                ConnectOptions(ca_file=certificate, cert_file=certificate, key_file=key)
             )
 
 
 def test_credentials_leave_the_machine_in_plaintext_only_on_request() -> None:
     local, remote = ["localhost:1", "[::1]:1"], ["localhost:1", "node.invalid:1"]
     with pytest.raises(ValueError, match=r"refusing to send credentials to node\.invalid:1"):
-        security_for(remote, SecurityOptions(token="t"))
-    assert security_for(local, SecurityOptions(token="t")).material() is None
-    assert security_for(remote, SecurityOptions(token="t", tls=False)).material() is None
-    assert security_for(remote, SecurityOptions()).material() is None
+        security_for(remote, ConnectOptions(token="t"))
+    assert security_for(local, ConnectOptions(token="t")).material() is None
+    assert security_for(remote, ConnectOptions(token="t", tls=False)).material() is None
+    assert security_for(remote, ConnectOptions()).material() is None
 
 
 async def test_the_memory_broker_ignores_the_environment_and_has_no_users(
