@@ -220,7 +220,7 @@ def test_the_unit_knows_the_exit_codes_that_a_restart_does_not_repair() -> None:
     (listed,) = re.findall(r"^RestartPreventExitStatus=(.+)$", unit, re.MULTILINE)
     known = {kind.exit_code for kind in startup.StartupError.__subclasses__()}
     known.remove(startup.AddressUnavailable.exit_code)  # The address may appear later.
-    assert [int(code) for code in listed.split()] == sorted([startup.EXIT_CONFIG, *known])
+    assert [int(code) for code in listed.split()] == sorted({startup.EXIT_CONFIG, *known})
     (timeout_s,) = re.findall(r"^TimeoutStopSec=(\d+)$", unit, re.MULTILINE)
     grace_ms = next(s.default for s in config.SETTINGS if s.name == "grace_ms")
     assert int(timeout_s) * 1000 > 2 * grace_ms
