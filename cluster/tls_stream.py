@@ -168,7 +168,7 @@ class TlsStream(asyncio.Protocol, asyncio.Transport):
     def _decrypt(self, data: bytes) -> None:
         incoming, read, view = self._incoming, self._tls.read, memoryview(data)
         records: list[bytes] = []
-        has_ended, failure = False, ""
+        has_ended = False
         for at in range(0, len(data), _SLICE_BYTES):
             incoming.write(view[at : at + _SLICE_BYTES])
             try:
@@ -181,13 +181,11 @@ class TlsStream(asyncio.Protocol, asyncio.Transport):
             except ssl.SSLZeroReturnError:
                 has_ended = True
             except ssl.SSLError as error:
-                failure = describe(error)
-                break
+                self._fail(describe(error), self._outgoing.read())
+                return
         if plaintext := b"".join(records):
             self._protocol.data_received(plaintext)
-        if failure:
-            self._fail(failure, self._outgoing.read())
-        elif has_ended:
+        if has_ended:
             self.close()
         elif self._outgoing.pending:
             self._send(self._outgoing.read())
@@ -219,7 +217,11 @@ class TlsStream(asyncio.Protocol, asyncio.Transport):
             return
         view, at = memoryview(data), 0
         while at < len(view):
-            written = self._tls.write(view[at : at + _SLICE_BYTES])
+            try:
+                written = self._tls.write(view[at : at + _SLICE_BYTES])
+            except ssl.SSLError as error:  # Callers of `write` expect a lost connection instead.
+                self._fail(describe(error), b"")
+                return
             encrypted = self._outgoing.read()
             self.overhead_bytes += len(encrypted) - written
             self._socket.write(encrypted)

@@ -10,6 +10,13 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cluster.peer_tls import node_id_in
 
 _FILE_BYTES_MAX = 4 << 20
+_PARSE_ERRORS = (
+    ValueError,
+    TypeError,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
 
 
 class TlsFileError(Exception):
@@ -37,7 +44,7 @@ def parse_certificates(content: bytes, path: Path) -> list[x509.Certificate]:
         certificates = x509.load_pem_x509_certificates(content)
         for certificate in certificates:
             _ = certificate.subject, certificate.extensions  # These are parsed on first use.
-    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension):
+    except _PARSE_ERRORS:
         certificates = []
     # The parser skips a block without an end, which is what a half-written bundle looks like.
     last_line = content.rstrip().rpartition(b"\n")[2]
@@ -55,7 +62,7 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
 def node_id_of(certificate: x509.Certificate) -> int | None:
     """Returns the id that a node certificate names, and None for any other certificate."""
     names = _alternative_names(certificate)
-    return node_id_in(names.get_values_for_type(x509.UniformResourceIdentifier))
+    return node_id_in(n.value for n in names if isinstance(n, x509.UniformResourceIdentifier))
 
 
 def hosts_of(certificate: x509.Certificate) -> list[str]:
@@ -73,8 +80,9 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
     return True
 
 
-def _alternative_names(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
+def _alternative_names(certificate: x509.Certificate) -> list[x509.GeneralName]:
     try:
-        return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except x509.ExtensionNotFound:
-        return x509.SubjectAlternativeName([])
+        return []
+    return list(extension.value)

@@ -107,10 +107,9 @@ class ClientRelay:
             host = (stream.get_extra_info("peername") or ("",))[0]
             self._origins[peer] = Origin(host, name, _client_certificate(stream))
             await self._connect(server, name)
-            client.pair_with(server)
-            server.pair_with(client)
-            await client.lost.wait()
-        except OSError as error:  # This includes the timeout.
+            if client.pair_with(server):
+                await client.lost.wait()
+        except (OSError, ValueError) as error:  # This includes a certificate with unreadable names.
             logger.debug("a client connection was not relayed: %r", error)
         finally:
             self._origins.pop(peer, None)
@@ -137,12 +136,17 @@ class _RelayEnd(asyncio.Protocol):
         self._other: asyncio.Transport | None = None
         self._early: list[bytes] = []
 
-    def pair_with(self, other: _RelayEnd) -> None:
+    def pair_with(self, other: _RelayEnd) -> bool:
+        """Starts relaying in both directions. Returns False if either connection is lost."""
         if self.transport is None or other.transport is None:
-            if other.transport is not None:
-                other.transport.close()
-            return
-        self._other = other.transport
+            return False
+        self._other, other._other = other.transport, self.transport
+        self._pass_early_data()
+        other._pass_early_data()
+        return True
+
+    def _pass_early_data(self) -> None:
+        assert self.transport is not None
         early, self._early = self._early, []
         if early and not self.transport.is_closing():
             self.transport.resume_reading()
