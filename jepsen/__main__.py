@@ -52,6 +52,7 @@ def cli() -> None:
 @click.option("--partitions", type=click.IntRange(1, 100), default=5, show_default=True)
 @click.option("--replication-factor", type=click.IntRange(1, 7), default=3, show_default=True)
 @click.option("--set", "settings", multiple=True, metavar="NAME=VALUE", help="A node setting.")
+@click.option("--secure", is_flag=True, help="Require TLS, and run clients as a user with ACLs.")
 @click.option("--keep-data", is_flag=True, help="Keep the nodes' data directories.")
 @click.option("--variant", default="", help="Inject this bug; see `variants`.")
 @click.option(
@@ -68,6 +69,7 @@ def run_command(
     partitions: int,
     replication_factor: int,
     settings: tuple[str, ...],
+    secure: bool,
     keep_data: bool,
     variant: str,
     folder: Path | None,
@@ -86,6 +88,7 @@ def run_command(
             partitions=partitions,
             replication_factor=replication_factor,
         ),
+        secure=secure,
         keep_data=keep_data,
         variant=VARIANTS[variant] if variant else None,
     )

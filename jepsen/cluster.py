@@ -13,6 +13,8 @@ import subprocess
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
+import quorumq
+from jepsen.access import PLAINTEXT
 from jepsen.disk import FaultyDisk
 from jepsen.hosts import Hosts, address_of
 from jepsen.metrics import http_get
@@ -145,6 +147,7 @@ class TestedCluster:
         self, hosts: Hosts, *, program: Path, folder: Path, settings: Mapping[str, object]
     ) -> None:
         self.hosts = hosts
+        self.access = self.root_access = PLAINTEXT  # See jepsen/security.py.
         self.nodes = {
             node_id: TestedNode(hosts, node_id, program=program, folder=folder)
             for node_id in hosts.nodes
@@ -156,6 +159,13 @@ class TestedCluster:
     @property
     def servers(self) -> str:
         return ",".join(node.endpoint for node in self.nodes.values())
+
+    async def connect(self) -> quorumq.Client:
+        """Connects as the workload's user."""
+        return await self.access.connect(self.servers)
+
+    async def connect_as_root(self) -> quorumq.Client:
+        return await self.root_access.connect(self.servers)
 
     async def start(self) -> None:
         for node in self.nodes.values():
@@ -190,7 +200,7 @@ class TestedCluster:
             if node.exit_code in node.expected_exits:
                 return False  # `watch` starts it again
             raise NodeFailed(f"node {node_id} ended with {node.exit_code}\n{node.last_words()}")
-        status, _ = await http_get(node.metrics_endpoint, "/readyz")
+        status, _ = await http_get(node.metrics_endpoint, "/readyz", self.access)
         return status == 200
 
     async def watch(self, report: Callable[[int, int], None]) -> None:

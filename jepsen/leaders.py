@@ -40,7 +40,9 @@ class LeaderLog:
 
     async def _look(self) -> None:
         nodes = list(self._cluster.nodes.values())
-        answers = await asyncio.gather(*(leaderships(node.metrics_endpoint) for node in nodes))
+        answers = await asyncio.gather(
+            *(leaderships(node.metrics_endpoint, self._cluster.access) for node in nodes)
+        )
         for node, groups in zip(nodes, answers, strict=True):
             for group, (term, leads) in groups.items():
                 if self._known.get((node.node_id, group)) != (term, leads):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import re
 
+from jepsen.access import ClientAccess
+
 _TIMEOUT_S = 2.0
 CONTROLLER = "controller"
 _PARTITION = re.compile(
@@ -13,27 +15,29 @@ _PARTITION = re.compile(
 _CONTROLLER = re.compile(r"^quorumq_controller_(term|leader) (\S+)$", re.MULTILINE)
 
 
-async def http_get(endpoint: str, path: str, *, timeout_s: float = _TIMEOUT_S) -> tuple[int, str]:
+async def http_get(
+    endpoint: str, path: str, access: ClientAccess, *, timeout_s: float = _TIMEOUT_S
+) -> tuple[int, str]:
     """Status and body; status 0 when nobody answers in time."""
     host, _, port = endpoint.rpartition(":")
     try:
         async with asyncio.timeout(timeout_s):
-            reader, writer = await asyncio.open_connection(host, int(port))
+            reader, writer = await asyncio.open_connection(host, int(port), ssl=access.http_context)
             try:
                 writer.write(f"GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n".encode())
                 answer = await reader.read()
             finally:
-                writer.close()
+                writer.transport.abort()  # Closing TLS would wait for a paused node.
     except (OSError, TimeoutError):
         return 0, ""
     head, _, body = answer.decode(errors="replace").partition("\r\n\r\n")
     return int(head.split(" ", 2)[1]) if head.startswith("HTTP/") else 0, body
 
 
-async def leaderships(endpoint: str) -> dict[str, tuple[int, bool]]:
+async def leaderships(endpoint: str, access: ClientAccess) -> dict[str, tuple[int, bool]]:
     """By `controller` and `TOPIC/PARTITION`: the node's term, and whether it leads. Empty when it
     does not answer."""
-    _, text = await http_get(endpoint, "/metrics")
+    _, text = await http_get(endpoint, "/metrics", access)
     figures: dict[str, dict[str, float]] = {}
     for name, value in _CONTROLLER.findall(text):
         figures.setdefault(CONTROLLER, {})[name] = float(value)

@@ -30,7 +30,7 @@ async def wait_whole(cluster: TestedCluster) -> None:
 
 async def _lacking(cluster: TestedCluster) -> list[str]:
     lacking = []
-    async with await quorumq.connect(cluster.servers) as client:
+    async with await cluster.connect_as_root() as client:
         for topic in await client.admin.list_topics():
             described = await client.admin.describe_topic(topic.name)
             for partition in described.partitions:

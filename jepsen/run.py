@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from jepsen import nemeses, variants
+from jepsen import nemeses, security, variants
 from jepsen.cluster import NodeFailed, TestedCluster
 from jepsen.history import NEMESIS
 from jepsen.hosts import CLIENTS, Hosts
@@ -43,6 +43,7 @@ class RunOptions:
     nodes: int = 5
     settings: Mapping[str, str] = field(default_factory=dict)
     workload_options: WorkloadOptions = field(default_factory=WorkloadOptions)
+    secure: bool = False
     keep_data: bool = False
     variant: Variant | None = None  # a wrong one, instead of quorumq as it is
 
@@ -79,6 +80,8 @@ class _Run:
             folder=folder,
             settings=options.settings,
         )
+        if options.secure:
+            security.require_security(self._cluster, program, folder / "data" / "tls")
         _tell(folder, {"began_at_ms": int(time.time() * 1000)})
         self._recorder = Recorder(folder / "history.jsonl")
         self._leaders = LeaderLog(self._cluster, self._recorder, folder / "leaders.jsonl")
@@ -119,6 +122,8 @@ class _Run:
 
     async def _load(self) -> None:
         """The workload, with faults first and without them at the end."""
+        if self._options.secure:
+            await security.create_workload_user(self._cluster, self._workload.actions)
         await self._workload.set_up()
         async with asyncio.TaskGroup() as tasks:
             running = tasks.create_task(self._workload.run())
@@ -189,6 +194,7 @@ def _about(options: RunOptions) -> dict[str, object]:
     return {
         "workload": options.workload,
         "client": options.workload_options.client,
+        "secure": options.secure,
         "nemeses": options.nemeses,
         "nodes": options.nodes,
         "seconds": options.seconds,

@@ -32,6 +32,7 @@ class Mix:
 
 
 STUBS = ("--client", "stubs")
+SECURE = ("--secure",)
 FIVE_REPLICAS = ("--replication-factor", "5")
 SOON_DEAD = ("--set", "dead_after_ms=3000")  # an empty node takes the place of the one before then
 SUITES = {
@@ -42,7 +43,7 @@ SUITES = {
             Mix("log", "partition", FIVE_REPLICAS),
             Mix("log", "pause,packet-loss", STUBS),
             Mix("log", "power-loss-all"),
-            Mix("queue", "kill:leaders"),
+            Mix("queue", "kill:leaders", SECURE),
             Mix("keys", "partition,pause"),
         ),
     ),

@@ -9,6 +9,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from jepsen.access import ClientAccess
 from quorumq.errors import OutcomeUnknown, QuorumqError, Unavailable
 from quorumq.v1 import admin_pb2_grpc, messaging_pb2, messaging_pb2_grpc, records_pb2
 
@@ -23,9 +24,9 @@ _OPTIONS = (
 class Stubs:
     """Of the first of these nodes that can be reached. It sends on what is not its own."""
 
-    def __init__(self, *endpoints: str) -> None:
+    def __init__(self, *endpoints: str, access: ClientAccess) -> None:
         self._endpoints = ",".join(endpoints)
-        self._channel = grpc.aio.insecure_channel(f"ipv4:{self._endpoints}", options=_OPTIONS)
+        self._channel = access.channel(f"ipv4:{self._endpoints}", _OPTIONS)
         self.messaging: Any = messaging_pb2_grpc.MessagingServiceStub(self._channel)
         self.admin: Any = admin_pb2_grpc.AdminServiceStub(self._channel)
 

@@ -43,7 +43,7 @@ class NemesisMembership(Nemesis):
         }[change]
         self._changes += 1
         try:
-            async with await quorumq.connect(self.cluster.servers) as client:
+            async with await self.cluster.connect_as_root() as client:
                 done = await work(client.admin)
         except quorumq.QuorumqError as error:
             return {"change": change, "error": str(error)}
@@ -120,7 +120,7 @@ class NemesisMembership(Nemesis):
             async with asyncio.timeout(INSIST_S):
                 while True:
                     try:
-                        async with await quorumq.connect(self.cluster.servers) as client:
+                        async with await self.cluster.connect_as_root() as client:
                             return await work(client.admin)
                     except quorumq.QuorumqError as error:
                         refusal = str(error)

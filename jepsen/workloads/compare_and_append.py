@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from itertools import count
 
-import quorumq
 from jepsen.clients.stubs import Stubs, record_batch
 from jepsen.workloads.workload import NotDone, Workload, together
 from quorumq.v1 import messaging_pb2
@@ -21,7 +20,7 @@ class CompareAndAppendWorkload(Workload):
     async def set_up(self) -> None:
         self._values = count()
         self._ends = dict.fromkeys(range(self.options.partitions), 0)  # as far as anybody knows
-        async with await quorumq.connect(self.cluster.servers) as client:
+        async with await self.cluster.connect_as_root() as client:
             await self.create_topic(client, TOPIC)
 
     async def run(self) -> None:
@@ -62,6 +61,6 @@ class CompareAndAppendWorkload(Workload):
 
     async def _look(self, partition: int) -> None:
         """Somebody was faster, perhaps one whose outcome nobody knows."""
-        async with await quorumq.connect(self.cluster.servers) as client:
+        async with await self.cluster.connect() as client:
             found = await client.admin.list_offsets(TOPIC, {partition: "latest"})
         self._ends[partition] = max(self._ends[partition], found[partition].offset)

@@ -47,7 +47,7 @@ class QueueWorkload(Workload):
 
     async def set_up(self) -> None:
         self._values = count()
-        async with await quorumq.connect(self.cluster.servers) as client:
+        async with await self.cluster.connect_as_root() as client:
             for topic in self._topics():
                 await self.create_topic(client, topic)
             config = SubscriptionConfig()
@@ -107,7 +107,7 @@ class QueueWorkload(Workload):
                 await stubs.close()
             return
         timeout_ms = int(TIMEOUT_S * 1000)
-        async with await quorumq.connect(self.cluster.servers) as client:
+        async with await self.cluster.connect() as client:
             producer = client.producer(self.topic, delivery_timeout_ms=timeout_ms)
             try:
                 yield LibraryEnqueuer(await producer.start())
@@ -135,7 +135,7 @@ class QueueWorkload(Workload):
         if self.options.client == STUBS:
             yield StubsSession(self.stubs(), self.topic, SUBSCRIPTION)
             return
-        async with await quorumq.connect(self.cluster.servers) as client:
+        async with await self.cluster.connect() as client:
             yield LibrarySession(client, self.topic, SUBSCRIPTION)
 
     async def _deliver(self, process: int, session: SessionClient) -> list[int]:
@@ -184,7 +184,7 @@ class QueueWorkload(Workload):
     async def _consume_remaining(self) -> None:
         """Records each delivery separately, so that its time and order can be checked."""
         process = self.recorder.new_process()
-        async with await quorumq.connect(self.cluster.servers) as client:
+        async with await self.cluster.connect() as client:
             session = LibrarySession(client, self.topic, SUBSCRIPTION)
             while True:
                 if values := await self.operate(process, "deliver", None, session.deliver):

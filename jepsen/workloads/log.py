@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import count
 
-import quorumq
 from jepsen.clients.log import LibraryLogClient, LogClient, StubsLogClient
 from jepsen.workloads.workload import STUBS, Workload, together
 
@@ -24,7 +23,7 @@ class LogWorkload(Workload):
     async def set_up(self) -> None:
         self._values = count()
         self._ends = dict.fromkeys(range(self.options.partitions), 0)  # as far as anybody knows
-        async with await quorumq.connect(self.cluster.servers) as client:
+        async with await self.cluster.connect_as_root() as client:
             await self.create_topic(client, TOPIC)
 
     async def run(self) -> None:
@@ -82,7 +81,7 @@ class LogWorkload(Workload):
             finally:
                 await client.close()
             return
-        async with await quorumq.connect(self.cluster.servers) as connection:
+        async with await self.cluster.connect() as connection:
             client = LibraryLogClient(connection, TOPIC)
             try:
                 yield client

@@ -20,7 +20,7 @@ class ProducerRestartWorkload(Workload):
 
     async def set_up(self) -> None:
         self._values = count()
-        async with await quorumq.connect(self.cluster.servers) as client:
+        async with await self.cluster.connect_as_root() as client:
             await self.create_topic(client, TOPIC)
 
     async def run(self) -> None:
@@ -38,7 +38,7 @@ class ProducerRestartWorkload(Workload):
     async def _produce(self, process: int, name: str) -> None:
         """Until it is refused, or an outcome is unknown."""
         try:
-            async with await quorumq.connect(self.cluster.servers) as client:
+            async with await self.cluster.connect() as client:
                 producer = client.producer(
                     TOPIC,
                     name=name,

@@ -24,11 +24,13 @@ class RegistersWorkload(Workload):
     """Processes read and write registers through any node. Positions are in the logs of their
     partitions."""
 
+    actions = ("admin",)  # Topic settings are among the registers.
+
     async def set_up(self) -> None:
         self._values = count(1)
         self._registers = [(SETTING, number) for number in range(SETTINGS)]
         self._registers += [(POSITION, number) for number in range(self.options.partitions)]
-        async with await quorumq.connect(self.cluster.servers) as client:
+        async with await self.cluster.connect_as_root() as client:
             await self.create_topic(client, TOPIC)
             await client.admin.create_subscription(TOPIC, SUBSCRIPTION, kind="stream")
             for number in range(SETTINGS):
@@ -40,7 +42,7 @@ class RegistersWorkload(Workload):
     async def finish(self) -> None:
         """What was acknowledged is read once more, by everybody."""
         for node in self.cluster.nodes.values():
-            stubs = Stubs(node.endpoint)
+            stubs = Stubs(node.endpoint, access=self.cluster.access)
             try:
                 process = self.recorder.new_process()
                 for kind, number in self._registers:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import quorumq
 from jepsen.clients.log import is_known
@@ -17,6 +17,7 @@ from jepsen.clients.replica import read_local_replica
 from jepsen.clients.stubs import Stubs
 from jepsen.cluster import TestedCluster
 from jepsen.recorder import Recorder
+from quorumq.security import AclAction
 
 LIBRARY = "library"
 STUBS = "stubs"
@@ -47,6 +48,9 @@ class NotDone(ProcessEnded):
 class Workload(ABC):
     """`set_up`, then `run` until `stop`, and `finish` when the nemeses are done and all nodes are
     up."""
+
+    # What the clients of a secured run may do with topics. `set_up` runs as root.
+    actions: ClassVar[tuple[AclAction, ...]] = ("produce", "consume")
 
     def __init__(
         self,
@@ -79,7 +83,7 @@ class Workload(ABC):
     def stubs(self) -> Stubs:
         """That prefer any node, and take another one when it is dead."""
         endpoints = [node.endpoint for node in self.cluster.nodes.values()]
-        return Stubs(*self.random.sample(endpoints, len(endpoints)))
+        return Stubs(*self.random.sample(endpoints, len(endpoints)), access=self.cluster.access)
 
     async def create_topic(self, client: quorumq.Client, name: str) -> None:
         await client.admin.create_topic(
@@ -156,7 +160,7 @@ class Workload(ABC):
                 found = await _retry(lambda: admin.list_offsets(topic, {partition: "latest"}))
                 ends[partition] = found[partition].offset
 
-        async with await quorumq.connect(self.cluster.servers) as client:
+        async with await self.cluster.connect() as client:
             await together(*(look_up(client.admin, p) for p in range(self.options.partitions)))
         return ends
 
@@ -168,7 +172,7 @@ class Workload(ABC):
         """
         if ends is None:
             ends = await self.end_offsets(topic)
-        async with await quorumq.connect(self.cluster.servers) as client:
+        async with await self.cluster.connect() as client:
             described = await client.admin.describe_topic(topic)
         await together(
             *(
@@ -189,7 +193,12 @@ class Workload(ABC):
                 raise TimeoutError("no leader reported the end of the partition")
             found = await _retry(
                 lambda: read_local_replica(
-                    node.endpoint, node.metrics_endpoint, topic, partition, ends[partition]
+                    node.endpoint,
+                    node.metrics_endpoint,
+                    topic,
+                    partition,
+                    ends[partition],
+                    access=self.cluster.access,
                 )
             )
             return {**where, "records": [[offset, int(value)] for offset, value in found]}
