@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -13,8 +14,10 @@ from tests.integration.load import WITHIN_S
 async def get(node: LocalNode, path: str) -> tuple[int, str]:
     """Status and body."""
     host, port = node.metrics_endpoint.split(":")
+    ca_file = node.settings.get("tls_ca_file")
+    tls = ssl.create_default_context(cafile=str(ca_file)) if ca_file else None
     async with asyncio.timeout(WITHIN_S):
-        reader, writer = await asyncio.open_connection(host, int(port))
+        reader, writer = await asyncio.open_connection(host, int(port), ssl=tls)
         writer.write(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
         answer = (await reader.read()).decode()
         writer.close()
