@@ -250,7 +250,7 @@ class Node:
             held_requests=lambda: services.held_requests,
             tls=self._tls,
         )
-        self._metrics = MetricsServer(sources)
+        self._metrics = MetricsServer(sources, self._tls)
         try:
             await self._metrics.start(self.config.metrics_listen)
         except OSError as error:

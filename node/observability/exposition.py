@@ -238,8 +238,9 @@ def _histogram(name: str, meaning: str, histogram: Histogram) -> Metric:
 class MetricsServer:
     """HTTP/1.1, GET and HEAD, one request per connection."""
 
-    def __init__(self, sources: Sources) -> None:
+    def __init__(self, sources: Sources, tls: TlsTerminator | None = None) -> None:
         self._sources = sources
+        self._tls = tls
         self._server: asyncio.Server | None = None
         self._connections: dict[asyncio.StreamWriter, None] = {}  # oldest first
 
@@ -254,8 +255,7 @@ class MetricsServer:
     def _accept(self) -> asyncio.Protocol:
         reader = asyncio.StreamReader(limit=_REQUEST_BYTES_MAX)
         protocol = asyncio.StreamReaderProtocol(reader, self._serve)
-        tls = self._sources.tls
-        return protocol if tls is None else tls.accept_http(protocol, _TLS_REQUIRED)
+        return protocol if self._tls is None else self._tls.accept_http(protocol, _TLS_REQUIRED)
 
     async def close(self) -> None:
         if self._server is not None:
