@@ -25,13 +25,17 @@ from tests.conformance.transport_backends import (
     refused,
     run_on_simulation,
     run_on_tcp,
+    run_on_tls,
 )
 
 Run = Callable[[Scenario], None]
 REQUEST = CatchUpRequest(group_id=1, from_replica=1, to_replica=2, applied_index=0, staged_index=0)
 
 
-@pytest.fixture(params=[run_on_tcp, run_on_simulation], ids=["tcp", "simulation"])
+@pytest.fixture(
+    params=[run_on_tcp, pytest.param(run_on_tls, marks=pytest.mark.longer), run_on_simulation],
+    ids=["tcp", "tls", "simulation"],
+)
 def run(request: pytest.FixtureRequest) -> Run:
     runner: Run = request.param
     return runner

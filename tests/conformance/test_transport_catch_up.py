@@ -23,6 +23,7 @@ from tests.conformance.transport_backends import (
     refused,
     run_on_simulation,
     run_on_tcp,
+    run_on_tls,
 )
 
 Run = Callable[[Scenario], None]
@@ -31,7 +32,9 @@ REQUEST = CatchUpRequest(group_id=1, from_replica=1, to_replica=2, applied_index
 META = CheckpointMeta(index=40, term=2, configuration=Configuration.of([1, 2]), live_index=3)
 
 
-@pytest.fixture(params=[run_on_tcp, run_on_simulation], ids=["tcp", "simulation"])
+@pytest.fixture(
+    params=[run_on_tcp, run_on_tls, run_on_simulation], ids=["tcp", "tls", "simulation"]
+)
 def run(request: pytest.FixtureRequest) -> Run:
     runner: Run = request.param
     return runner

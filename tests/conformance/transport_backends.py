@@ -6,9 +6,13 @@ import asyncio
 import contextlib
 import random
 import socket
+import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 from typing import Protocol
+
+import uvloop
 
 from cluster.identity import Identity
 from cluster.interfaces import (
@@ -22,8 +26,10 @@ from cluster.interfaces import (
 from cluster.peer_server import PeerServer
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
+from node.tls.directory import TlsDirectory
 from tests.simulation.loop import VirtualTimeLoop, run_simulation
 from tests.simulation.network import SimNetwork, SimTransport
+from tests.tls_files import terminator
 
 CLUSTER = "cluster-1"
 
@@ -103,9 +109,16 @@ class Backend(Protocol):
 Scenario = Callable[[Backend], Awaitable[None]]
 
 
-def run_on_tcp(scenario: Scenario) -> None:
+def run_on_tls(scenario: Scenario) -> None:
+    with tempfile.TemporaryDirectory() as path:
+        directory = TlsDirectory(Path(path))
+        directory.initialize({})
+        run_on_tcp(scenario, directory)
+
+
+def run_on_tcp(scenario: Scenario, tls: TlsDirectory | None = None) -> None:
     async def main() -> None:
-        backend = TcpBackend()
+        backend = TcpBackend(tls)
         try:
             await scenario(backend)
         finally:
@@ -115,7 +128,7 @@ def run_on_tcp(scenario: Scenario) -> None:
         names = sorted(task.get_name() for task in left)
         assert not names, f"tasks outlived their owners: {names}"
 
-    asyncio.run(main())
+    (asyncio.run if tls is None else uvloop.run)(main())
 
 
 def run_on_simulation(scenario: Scenario) -> None:
@@ -131,7 +144,8 @@ def run_on_simulation(scenario: Scenario) -> None:
 
 
 class TcpBackend:
-    def __init__(self) -> None:
+    def __init__(self, tls: TlsDirectory | None = None) -> None:
+        self._tls = tls
         self.failures: list[str] = []
         self._running: dict[Node, PeerServer] = {}
         self._proxies: dict[tuple[int, int], Proxy] = {}
@@ -153,15 +167,17 @@ class TcpBackend:
         def failed(name: str, error: BaseException) -> None:
             self.failures.append(f"{name}: {error!r}")
 
+        tls = None if self._tls is None else terminator(self._tls, node_id)
         transport = TcpTransport(
             listener,
             identity,
             random.Random(node_id),
             on_failure=failed,
             queue_bytes_max=queue_bytes_max,
+            tls=tls,
         )
         node = Node(identity, listener, transport)
-        server = self._running[node] = PeerServer(listener, identity, on_failure=failed)
+        server = self._running[node] = PeerServer(listener, identity, on_failure=failed, tls=tls)
         node.endpoint = f"127.0.0.1:{await server.listen(at or '127.0.0.1:0')}"
         return node
 

@@ -20,6 +20,7 @@ from node.cli import root
 from node.cli.dev_directory import DEFAULT_PORT, PORT_MAX, DevLayout
 from node.local_node import free_ports, is_free
 from quorumq import DEFAULT_SERVERS, connect
+from quorumq.errors import Unauthenticated
 
 
 @pytest.fixture
@@ -66,6 +67,23 @@ async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
         assert await process.wait() == 0
     assert not directory.exists()
     assert is_free(port)
+
+
+@pytest.mark.longer
+async def test_a_secure_cluster_stays_secure_after_a_restart(port: int, tmp_path: Path) -> None:
+    for offset, options in enumerate((["--secure", f"--port={port}"], [])):
+        async with dev(f"--data-dir={tmp_path}", *options) as (process, banner):
+            told = dict(re.findall(r"export QUORUMQ_(\w+)=(\S+)", banner))
+            servers, ca_file, token_file = told["SERVERS"], told["CA_FILE"], told["TOKEN_FILE"]
+            assert "https://" in banner
+            async with connect(servers, ca_file=ca_file, token_file=token_file) as client:
+                await client.admin.create_topic("t")
+                assert (await client.send("t", b"v")).offset == offset
+            with pytest.raises(Unauthenticated):
+                async with connect(servers, ca_file=ca_file) as anonymous:
+                    await anonymous.admin.list_topics()
+            process.send_signal(signal.SIGINT)
+            assert await process.wait() == 0
 
 
 @pytest.mark.longer
