@@ -20,12 +20,14 @@ _RETRIED, _GIVEN_UP = 1, 2
 class QueueLoad:
     """The values of records are their numbers."""
 
-    def __init__(self, client: Client, topic: str) -> None:
+    def __init__(self, client: Client, topic: str, *, pause_s: float = 0.0) -> None:
+        """`pause_s` after every ten records leaves processor time for nodes that start."""
+        self._pause_s = pause_s
         self.dead_letter_topic = f"{topic}-dead"
         self.given_up: list[int] = []
         self._client = client
         self._topic = topic
-        self._sent = 0
+        self.sent = 0
         self._streamed: list[int] = []
         self._counts: dict[int, list[tuple[int, int]]] = defaultdict(list)  # deliveries, failures
         self._ending = asyncio.Event()
@@ -74,9 +76,10 @@ class QueueLoad:
         async with self._client.producer(self._topic) as producer:
             while not self._ending.is_set():
                 for _ in range(_FATES):
-                    producer.send(b"%d" % self._sent, partition=self._sent % PARTITIONS)
-                    self._sent += 1
+                    producer.send(b"%d" % self.sent, partition=self.sent % PARTITIONS)
+                    self.sent += 1
                 await producer.flush()
+                await asyncio.sleep(self._pause_s)
 
     async def _work(self) -> None:
         async with self._client.consumer(self._topic, "queue") as consumer:
@@ -104,10 +107,10 @@ class QueueLoad:
         return [row for row in rows if row.HasField("error") or row.ack_floor < row.next_offset]
 
     async def _check(self, *, held: int) -> None:
-        assert sorted(self._streamed) == list(range(self._sent))
+        assert sorted(self._streamed) == list(range(self.sent))
         assert self._counts == {
             number: [(1, 0), (2, 1)] if number % _FATES == _RETRIED else [(1, 0)]
-            for number in range(self._sent)
+            for number in range(self.sent)
             if number != held
         }
         letters = self._client.reader(self.dead_letter_topic, follow=False)
