@@ -1,7 +1,7 @@
 """What a node says about itself to balancers and tools: gRPC health, and reflection.
 
 `` = the process is up. `quorumq.v1.MessagingService` = it sees a leader of the controller, follows
-its decisions and holds no drain; AdminService is the same, for clients that ask by service.
+its decisions and holds no drain; the other services are the same.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from grpc_health.v1.health import aio as health
 from cluster.api import Cluster
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.protocols.grpc.reflection import add_reflection
-from quorumq.v1 import admin_pb2, messaging_pb2
+from quorumq.v1 import admin_pb2, messaging_pb2, security_pb2
 
 _SERVICES = tuple(
     file.services_by_name[name].full_name
     for file, name in (
         (messaging_pb2.DESCRIPTOR, "MessagingService"),
         (admin_pb2.DESCRIPTOR, "AdminService"),
+        (security_pb2.DESCRIPTOR, "SecurityService"),
     )
 )
 _SERVING = health_pb2.HealthCheckResponse.SERVING

@@ -19,7 +19,7 @@ async def test_every_listed_service_is_described(cluster: LocalCluster, version:
         responses = aiter(call)
         await call.write(ServerReflectionRequest(list_services=""))
         names = {each.name for each in (await anext(responses)).list_services_response.service}
-        assert {service, "quorumq.v1.MessagingService"} <= names
+        assert {service, "quorumq.v1.MessagingService", "quorumq.v1.SecurityService"} <= names
         for name in names:
             await call.write(ServerReflectionRequest(file_containing_symbol=name))
             assert (await anext(responses)).file_descriptor_response.file_descriptor_proto, name

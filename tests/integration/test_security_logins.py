@@ -159,7 +159,7 @@ async def test_a_jwt_has_the_rights_of_its_subject_and_groups(secure_cluster, ro
         await app.send(topic, b"1")
         with pytest.raises(PermissionDenied):
             await anext(aiter(app.reader(topic)))
-    token = signed("RS256", sub="root", groups=["readers"])
+    token = signed("RS256", sub="root", groups=["readers", *(f"{n:050}" for n in range(199))])
     async with await login(secure_cluster, token=token) as member:
         assert (await anext(aiter(member.reader(topic)))).value == b"1"
         with pytest.raises(PermissionDenied, match="oidc:root"):

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from node.auth.credentials import AUTHORIZATION_BYTES_MAX
 from node.protocols.grpc.adapter import SMALL_REQUEST_BYTES_MAX
 from node.records.ingest import REQUEST_BYTES_MAX
 
 _INT_MAX = (1 << 31) - 1  # channel arguments are C integers
 _PENDING_CALLS_MIN = 20_000
+_METADATA_BYTES_MAX = 2 * AUTHORIZATION_BYTES_MAX
 
 
 def server_options(*, calls_max: int, connections_max: int) -> tuple[tuple[str, int], ...]:
@@ -19,6 +21,9 @@ def server_options(*, calls_max: int, connections_max: int) -> tuple[tuple[str, 
         # stream. It is small because gRPC buffers a whole message before any other limit applies.
         ("grpc.max_receive_message_length", REQUEST_BYTES_MAX + SMALL_REQUEST_BYTES_MAX),
         ("grpc.max_send_message_length", -1),
+        # By default, gRPC rejects a random share of the calls with more than 8 KiB of metadata.
+        ("grpc.max_metadata_size", _METADATA_BYTES_MAX),
+        ("grpc.absolute_max_metadata_size", _METADATA_BYTES_MAX),
         ("grpc.so_reuseport", 0),  # a port in use is an error
         ("grpc.server.max_pending_requests", pending_max),
         ("grpc.server.max_pending_requests_hard_limit", pending_max),
