@@ -19,7 +19,6 @@ from dataclasses import asdict, dataclass, field
 from itertools import count
 from time import perf_counter
 
-import grpc
 import grpc.aio
 import uvloop
 
@@ -67,7 +66,8 @@ async def neighbour(
     assert answers is not None
 
     async def traffic(request: str = "") -> NeighbourTraffic:
-        requests.write(f"{request}\n".encode())
+        if not requests.is_closing():
+            requests.write(f"{request}\n".encode())
         if not (line := await answers.readline()):
             raise ClusterFailed(f"the neighbour ended with exit code {await process.wait()}")
         return NeighbourTraffic(**json.loads(line))
@@ -128,7 +128,7 @@ async def _unary(plan: NeighbourPlan, traffic: NeighbourTraffic) -> None:
             try:
                 await stubs[plan.leaders[partition]].Produce(request, metadata=access.metadata)
             except grpc.aio.AioRpcError as error:
-                if error.code() != grpc.StatusCode.RESOURCE_EXHAUSTED:
+                if ("quorumq-reason", "THROTTLED") not in tuple(error.trailing_metadata() or ()):
                     raise
             else:
                 traffic.stored_bytes += BATCH_BYTES
