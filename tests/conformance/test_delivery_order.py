@@ -161,3 +161,18 @@ def test_a_subscription_gets_the_subjects_that_it_wants(run: Run) -> None:
                 assert await nothing_comes(consumer)
 
     run(scenario)
+
+
+def test_a_record_expires_while_it_awaits_a_retry_and_frees_its_key(run: Run) -> None:
+    async def scenario(work: Work) -> None:
+        await work.set_up(ordered_by_key=True)
+        await work.client.send(TOPIC, b"first", key=b"a", options=RecordOptions(ttl_ms=3_000))
+        await work.client.send(TOPIC, b"second", key=b"a")
+        async with work.consumer() as consumer:
+            (await anext(consumer)).retry(delay_ms=3_600_000)
+            assert await nothing_comes(consumer, within_ms=1_000)
+            assert await values(consumer, 1) == [b"second"]
+        (partition,) = (await work.client.admin.describe_subscription(TOPIC, QUEUE)).partitions
+        assert (partition.ttl_dropped_records, partition.delayed_records) == (1, 0)
+
+    run(scenario)

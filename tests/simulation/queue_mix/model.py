@@ -52,9 +52,11 @@ def deliverable(
         job, row = jobs[offset], waiting.get(offset)
         if not job.is_wanted or job.due_at_ms > now_ms or (job.key and job.key in blocked):
             continue
+        if job.expires_at_ms <= now_ms:
+            continue
         blocked.add(job.key)
         retry_at_ms = row.due_at_ms if row is not None and row.history.delivery_count else 0
-        if max(job.due_at_ms + TICK_MS, retry_at_ms) <= now_ms < job.expires_at_ms:
+        if max(job.due_at_ms + TICK_MS, retry_at_ms) <= now_ms:
             yield offset
 
 

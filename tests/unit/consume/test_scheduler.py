@@ -207,3 +207,18 @@ async def test_deferred_work_takes_turns_across_iterations() -> None:
     for expected in ("aa", "aab", "aaba", "aabab"):
         await asyncio.sleep(0)
         assert "".join(ran) == expected
+
+
+async def test_expired_retries_leave_no_timers_behind(tmp_path: Path) -> None:
+    q = ScheduledQueue(tmp_path)
+    for _ in range(10):
+        history = History(delivery_count=1, expires_at_ms=q.now_ms + 1_000)
+        first_id, q.queue.next_id = q.queue.next_id, q.queue.next_id + 1_000
+        for row_id in range(first_id, q.queue.next_id):
+            q.queue.waiting[row_id] = Waiting(row_id, 1, history, q.now_ms + DAY_MS)
+        await q.drain(0)
+        assert len(q.queue.waiting) == 1_000
+        q.now_ms += 1_000
+        await q.drain(0)
+        assert not q.queue.waiting
+    assert len(q.scheduler._backlog.delay._timers) < 5_000

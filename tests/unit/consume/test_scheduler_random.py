@@ -89,7 +89,7 @@ class SchedulerModel:
         blocked = {record.key for record in held if record.HasField("key")}
         for offset, record in self.records.items():
             is_waiting = self.retry_at_ms.get(offset, 0) > now_ms
-            is_expired = 0 < record.expires_at_ms <= now_ms and not is_waiting
+            is_expired = 0 < record.expires_at_ms <= now_ms
             if offset in self.leased or record.deliver_at_ms > now_ms or is_expired:
                 continue
             if self.q.settings.ordered_by_key and record.HasField("key"):

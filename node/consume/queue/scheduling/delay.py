@@ -14,7 +14,7 @@ from array import array
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import RECORD_US, ROW_US
@@ -28,6 +28,7 @@ PROMOTION_VERSION = 5
 TICK_MS = 250
 TIMETABLES_MAX = 1_024  # of up to 32 KiB each; further ones are read again when they are needed
 _PLACE_BITS = 17  # enough for the largest batch
+_STALE_MAX = 1_000
 
 
 def wall_times_ms(
@@ -166,6 +167,10 @@ class DelayPolicy:
 
     def _set_timer(self, row_id: int, at_ms: int) -> None:
         if at_ms < self._timer_of.get(row_id, at_ms + 1):
+            # A row that expires or is cancelled before it is due leaves its timer in the heap.
+            if len(self._timers) > 2 * len(self._timer_of) + _STALE_MAX:
+                self._timers = [(due_ms, row) for row, due_ms in self._timer_of.items() if due_ms]
+                heapify(self._timers)
             self._timer_of[row_id] = at_ms
             heappush(self._timers, (at_ms, row_id))
 

@@ -47,7 +47,7 @@ class ExpiryPolicy:
             if len(self._timers) > 2 * len(self._timer_of) + _STALE_MAX:
                 self._timers = [timer for timer in self._timers if timer[1] in self._timer_of]
                 heapify(self._timers)
-            at_ms = self._timer_of[row_id] = max(row.history.expires_at_ms, row.due_at_ms)
+            at_ms = self._timer_of[row_id] = row.history.expires_at_ms
             heappush(self._timers, (at_ms, row_id))
 
     def eligible(self, _row_id: int, row: Waiting, /) -> int:
