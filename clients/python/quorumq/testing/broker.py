@@ -25,8 +25,8 @@ class MemoryBroker:
     `purge`, `cancel_records`, `list_sessions` and `list_leases`.
 
     It refuses all else with FeatureNotEnabled. Of the settings of a queue these are `filter`, which
-    only the package of the nodes can evaluate, `tenant_header`, `single_active_consumer` and
-    `leased_records_max`.
+    only the package of the nodes can evaluate, `tenant_header`, `single_active_consumer`,
+    `leased_records_max`, `dead_letter_expired` and `idle_expiry_ms`.
 
     It forgets everything when it is closed. Make it where the event loop runs."""
 
