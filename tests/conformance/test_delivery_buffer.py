@@ -105,6 +105,35 @@ def test_a_buffered_record_expires(run: Run, concurrency: int) -> None:
     run(scenario)
 
 
+@pytest.mark.parametrize("is_redriven", [False, True])
+def test_a_dead_letter_does_not_expire_in_the_buffer(run: Run, is_redriven: bool) -> None:
+    if is_redriven and run is RUNS["memory"]:
+        pytest.skip("the in-memory broker does not redrive")
+
+    async def scenario(work: Work) -> None:
+        admin = work.client.admin
+        await admin.create_topic(DEAD)
+        await admin.create_subscription(DEAD, QUEUE, kind="queue")
+        await work.set_up(dead_letter_topic=DEAD)
+        async with work.consumer() as consumer:
+            for _ in range(5):
+                await work.client.send(TOPIC, b"job", options=RecordOptions(ttl_ms=1_000))
+                (await anext(consumer)).dead_letter()
+        await asyncio.sleep(2)
+        if is_redriven:
+            await admin.redrive(DEAD)
+            await asyncio.sleep(3)
+        topic = TOPIC if is_redriven else DEAD
+        async with work.client.consumer(topic, QUEUE, window_records=5) as consumer:
+            for _ in range(5):
+                record = await anext(consumer)
+                assert record.delivery_count == 1
+                await asyncio.sleep(1)
+                record.ack()
+
+    run(scenario)
+
+
 def test_an_extension_covers_one_record_and_survives_automatic_renewal(run: Run) -> None:
     async def scenario(work: Work) -> None:
         await work.set_up(records=2)

@@ -28,6 +28,7 @@ from quorumq.v1 import messaging_pb2
 REASON_BYTES_MAX = 1_000
 EXTEND_MS_MIN, EXTEND_MS_MAX = 1_000, 43_200_000
 LETTER_HEADERS_MAX, LETTER_HEADERS_BYTES_MAX = 100, 32_000
+_DEAD_LETTER_HEADER = "quorumq-dead-letter-reason"  # only the broker can set it
 
 # How far a record is; a byte each.
 NOT_HELD = 0  # an offset between those held
@@ -264,6 +265,8 @@ class HeldRecords:
         """Returns False for an expired record, and releases it so that the broker expires it."""
         if self.has_passed is None or not self.has_passed(record.expires_at_ms):
             return True
+        if _DEAD_LETTER_HEADER in record.header_map:
+            return True  # A dead letter keeps its expiry field, but the broker does not enforce it.
         record.release()
         return False
 

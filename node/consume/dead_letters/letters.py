@@ -69,10 +69,15 @@ def letter_of(record: records_pb2.Record) -> Letter | None:
 
 
 def without_letter(data: bytes) -> bytes:
-    """The record as it was before it was given up."""
+    """Returns the record as it was before it was dead-lettered, without its delay and expiry.
+
+    Neither applies after a redrive, and a client would enforce the expiry in its own buffer.
+    """
     record = records_pb2.Record.FromString(data)
     first = max(n for n, header in enumerate(record.headers) if header.name == _FIRST)
     del record.headers[first:]
+    record.ClearField("due")
+    record.ClearField("expiry")
     return record.SerializeToString()
 
 
