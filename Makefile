@@ -7,7 +7,7 @@ PROTOS := $(shell find proto -name '*.proto' | LC_ALL=C sort)
 IN_PROCESS_TESTS := tests/simulation tests/conformance tests/unit tests/scenarios tests/tidy tests/fuzz
 TYPED := cluster node clients/python jepsen tests/fuzz
 TYPED += bench/compare bench/scenarios/queue_idle.py
-TYPED += bench/scenarios/noisy_neighbour.py bench/security_cost.py bench/secure_launcher.py
+TYPED += bench/scenarios/noisy_neighbour.py bench/security_cost.py bench/access.py bench/neighbour.py
 TYPED += $(wildcard bench/soak*.py bench/scenarios/soak*.py)
 GENERATOR := clients/python/hatch_build.py
 

@@ -102,8 +102,8 @@ class LaunchedCluster:
         await self._ask(f"wipe {node_id}")
 
     async def __aenter__(self) -> Self:
-        launcher = ["bench.secure_launcher"] if self._secure else ["node.cli.local", "--control"]
-        arguments = ["-m", *launcher, "--nodes", str(self._nodes)]
+        arguments = ["-m", "node.cli.local", "--control", "--nodes", str(self._nodes)]
+        arguments += ["--secure"] if self._secure else []
         for name, value in self._settings.items():
             arguments += ["--set", f"{name}={value}"]
         self._process = await asyncio.create_subprocess_exec(

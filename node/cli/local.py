@@ -45,11 +45,15 @@ from node.local_node import NodeEnded
     "--set", "settings", multiple=True, metavar="NAME=VALUE", help="A setting for all nodes."
 )
 @click.option("--control", is_flag=True, help="Read control commands from standard input.")
-def command(nodes: int, base_dir: Path | None, settings: tuple[str, ...], control: bool) -> None:
+@click.option("--secure", is_flag=True, help="Require TLS and authentication.")
+def command(
+    nodes: int, base_dir: Path | None, settings: tuple[str, ...], control: bool, secure: bool
+) -> None:
     """Run a local cluster on free ports until interrupted."""
     pairs = dict(setting.partition("=")[::2] for setting in settings)
     try:
-        uvloop.run(_run(LocalCluster(nodes, base_dir=base_dir, settings=pairs), control=control))
+        cluster = LocalCluster(nodes, base_dir=base_dir, settings=pairs, secure=secure)
+        uvloop.run(_run(cluster, control=control))
     except KeyboardInterrupt:
         sys.exit(failures.INTERRUPTED)
     except (NodeEnded, TimeoutError) as error:
@@ -86,18 +90,20 @@ async def _run(cluster: LocalCluster, *, control: bool) -> None:
 
 
 def _welcome(cluster: LocalCluster) -> str:
+    scheme = "https" if cluster.secure else "http"
     lines = [
         f"A cluster of {len(cluster.nodes)} nodes is ready. Data and logs: {cluster.base_dir}",
         "",
         *(
             f"  node {node.node_id}  clients {node.client_endpoint}  metrics"
-            f" http://{node.metrics_endpoint}/metrics  pid {node.pid}"
+            f" {scheme}://{node.metrics_endpoint}/metrics  pid {node.pid}"
             for node in cluster.nodes.values()
         ),
         "",
         "Talk to it from another terminal:",
         "",
         f"  export QUORUMQ_SERVERS={cluster.servers}",
+        *(f"  export {name}={value}" for name, value in cluster.client_environment.items()),
         "  . .venv/bin/activate",
         "  quorumq cluster status",
         "  quorumq topic create hello --partitions 6",

@@ -20,9 +20,9 @@ from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request, not_enabled
 from node.rpc.fan_out import ask_all
 from node.rpc.field_masks import refuse_unknown_fields
-from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1.records_pb2 import Record
 
 _SEARCHES_MAX = 64
 
@@ -204,8 +204,8 @@ class _RecordTimes:
             row = stored.row
             records = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
             self._opened = row.base_offset, records
-        record = wire.MergedRecords.FromString(records[offset - row.base_offset])
-        return record.timestamp_ms[-1] if record.timestamp_ms else row.append_time_ms
+        record = Record.FromString(records[offset - row.base_offset])
+        return record.timestamp_ms if record.HasField("timestamp_ms") else row.append_time_ms
 
 
 def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> int | None:

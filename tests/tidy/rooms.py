@@ -248,7 +248,6 @@ ROOMS = (
         (*GRPC, "google.rpc", "grpc_status", "h2", "zstandard"),
     ),
     Room("bench", ("bench",), ("bench", "quorumq"), (*GRPC, "click", "rich", "uvloop")),
-    Room("launcher", ("bench.secure_launcher",), ("node",), ("click", "uvloop")),
     Room(
         "compare",
         ("bench.compare",),
