@@ -21,6 +21,7 @@ from node.cli.lines import lines
 from node.cli.numbers import FiniteRange, Milliseconds
 from node.cli.output import Output, shown_bytes
 from node.cli.produce_input import JsonLineSender, ProduceSettings, TextLineSender, parse_separator
+from node.cli.read_ahead import ReadAhead
 from node.cli.session import failed, options, parse_pairs, run, settings_of
 from node.cli.text_encoding import check_encoding
 from quorumq import Client, Producer, RecordFuture, RecordOptions
@@ -290,6 +291,7 @@ async def _send(
     began, shown_at = loop.time(), 0.0
     is_jsonl = wanted.input_format == "jsonl"
     send = (JsonLineSender if is_jsonl else TextLineSender)(producer, wanted).send
+    read_ahead = ReadAhead()
     async for line in given:
         if is_jsonl and not line.strip():
             sent.line_number += 1
@@ -309,6 +311,9 @@ async def _send(
             except (ValueError, TypeError) as error:
                 raise failures.bad_input(str(error)) from error
         sent.add(future.batch, value_bytes)
+        read_ahead.add(future.batch, value_bytes)
+        if read_ahead.is_full:
+            await read_ahead.wait_for_room()
         if wanted.shows_progress and loop.time() - shown_at >= _PROGRESS_S:
             shown_at = loop.time()
             _progress(sent, shown_at - began)

@@ -43,6 +43,22 @@ async def run(cluster: LocalCluster, line: str, given: bytes = b"") -> Ended:
     return ended
 
 
+@pytest.mark.longer
+async def test_a_file_that_takes_longer_than_the_timeout_passes_a_quota(
+    secured: LocalCluster, tmp_path: Path
+) -> None:
+    async with connect(secured.servers) as root:
+        await root.admin.create_topic("slow", partitions=4)
+        await root.security.create_user("slow")
+        await root.security.grant("slow", "produce", topic="slow")
+        await root.security.set_quota(principal="slow", produce_bytes_per_s=500_000)
+        (token := tmp_path / "token").write_text((await root.security.create_token("slow")).secret)
+    lines = (b"x" * 999 + b"\n") * 10_000
+    produced = await run(secured, f"produce slow --token-file {token} --timeout 15 -o json", lines)
+    assert produced.json["records"] == 10_000
+    await run(secured, "user delete slow --yes")
+
+
 async def test_a_new_user_produces_with_a_token(secured: LocalCluster, tmp_path: Path) -> None:
     token = tmp_path / "token"
     async with connect(secured.servers) as root:
