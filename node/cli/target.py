@@ -17,7 +17,7 @@ from quorumq.servers import SERVERS_VARIABLE, bootstrap_endpoints
 
 @dataclass(frozen=True, slots=True)
 class ClusterTarget:
-    """Holds the outcome of combining flags, environment and context, in that order."""
+    """Holds the outcome of combining flags, environment and context."""
 
     endpoints: list[str]
     security: ChannelSecurity
@@ -31,16 +31,24 @@ class ClusterTarget:
 
 def resolve(settings: GlobalOptions, *, interactive: bool = True) -> ClusterTarget:
     """Raises ValueError or CommandFailed. Unless `interactive`, it neither prompts nor warns."""
-    options = ConnectOptions(**settings.security).over(ConnectOptions.from_environment())
+    flags, environment = ConnectOptions(**settings.security), ConnectOptions.from_environment()
+    options = flags.over(environment)
     endpoints = bootstrap_endpoints(settings.servers)
-    has_servers = settings.servers is not None or os.environ.get(SERVERS_VARIABLE, "").strip()
+    has_servers = settings.servers is not None or (
+        not settings.context and os.environ.get(SERVERS_VARIABLE, "").strip()
+    )
     contexts = context_file.load()
     name = contexts.selected(settings.context)
     if name is not None:
         context = contexts.named(name)
         if not has_servers or set(endpoints) <= set(context.servers):
             endpoints = endpoints if has_servers else list(context.servers)
-            options = options.over(context.options)
+            # Otherwise an exported root token would silently override `--context`.
+            options = (
+                flags.over(context.options).over(environment)
+                if settings.context
+                else options.over(context.options)
+            )
         else:
             if interactive and (settings.context or os.environ.get(context_file.CONTEXT_VARIABLE)):
                 source = SERVERS_VARIABLE if settings.servers is None else "--server"

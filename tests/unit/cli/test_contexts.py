@@ -91,8 +91,18 @@ def test_credentials_go_only_to_the_servers_of_their_context(
     assert not resolve(GlobalOptions(servers=f"{SERVERS},127.0.0.1:3")).security.options.given()
     assert not capsys.readouterr().err
     monkeypatch.setenv("QUORUMQ_SERVERS", "127.0.0.1:3")
-    assert not resolve(GlobalOptions(context="prod")).security.options.given()
+    monkeypatch.setenv("QUORUMQ_CONTEXT", "prod")
+    assert not resolve(GlobalOptions()).security.options.given()
     assert "prod is ignored, because QUORUMQ_SERVERS" in capsys.readouterr().err
+
+
+def test_the_context_flag_overrides_the_environment(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QUORUMQ_SERVERS", "127.0.0.1:3")
+    monkeypatch.setenv("QUORUMQ_TOKEN", "root token")
+    target = resolve(GlobalOptions(context="prod"))
+    assert (",".join(target.endpoints), target.security.options.token) == (SERVERS, "hunter2")
 
 
 def test_a_file_from_a_windows_editor_behind_a_link(path: Path) -> None:
