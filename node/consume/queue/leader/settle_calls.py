@@ -43,7 +43,7 @@ class SettleCall:
 
 
 @dataclass(slots=True)
-class Said:
+class SettlementBatch:
     """Columns of a QueueTurn."""
 
     settled: list[int] = field(default_factory=list)
@@ -79,9 +79,9 @@ class SettleCalls:
             count += 1
         self.under_way, self.waiting = self.waiting[:count], self.waiting[count:]
 
-    def said(self, with_due_times: Callable[[Sequence[int]], list[int]]) -> Said:
+    def said(self, with_due_times: Callable[[Sequence[int]], list[int]]) -> SettlementBatch:
         """What the turn under way has to record; see retry_times.py."""
-        said = Said()
+        said = SettlementBatch()
         for request in (call.request for call in self.under_way):
             before = len(said.returned) // 5
             said.settled += request.settled
