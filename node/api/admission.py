@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
 
 from google.protobuf.message import Message
@@ -14,15 +15,16 @@ from node.api.ticket import Ticket
 from node.auth.audit import AuditLog
 from node.auth.authenticator import Authenticator, unless_outdated
 from node.auth.authorizer import Authorizer
-from node.auth.credentials import Origin
+from node.auth.credentials import Origin, Password
 from node.auth.options import AuthMode, SecurityOptions
-from node.auth.permissions import ANONYMOUS, Permission
+from node.auth.permissions import ANONYMOUS, AuthMethod, Permission, Principal
 from node.auth.quotas import PrincipalQuotas, Traffic
 from node.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.observability.counters import NodeCounters
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, refused_of
 from quorumq.channel import CallFailed
+from quorumq.v1.security_pb2 import CreateTokenResponse
 
 Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
@@ -67,7 +69,7 @@ class Admission:
         try:
             await self._authenticate(context, origin)
         except RequestRefused as refused:
-            self._audit.denial(operation, context.principal, origin.host, refused)
+            self._audit.denial(operation, self._claimed(context), origin.host, refused)
             raise
         context.authorizer = None if context.principal.is_unrestricted else self.authorizer
         self.quotas.enter(context.principal, origin.connection_id)
@@ -112,16 +114,19 @@ class Admission:
             caller = operation, context.principal, context.client_host(), request
             # This entry remains if the node dies after the change has committed.
             self._audit.change(*caller, "STARTED")
+            created = ""
             try:
                 with AS_REFUSALS:
                     response = await serve(request, context)
                 outcome = "OK"
+                if isinstance(response, CreateTokenResponse):
+                    created = response.token.token_id
                 return response
             except RequestRefused as refused:
                 outcome = refused.reason
                 raise
             finally:
-                self._audit.change(*caller, outcome)
+                self._audit.change(*caller, outcome, created=created)
 
         return self._call(operation, (rule, *more), audited)
 
@@ -173,6 +178,15 @@ class Admission:
             self._counters.anonymous_requests += context.principal is ANONYMOUS
         elif why := self._authenticator.why_invalid(context.principal):
             raise RequestRefused("UNAUTHENTICATED", why)
+
+    def _claimed(self, context: RequestContext) -> Principal:
+        """Returns whom a rejected caller claimed to be. An unknown user name is left out, because
+        it may be a password that was typed into the wrong field."""
+        with suppress(RequestRefused):  # The credentials may be malformed.
+            credentials = context.credentials()
+            if isinstance(credentials, Password) and credentials.user in self.catalog.users:
+                return Principal(credentials.user, AuthMethod.PASSWORD)
+        return context.principal
 
     def _check(self, ticket: Ticket, request: Any, rules: tuple[Rule, ...]) -> None:
         context = ticket.context

@@ -39,10 +39,20 @@ class AuditLog:
         self._omitted = 0
 
     def change(
-        self, operation: str, principal: Principal, host: str, request: Message, outcome: str
+        self,
+        operation: str,
+        principal: Principal,
+        host: str,
+        request: Message,
+        outcome: str,
+        *,
+        created: str = "",
     ) -> None:
-        """Records one stage of an administrative change."""
-        self._write(operation, principal, host, outcome=outcome, request=_redacted(request))
+        """Records one stage of an administrative change. `created` is the id of a new token."""
+        result = {"created": created} if created else {}
+        self._write(
+            operation, principal, host, outcome=outcome, request=_redacted(request), **result
+        )
 
     def denial(self, operation: str, principal: Principal, host: str, why: RequestRefused) -> None:
         if self._denials.wait_s(1):
@@ -92,6 +102,6 @@ def _shown(field: FieldDescriptor, value: object) -> object:
         return without_tokens(value[:_TEXT_LENGTH_MAX])
     if isinstance(value, Iterable):
         return [_shown(field, item) for item in islice(value, _ITEMS_MAX)]
-    if field.enum_type is not None and value in field.enum_type.values_by_number:
+    if field.enum_type and isinstance(value, int) and value in field.enum_type.values_by_number:
         return field.enum_type.values_by_number[value].name
     return value

@@ -75,7 +75,7 @@ def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
     # A field of a later version may narrow the entry, so ignoring it would grant too much.
     refuse_unknown_fields(entry, field)
     _check_principal(f"{field}.principal", entry.principal, ("oidc", "group"))
-    if entry.action not in tuple(Action):
+    if int(entry.action) not in tuple(Action):
         raise bad_request(f"{field}.action", "must be produce, consume, describe or admin")
     topic = entry.topic if entry.cluster or "/" in entry.topic else f"default/{entry.topic}"
     if entry.cluster:

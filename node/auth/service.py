@@ -180,6 +180,7 @@ class SecurityAdmin:
         return user
 
     async def _propose(self, command: CatalogCommand, deadline: Deadline) -> None:
+        await self._access.current(deadline)
         await self._router.ensure_cluster_version(SECURITY_VERSION)
         await self._access.command(lambda: command, Done, deadline)
 

@@ -402,6 +402,8 @@ class PartitionRouter:
         except ControllerUnavailable as error:
             raise RequestRefused("NO_LEADER", str(error)) from error
         if isinstance(reply, c.CatalogRefused):
+            if reply.reason == c.CatalogReason.NOT_FOUNDED:
+                raise RequestRefused("NO_LEADER", reply.message)
             raise RequestRefused(
                 "FEATURE_NOT_ENABLED",
                 f"some nodes still run an older version of quorumq: {reply.message}. Upgrade all"

@@ -117,7 +117,7 @@ class ChannelSecurity:
             if source is not None and source.problem:
                 return f"Reloading the credentials failed: {source.problem}"
         if options.user:
-            return f"Check the password of user {options.user}"
+            return f"Check the password of user {options.user}, and that the user is enabled"
         if options.token_file:
             return f"Put a valid token into {options.token_file}"
         if options.token:

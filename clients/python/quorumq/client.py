@@ -483,8 +483,8 @@ async def _connected(
         await asyncio.shield(connection.close())
         if not isinstance(error, QuorumqError) or not (error.retriable or not error.outcome_known):
             raise
-        if isinstance(error, TlsMismatch | Unauthenticated):
-            raise
+        if isinstance(error, TlsMismatch | Unauthenticated) or error.limit is not None:
+            raise  # A node did answer, and its reason is the better message.
         asked = ", ".join(endpoints)
         raise Unavailable(
             f"none of {asked} answered within {timeout_s * 1000:.0f} ms: {error}"

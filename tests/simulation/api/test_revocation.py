@@ -23,6 +23,7 @@ from tests.simulation.api.secured import (
     root,
     secured,
 )
+from tests.simulation.cluster import SimCluster
 
 WHO = security.WhoAmIRequest()
 
@@ -190,6 +191,8 @@ def test_a_throttled_host_cannot_test_guesses_against_a_remembered_password(monk
         with refused("THROTTLED"):
             await login("the password", "third")
         await login("the password", "first")
+        last = json.loads((s.folder / "audit").read_text().splitlines()[-1])
+        assert (last["principal"], last["outcome"]) == ("user", "THROTTLED")
 
     scenario()
 
@@ -212,6 +215,21 @@ async def test_users_rights_and_quotas_survive_checkpoints_and_a_lost_disk(s):
     assert catalog.quotas["user00", ""].connections_max == 7
     with refused("UNAUTHENTICATED"):
         await s.api.security.who_am_i(WHO, users[1]())
+
+
+@secured
+async def test_a_change_that_arrives_before_the_cluster_has_formed_waits(s):
+    cluster = SimCluster(s.cluster.random, nodes=3)
+    for node in cluster.nodes.values():
+        node.start()
+    calls = (
+        node.services.api.security.create_user(
+            security.CreateUserRequest(name=f"user{node_id}"), RequestContext()
+        )
+        for node_id, node in cluster.nodes.items()
+    )
+    assert [one.user.name for one in await asyncio.gather(*calls)] == ["user1", "user2", "user3"]
+    await cluster.close()
 
 
 @secured
@@ -251,5 +269,6 @@ async def test_the_audit_log_has_changes_and_denials_but_no_secrets(s):
     assert (entries[4]["host"], entries[4]["node_id"]) == ("10.0.0.1", 2)
     assert entries[4]["credential"] == s.tokens["user"].token.token_id
     everything = text + (s.folder / "audit.1").read_text()
+    assert f'"created": "{s.tokens["user"].token.token_id}"' in everything
     assert secret[-43:] not in everything
     assert ROOT_TOKEN not in everything
