@@ -23,7 +23,6 @@ from tests.simulation.api.secured import (
     root,
     secured,
 )
-from tests.simulation.cluster import SimCluster
 
 WHO = security.WhoAmIRequest()
 
@@ -215,21 +214,6 @@ async def test_users_rights_and_quotas_survive_checkpoints_and_a_lost_disk(s):
     assert catalog.quotas["user00", ""].connections_max == 7
     with refused("UNAUTHENTICATED"):
         await s.api.security.who_am_i(WHO, users[1]())
-
-
-@secured
-async def test_a_change_that_arrives_before_the_cluster_has_formed_waits(s):
-    cluster = SimCluster(s.cluster.random, nodes=3)
-    for node in cluster.nodes.values():
-        node.start()
-    calls = (
-        node.services.api.security.create_user(
-            security.CreateUserRequest(name=f"user{node_id}"), RequestContext()
-        )
-        for node_id, node in cluster.nodes.items()
-    )
-    assert [one.user.name for one in await asyncio.gather(*calls)] == ["user1", "user2", "user3"]
-    await cluster.close()
 
 
 @secured

@@ -1,0 +1,50 @@
+"""Checks changes to users and quotas while a cluster forms, and while it is upgraded."""
+
+import asyncio
+
+from node.api.context import RequestContext
+from node.metadata.security_model import SECURITY_VERSION
+from quorumq.v1 import security_pb2 as security
+from tests.simulation.api.secured import refused
+from tests.simulation.cluster import SimCluster
+from tests.simulation.loop import run_simulation
+
+
+async def create_user(node):
+    request = security.CreateUserRequest(name=f"user{node.node_id}")
+    return (await node.services.api.security.create_user(request, RequestContext())).user.name
+
+
+def test_a_change_that_arrives_before_the_cluster_has_formed_waits():
+    async def main(random):
+        cluster = SimCluster(random, nodes=3)
+        for node in cluster.nodes.values():
+            node.start()
+        created = await asyncio.gather(*map(create_user, cluster.nodes.values()))
+        assert created == ["user1", "user2", "user3"]
+        await cluster.close()
+
+    run_simulation(main, seed=1, until_s=600)
+
+
+def test_nothing_is_stored_until_the_last_node_is_upgraded():
+    async def main(random):
+        cluster = SimCluster(random, nodes=3)
+        new, old = cluster.nodes[1], cluster.nodes[3]
+        current, old.machine_version_max = old.machine_version_max, SECURITY_VERSION - 1
+        await cluster.start()
+        with refused("FEATURE_NOT_ENABLED", "Upgrade all nodes"):
+            await create_user(new)
+        quota = security.SetQuotaRequest(quota={"namespace": "shop", "partitions_max": 1})
+        with refused("FEATURE_NOT_ENABLED"):
+            await new.services.api.security.set_quota(quota, RequestContext())
+        await old.stop()
+        old.machine_version_max = current
+        old.start()
+        catalog = old.broker.controller.catalog
+        await cluster.until(lambda: catalog.counters.machine_version == current, "the upgrade")
+        await create_user(new)
+        await cluster.until(lambda: "user1" in catalog.users, "the user on the upgraded node")
+        await cluster.close()
+
+    run_simulation(main, seed=1, until_s=600)
