@@ -41,7 +41,7 @@ class TlsTerminator:
         self.material = TlsMaterial(self._files, self._files.read(), self._node_id)
         self.reload_error = ""  # This is set while the files differ from what is in use.
         self.failures = 0
-        self._streams: dict[TlsStream, None] = {}
+        self._streams: dict[TlsStream, bool] = {}  # whether it checks the other end's certificate
         self._logged_at: dict[tuple[str, str], float] = {}  # by port and cause
 
     @property
@@ -51,7 +51,7 @@ class TlsTerminator:
 
     def dial_peer(self, protocol: asyncio.Protocol) -> TlsStream:
         stream = TlsStream(protocol, self.material.peer_client, server_side=False)
-        self._track(stream)
+        self._track(stream, verifies=True)
         return stream
 
     def accept_peer(self, protocol: asyncio.Protocol, plaintext_refusal: bytes) -> TlsStream:
@@ -74,11 +74,11 @@ class TlsTerminator:
             plaintext_refusal=None if self._accepts_plaintext else refusal,
         )
         stream.on_failure = functools.partial(self._report_failure, port, stream)
-        self._track(stream)
+        self._track(stream, verifies=context.verify_mode != ssl.CERT_NONE)
         return stream
 
-    def _track(self, stream: TlsStream) -> None:
-        stream.on_connected = lambda: self._streams.setdefault(stream)
+    def _track(self, stream: TlsStream, *, verifies: bool) -> None:
+        stream.on_connected = lambda: self._streams.setdefault(stream, verifies)
         stream.on_lost = lambda: self._streams.pop(stream, None)
 
     def _report_failure(self, port: str, stream: TlsStream, error: TlsFailed) -> None:
@@ -140,7 +140,7 @@ class TlsTerminator:
                 return False
             return any(is_issued_by(certificate, ca) for ca in self.material.authorities)
 
-        for stream in list(self._streams):
+        for stream, verifies in list(self._streams.items()):
             der = stream.peer_certificate_der()
-            if not stream.is_ready or (der is not None and not is_trusted(der)):
+            if (verifies and not stream.is_ready) or (der is not None and not is_trusted(der)):
                 stream.abort()

@@ -114,7 +114,11 @@ async def rotate_ca(cluster: LocalCluster, root: Client, load: QueueLoad) -> Non
     await until_all(cluster, "quorumq_tls_trusted_cas", 1)
     await load.progress(PROGRESS)
     await in_sync(root, "secured")
-    assert not any(node.connection_trouble for node in (await nodes(root)).values())
+
+    async def troubles() -> list[str]:
+        return [why for node in (await nodes(root)).values() if (why := node.connection_trouble)]
+
+    await until_none(troubles)
     assert [node.pid for node in cluster.nodes.values()] == pids
     (old_ca_file := cluster.base_dir / "old-ca.pem").write_text(old_ca)
     with pytest.raises(TlsMismatch):
