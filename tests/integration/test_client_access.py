@@ -236,10 +236,14 @@ async def test_a_consumer_over_the_connection_quota_waits_on_its_node(tenant: Te
     name = tenant.name
     await tenant.grant("consume")
     async with tenant.connect() as first, tenant.connect() as second:
-        holder = await first.consumer(name, "work").start()
         await second.connection.topic(name, timeout_s=30)
         await tenant.root.security.set_quota(principal=name, connections_max=1)
-        waiter = second.consumer(name, "work")
+        for node in tenant.cluster.nodes.values():  # A listing updates the node's catalog.
+            async with connect(node.client_endpoint, **tenant.cluster.client_options) as root:
+                await root.security.list_quotas()
+        holder = await first.consumer(name, "work").start()
+        # With these options it looks up no settings, so that its stream is what is throttled.
+        waiter = second.consumer(name, "work", window_records=10, lease_ms=30_000)
 
         async def is_early() -> bool:
             return waiter._link._failures < 3 and not waiter._link.is_open
