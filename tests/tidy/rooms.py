@@ -257,6 +257,15 @@ ROOMS = (
         ),
         (*PROTOBUF, "aiohttp", "orjson"),
     ),
+    Room(
+        "kafka",
+        ("node.protocols.kafka",),
+        (
+            *("node.protocols", "node.api", "node.auth", "node.rpc", "node.v1", "quorumq"),
+            *("node.observability.counters", "cluster.tasks", *TLS),
+        ),
+        (*PROTOBUF, "aiokafka", "cramjam", "google_crc32c", "kafka", "zstandard"),
+    ),
     # The migration rewrites stored rows of cluster/, so it needs their encodings.
     Room(
         "migration",
@@ -295,7 +304,7 @@ ROOMS = (
         "jepsen",
         ("jepsen",),
         ("jepsen", "quorumq"),
-        (*GRPC, "boto3", "botocore", "click", "rich", "uvloop"),
+        (*GRPC, "boto3", "botocore", "click", "confluent_kafka", "rich", "uvloop"),
     ),
 )
 
