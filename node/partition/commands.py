@@ -18,9 +18,11 @@ from node.partition.queue_turn import QueueTurn
 # 2 added queues and shared partitions, 3 dead letters of expired records, 4 `lost_majority`.
 # 5 added suspects, per-record lease deadlines, final dead-lettering and counts of dropped records.
 # 6 added the commands that restore a backup, 7 the lease operations of protocol adapters.
-MACHINE_VERSION = 7
+# 8 added key compaction.
+MACHINE_VERSION = 8
 MACHINE_VERSION_MIN = 1
 LEASE_OPTIONS_VERSION = 7
+COMPACTION_VERSION = 8
 
 # Bounds of one partition's state. What happens at each of them stands where it is checked.
 PRODUCER_WINDOW_BATCHES = 64
