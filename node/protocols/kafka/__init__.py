@@ -1,0 +1,1 @@
+"""Adapts the Apache Kafka wire protocol to `node.api`."""

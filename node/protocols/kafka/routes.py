@@ -1,0 +1,76 @@
+"""Defines how a group of Kafka APIs plugs into the listener."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import KW_ONLY, dataclass
+from typing import Any
+
+from cluster.tasks import TaskGroup
+from node.api.broker import BrokerApi
+from node.auth.quotas import Traffic
+from node.protocols.kafka.brokers import KafkaBrokers
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.options import KafkaOptions
+
+# A handler returns a kafka-python response, an encoded response body as bytes or as a list of
+# parts, or None to send nothing. The connection adds the size and the header.
+KafkaHandler = Callable[[KafkaCall, Any], Awaitable[Any]]
+
+
+class CloseConnection(Exception):
+    """A request has no valid answer, so its connection closes after the earlier responses."""
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaRoute:
+    """Assigns a range of versions of one API to a handler.
+
+    As in Kafka, a request starts only when the earlier ones of its connection have been answered.
+    The exception is a run of requests whose routes have `overlaps`, which start in order.
+    """
+
+    request: Any  # This is the kafka-python request class.
+    min_version: int
+    max_version: int
+    handler: KafkaHandler
+    _: KW_ONLY
+    overlaps: bool = False
+    # The handler receives the body as an unchecked memoryview instead of a decoded request.
+    is_raw: bool = False
+    # Without this, a handler runs to its end even if the client has gone.
+    cancels_on_close: bool = False
+    # The request starts only when the caller is within this quota. The handler must charge it.
+    traffic: Traffic | None = None
+    precedes_login: bool = False
+
+    @property
+    def name(self) -> str:
+        return str(self.request.__name__).removesuffix("Request")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KafkaParts:
+    """Holds what modules are built from."""
+
+    api: BrokerApi
+    options: KafkaOptions
+    brokers: KafkaBrokers
+    # The server cancels these tasks when it closes. An exception in one stops the node.
+    tasks: TaskGroup
+
+
+class KafkaModule:
+    """Serves related APIs. It is built before the node has joined its cluster."""
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        raise NotImplementedError
+
+    def start(self) -> None:
+        """Starts background work, just before the port opens."""
+
+    def start_draining(self) -> None:
+        """Answers waiting requests, and keeps later ones from waiting."""
+
+    async def close(self) -> None:
+        """Releases resources after all handlers have ended, even if `start` was never called."""
