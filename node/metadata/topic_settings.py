@@ -34,6 +34,9 @@ _RANGES: dict[str, tuple[int, int, bool]] = {
     "producer_expiry_ms": (3_600_000, _YEAR_MS, False),
     "retention_consumed": (0, 1, False),
     "feature_level": (1, 1, False),  # and more, as far as all nodes support it
+    "compaction": (0, 1, False),
+    "compaction_lag_ms": (0, 2**53 - 1, False),
+    "tombstone_retention_ms": (0, 2**53 - 1, False),
 }
 _LIMITS, _MACHINE = BatchLimits(), commands.Settings()
 _DEFAULTS: dict[str, int] = {
@@ -47,6 +50,9 @@ _DEFAULTS: dict[str, int] = {
     "dedup_window_ms": _MACHINE.dedup_window_ms,
     "producer_expiry_ms": _MACHINE.producer_expiry_ms,
     "feature_level": 1,
+    "compaction": False,
+    "compaction_lag_ms": 0,
+    "tombstone_retention_ms": commands.DAY_MS,
 }
 FIELDS = tuple(_RANGES)
 
@@ -60,6 +66,9 @@ class TopicSettings:
     retention_bytes: int
     retention_ms: int
     retention_consumed: bool
+    compaction: bool
+    compaction_lag_ms: int
+    tombstone_retention_ms: int
 
 
 def feature_level_of(catalog: TopicCatalog) -> int:
@@ -114,7 +123,10 @@ def parse(settings: bytes, version: int) -> TopicSettings:
     config = with_defaults(pb.TopicConfig.FromString(settings))
     return TopicSettings(
         limits=BatchLimits(
-            config.record_bytes_max, config.batch_bytes_max, features_at(config.feature_level)
+            config.record_bytes_max,
+            config.batch_bytes_max,
+            features_at(config.feature_level),
+            requires_keys=config.compaction,
         ),
         machine=commands.Settings(
             version,
@@ -126,6 +138,9 @@ def parse(settings: bytes, version: int) -> TopicSettings:
         retention_bytes=config.retention_bytes,
         retention_ms=config.retention_ms,
         retention_consumed=config.retention_consumed,
+        compaction=config.compaction,
+        compaction_lag_ms=config.compaction_lag_ms,
+        tombstone_retention_ms=config.tombstone_retention_ms,
     )
 
 

@@ -123,6 +123,7 @@ class BatchLimits:
     batch_bytes_max: int = 1_048_576
     features: int = FEATURES_DELIVERED
     checks_headers: bool = True
+    requires_keys: bool = False
 
 
 def ingest(
@@ -144,6 +145,8 @@ def ingest(
     refuse_unknown(records, "of the record list", len(text))
     _check_sizes(merged.record_count, opaque, len(text), limits)
     _refuse_repeated(content, merged.record_count, len(text))
+    if limits.requires_keys:
+        _check_keys(opaque)
     timestamps = content.timestamp_ms[:]
     content.ClearField("timestamp_ms")  # what plain records have is not measured below
     content.ClearField("value")
@@ -360,6 +363,13 @@ def _check_sizes(record_count: int, opaque: Opaque, text_bytes: int, limits: Bat
                 Reason.BATCH_TOO_LARGE,
                 f"the batch has {sum(sizes)} bytes, {limits.batch_bytes_max} are allowed",
             )
+
+
+def _check_keys(opaque: Opaque) -> None:
+    records = parse(records_pb2.RecordList, opaque().SerializeToString()).records
+    for place, record in enumerate(records):
+        if not record.HasField("key"):
+            raise _malformed(f"record {place} has no key, which a compacted topic requires")
 
 
 def _check_headers(content: wire.MergedRecords, opaque: Opaque, text: bytes | memoryview) -> None:
