@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from node.admin.consumer_views import RANGES_MAX, ConsumerViews, merge_session
 from node.admin.partition_pages import partition_page, place_token
+from node.consume.groups.locator import CoordinatorLocator
 from node.metadata.catalog_access import CatalogAccess
+from node.metadata.group_records import group_members
 from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter
 from node.rpc.call import Call, Deadline
@@ -30,11 +32,17 @@ Asked = (
 
 class AdminConsumers:
     def __init__(
-        self, *, access: CatalogAccess, router: PartitionRouter, views: ConsumerViews
+        self,
+        *,
+        access: CatalogAccess,
+        router: PartitionRouter,
+        views: ConsumerViews,
+        groups: CoordinatorLocator | None = None,
     ) -> None:
         self._access = access
         self._router = router
         self._views = views
+        self._groups = groups
 
     async def list_leases(self, request: pb.ListLeasesRequest, call: Call) -> pb.ListLeasesResponse:
         deadline, size = Deadline.of(call), page_size(request.page_size)
@@ -115,7 +123,16 @@ class AdminConsumers:
         async def ask(group_id: int) -> pb.ListSessionsResponse:
             return await self._router.ask(group_id, self._views.sessions, wanted, deadline)
 
-        known: dict[str, pb.SessionInfo] = {}
+        known = {
+            member.member_id: pb.SessionInfo(
+                session_id=member.member_id,
+                consumer_name=member.instance_id or member.client_id,
+                partitions=partitions,
+                session_timeout_ms=member.session_timeout_ms,
+            )
+            for member, partitions in group_members(self._access.catalog, topic, row)
+            if member.member_id > after
+        }
         for answer in await ask_each(topic.group_ids, ask):
             for session in answer.sessions:
                 merge_session(known.setdefault(session.session_id, session), session)
@@ -132,6 +149,10 @@ class AdminConsumers:
         and not in others."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
+        members = group_members(self._access.catalog, topic, row)
+        if any(member.member_id == request.session_id for member, _ in members):
+            await self._groups.remove_member(row.name, request.session_id)
+            return pb.KickSessionResponse()
         by = call.client_host() or "an unknown address"
         look = own.KickRequest(
             subscription_id=row.subscription_id, session_id=request.session_id, message=""

@@ -9,6 +9,7 @@ from itertools import chain, islice
 
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow
+from node.metadata.group_records import group_members
 from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
 from node.partition.machine import PartitionMachine
@@ -81,6 +82,9 @@ class LeaderSampler:
                     if (owner := machine.positions.owners.get(row.subscription_id)) is not None:
                         owners[owner.session_id] = None
                 await self._step(1 + visited_rows // _ROWS_PER_STEP)
+            if any(local.partition == 0 for local in reported):
+                members = group_members(self._router.catalog, topic, row)
+                owners.update((member.member_id, None) for member, _ in members)
             part.owners.extend(owners)
 
     def _add_queue(self, sums: pb.SubscriptionStatistics, local: LocalReplica, queue: Queue) -> int:

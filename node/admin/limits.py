@@ -7,6 +7,7 @@ from cluster.controller import model
 from node.admin.consumers import RELEASES_MAX
 from node.admin.records import CANCELS_MAX
 from node.consume.consumer_stream import WINDOW_RECORDS_MAX
+from node.consume.groups import model as groups
 from node.consume.queue.scheduling.key_order import KEY_GROUPS_MAX
 from node.consume.queue.session.pull import RECORDS_MAX as PULLED_RECORDS_MAX
 from node.consume.queue.session.session import SETTLES_MAX
@@ -55,6 +56,9 @@ LIMITS = {
     "subscriptions_max": topic_model.SUBSCRIPTIONS_MAX,
     "subscriptions_per_topic_max": topic_model.SUBSCRIPTIONS_PER_TOPIC_MAX,
     "named_producers_max": topic_model.NAMED_PRODUCERS_MAX,
+    "consumer_groups_max": groups.GROUPS_MAX,
+    "members_per_group_max": groups.GROUP_MEMBERS_MAX,
+    "topics_per_group_max": groups.GROUP_TOPICS_MAX,
     "nodes_max": model.MEMBERS_MAX,
     **QUEUE_LIMITS,
 }

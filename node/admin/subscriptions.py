@@ -12,6 +12,7 @@ from node.admin.subscription_views import SubscriptionViews
 from node.metadata import commands as t
 from node.metadata import subscription_settings as settings
 from node.metadata.catalog_access import CatalogAccess
+from node.metadata.group_records import group_members, refuse_active_group
 from node.metadata.model import Subscription, SubscriptionKind, Topic, is_short_name
 from node.metadata.partition_router import PartitionRouter, full_name
 from node.partition.commands import LEASE_OPTIONS_VERSION
@@ -223,6 +224,7 @@ class AdminSubscriptions:
         OUTCOME_UNKNOWN when only some were moved: then the same again moves the others too."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
+        refuse_active_group(self._access.catalog, topic, row)
         queries = _seek_queries(request, topic)
         results = await self._offsets.of_topic(topic, queries, TIME_BY_APPENDED, deadline)
         for result in results:
@@ -243,6 +245,7 @@ class AdminSubscriptions:
         """The same for all that is stored now."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
+        refuse_active_group(self._access.catalog, topic, row)
         chosen = list(dict.fromkeys(request.partitions)) or range(topic.partitions)
         group_ids = [self._router.group_id(topic, partition) for partition in chosen]
         purge = pb.PurgeRequest(
@@ -269,6 +272,11 @@ class AdminSubscriptions:
         chosen = chosen_partitions(topic, request.partitions)
         group_ids = [topic.group_ids[partition] for partition in chosen]
         answers = await self._router.ask_all(group_ids, self._views.describe, wanted, within)
+        members = group_members(self._access.catalog, topic, row)
+        owners = {n: member.member_id for member, partitions in members for n in partitions}
+        for answer in answers:
+            if not isinstance(answer, RequestRefused) and answer.partition in owners:
+                answer.session_id = owners[answer.partition]
         return pb.DescribeSubscriptionResponse(
             subscription=subscription_info(topic, row),
             partitions=[

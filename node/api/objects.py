@@ -12,6 +12,7 @@ from node.api.context import RequestContext
 from node.auth.permissions import Action, Permission
 from node.metadata.object_commands import PutObject
 from node.metadata.object_model import (
+    GROUP_KIND,
     NODE_KIND,
     OBJECT_BYTES_MAX,
     QUEUE_KIND,
@@ -208,5 +209,5 @@ def _checked_name(kind: str, name: str, context: RequestContext) -> str:
 def _check_kind(kind: str) -> None:
     if not is_object_kind(kind):
         raise bad_request("kind", "must have 1 to 64 characters of a-z0-9._-")
-    if kind in (QUEUE_KIND, NODE_KIND):
+    if kind in (QUEUE_KIND, NODE_KIND, GROUP_KIND):
         raise bad_request("kind", f"{kind} is reserved for the broker")

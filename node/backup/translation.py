@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from node.partition.commands import ADDRESSED, PositionCommit
+from node.partition.commands import ADDRESSED, GroupMark, PositionCommit
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.imports import pack_segments
 from node.partition.machine import PartitionMachine
@@ -90,8 +90,10 @@ class Translation:
         old, machine.positions = machine.positions.items(), Positions()
         for old_id, known in old:
             if old_id in self.subscription_ids:
+                # The epochs of the old cluster's group coordinators mean nothing in the new one.
+                mark = GroupMark(0, 0, known.mark.offset) if known.mark else None
                 commit = PositionCommit(
-                    self.subscription_ids[old_id], known.position, metadata=known.metadata
+                    self.subscription_ids[old_id], known.position, None, known.metadata, mark
                 )
                 machine.positions.commit(
                     commit, next_offset=machine.next_offset, log_time_ms=known.log_time_ms

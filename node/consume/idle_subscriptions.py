@@ -22,6 +22,7 @@ from node.consume.passing_time import passing_ms
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.metadata import commands as t
 from node.metadata.catalog_access import CatalogAccess
+from node.metadata.group_records import active_group
 from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.subscription_settings import IDLE_EXPIRY_MS_MAX, idle_expiry_ms
@@ -102,6 +103,7 @@ class IdleSubscriptions:
         answers = await ask_all(topic.group_ids, ask)
         seen = [answer for answer in answers if isinstance(answer, pb.SubscriptionUse)]
         is_idle = seen == clock.seen and not any(answer.is_used for answer in seen)
+        is_idle &= active_group(self._access.catalog, topic, row) is None
         clock.idle_ms = clock.idle_ms + elapsed_ms if is_idle else 0
         clock.seen = seen if len(seen) == topic.partitions else ()
         if clock.idle_ms >= idle_expiry_ms(row.settings):

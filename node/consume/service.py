@@ -28,6 +28,7 @@ from node.consume.queue.session.supply_feed import DemandPools
 from node.consume.stream.owners import PartitionOwners
 from node.consume.stream.session import StreamSession
 from node.metadata.catalog_access import CatalogAccess
+from node.metadata.group_records import refuse_active_group
 from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, no_partition
 from node.metadata.subscription_settings import QueueSettings, check_lease, queue_settings
@@ -102,6 +103,7 @@ class ConsumeService:
     ) -> None:
         """Raises RequestRefused."""
         topic, subscription = await self._subscription(opened, Deadline(HOLD_S))
+        refuse_active_group(self._router.catalog, topic, subscription)
         consumer = self._consumer(opened, subscription)
         partitions = _partitions(opened.partitions, topic)
         stream = ConsumerStream(

@@ -15,6 +15,7 @@ ALL_OBJECTS_BYTES_MAX = 64 << 20
 # The broker interprets the values of these kinds itself.
 QUEUE_KIND = "queue"
 NODE_KIND = "node"
+GROUP_KIND = "group"
 
 _KIND = re.compile(r"[a-z0-9._-]{1,64}")
 

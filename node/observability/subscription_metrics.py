@@ -14,6 +14,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 
 from cluster.interfaces import CorruptRow
 from node.metadata.catalog import TopicCatalog
+from node.metadata.group_records import group_members
 from node.partition.machine import PartitionMachine
 from node.replica.local import LocalReplica
 from node.replica.progress import progress_of
@@ -94,7 +95,10 @@ class SubscriptionSums:
             for i, (name, _) in enumerate(_SUMS):
                 known[i] += getattr(told, name)
             self._oldest_ms[names] = max(self._oldest_ms.get(names, 0), told.oldest_unsettled_ms)
-            if (count := _consumers(machine, row.subscription_id)) is not None:
+            count = _consumers(machine, row.subscription_id)
+            if not count and local.partition == 0:
+                count = len(group_members(self._catalog, topic, row)) or count
+            if count is not None:
                 self._consumers[names] = max(self._consumers.get(names, 0), count)
         return len(rows)
 
@@ -126,6 +130,6 @@ def _consumers(machine: PartitionMachine, subscription_id: str) -> int | None:
     if (queue := machine.queues.get(subscription_id)) is not None:
         return len(queue.sessions)
     position = machine.positions.get(subscription_id)
-    if position is None or not position.generation:
+    if position is None or not (position.generation or position.mark):
         return None
     return int(subscription_id in machine.positions.owners)

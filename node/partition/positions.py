@@ -4,11 +4,14 @@ A position is the next offset to read. It may go back, but not by an owner's com
 below the first record that is left; never beyond the next offset to be given. Consumers of a
 subscription share partitions: each belongs to one session at a time (house §4.8). The generation
 rises whenever that changes, and a commit that names an older one is refused.
+
+The commits of a consumer group carry a mark instead, which orders them and stays with the position.
 """
 
 from __future__ import annotations
 
 import struct
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -17,6 +20,7 @@ from node.partition.commands import (
     POSITIONS_MAX,
     AssignPartition,
     CommandRefused,
+    GroupMark,
     PartitionAssigned,
     PositionCommit,
     PositionCommitted,
@@ -27,6 +31,8 @@ from node.partition.state import FORMAT_VERSION, FrozenSegment, SegmentReader
 _PREFIX = b"positions/"
 _OWNERS = b"positions/owners"  # behind all buckets
 _HEAD = struct.Struct("<HHQQQ")  # lengths of id and metadata, position, generation, log time
+_HAS_MARK = 1 << 15  # in the length of the metadata, behind which the mark follows
+_MARK = struct.Struct("<QQq")  # epoch, sequence, offset
 _OWNER = struct.Struct("<HHQQ")  # lengths of ids of subscription and session, timeout, stream
 
 
@@ -37,6 +43,12 @@ class Position(NamedTuple):
     generation: int
     log_time_ms: int
     metadata: str
+    mark: GroupMark | None = None
+
+    @property
+    def group_offset(self) -> int:
+        """Returns the offset that a consumer group reads back, or -1 if it has none."""
+        return self.position if self.mark is None else self.mark.offset
 
 
 class Owner(NamedTuple):
@@ -65,6 +77,12 @@ class Positions(BucketTable[str, Position]):
     ) -> PositionCommitted | CommandRefused:
         known = self.get(commit.subscription_id)
         generation = known.generation if known is not None else 0
+        if commit.mark is not None:
+            if known is not None and (answer := self._void_mark(commit, commit.mark, known)):
+                return answer
+            at = min(commit.position, next_offset)
+            marked = Position(at, generation, log_time_ms, commit.metadata, commit.mark)
+            return self._put(commit.subscription_id, marked) or PositionCommitted(at)
         if commit.generation is not None and commit.generation != generation:
             return CommandRefused(
                 Reason.STALE_GENERATION,
@@ -83,8 +101,24 @@ class Positions(BucketTable[str, Position]):
             and commit.subscription_id in self.owners
         ):
             return PositionCommitted(known.position)  # late: the owner has committed more since
-        position = Position(commit.position, generation, log_time_ms, commit.metadata)
+        # The mark stays, so that a late commit of a group cannot undo this one.
+        mark = replace(known.mark, offset=commit.position) if known and known.mark else None
+        position = Position(commit.position, generation, log_time_ms, commit.metadata, mark)
         return self._put(commit.subscription_id, position) or PositionCommitted(commit.position)
+
+    def _void_mark(
+        self, commit: PositionCommit, mark: GroupMark, known: Position
+    ) -> PositionCommitted | CommandRefused | None:
+        """Returns the answer to a group's commit that must not replace the known position."""
+        last = known.mark or GroupMark(0, 0, 0)
+        if mark.sequence and mark.epoch < last.epoch:
+            text = f"a coordinator of epoch {last.epoch} has committed since epoch {mark.epoch}"
+            return CommandRefused(Reason.STALE_GENERATION, text)
+        if not mark.sequence or (mark.epoch == last.epoch and mark.sequence <= last.sequence):
+            return PositionCommitted(known.position)
+        if commit.subscription_id in self.owners:
+            return CommandRefused(Reason.OPERATION_CONFLICT, "a consumer session has the partition")
+        return None
 
     def assign(
         self, command: AssignPartition, *, first_offset: int, log_time_ms: int
@@ -177,22 +211,24 @@ def _encode(bucket: dict[str, Position]) -> bytes:
     for subscription_id in sorted(bucket):
         known = bucket[subscription_id]
         name, metadata = subscription_id.encode(), known.metadata.encode()
+        flagged = len(metadata) | (_HAS_MARK if known.mark else 0)
         parts.append(
-            _HEAD.pack(
-                len(name), len(metadata), known.position, known.generation, known.log_time_ms
-            )
+            _HEAD.pack(len(name), flagged, known.position, known.generation, known.log_time_ms)
         )
         parts.append(name)
         parts.append(metadata)
+        if known.mark:
+            parts.append(_MARK.pack(known.mark.epoch, known.mark.sequence, known.mark.offset))
     return b"".join(parts)
 
 
 def _decode(name: bytes, data: bytes) -> dict[str, Position]:
     reader = SegmentReader(name, data)
     bucket: dict[str, Position] = {}
-    for id_bytes, metadata_bytes, position, generation, log_time_ms in reader.rows(_HEAD):
-        subscription_id, metadata = reader.text(id_bytes), reader.text(metadata_bytes)
-        bucket[subscription_id] = Position(position, generation, log_time_ms, metadata)
+    for id_bytes, flagged, position, generation, log_time_ms in reader.rows(_HEAD):
+        subscription_id, metadata = reader.text(id_bytes), reader.text(flagged & ~_HAS_MARK)
+        mark = GroupMark(*reader.numbers(_MARK)) if flagged & _HAS_MARK else None
+        bucket[subscription_id] = Position(position, generation, log_time_ms, metadata, mark)
     return bucket
 
 

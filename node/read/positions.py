@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from node.metadata.catalog_access import CatalogAccess
+from node.metadata.group_records import refuse_active_group
 from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition.commands import (
@@ -62,6 +63,9 @@ class PositionService:
         topic_id = request.topic_id if request.HasField("topic_id") else None
         topic = await self._router.topic(request.topic, topic_id, deadline)
         subscription = await self._subscription(topic, request, deadline)
+        # A session's commit names its generation, and a group cannot start while it has one.
+        if not all(position.HasField("generation") for position in request.positions):
+            refuse_active_group(self._access.catalog, topic, subscription)
 
         async def commit(position: pb.CommitPosition) -> pb.CommitResult:
             group_id = self._router.group_id(topic, position.partition)

@@ -1,0 +1,285 @@
+"""Defines the calls of consumer groups, each with the rights that it needs.
+
+A group has no ACL entries of its own. A right on a group is that right on the subscription of the
+group's name, in every topic that the group uses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from typing import TypeVar
+
+from node.api.admission import Admission
+from node.api.changes import admitted_change
+from node.api.context import RequestContext
+from node.api.rules import denied, missing_right
+from node.auth.permissions import Action, Permission
+from node.consume.groups.commits import Failure, Failures
+from node.consume.groups.coordinator import GroupCoordinator
+from node.consume.groups.hosted import HostedGroup
+from node.consume.groups.model import (
+    CONSUMER_PROTOCOL_TYPE,
+    GROUP_PROTOCOLS_MAX,
+    GROUP_TOPICS_MAX,
+    CommittedOffset,
+    GroupDescription,
+    GroupError,
+    GroupJoin,
+    GroupJoined,
+    GroupRefused,
+    GroupState,
+    GroupSync,
+    GroupSynced,
+    MemberClaim,
+    PartitionName,
+)
+from node.consume.groups.term import CoordinatorTerm
+from node.metadata.group_records import stored_keys
+from node.metadata.names import escape
+from node.metadata.object_model import GROUP_KIND
+from node.rpc.errors import RequestRefused
+from node.v1.groups_pb2 import GroupAssignment
+from node.v1.objects_pb2 import AuditedObject
+
+__all__ = [
+    "CONSUMER_PROTOCOL_TYPE",
+    "GROUP_PROTOCOLS_MAX",
+    "GROUP_TOPICS_MAX",
+    "CommittedOffset",
+    "Failure",
+    "GroupApi",
+    "GroupAssignment",
+    "GroupDescription",
+    "GroupError",
+    "GroupJoin",
+    "GroupJoined",
+    "GroupRefused",
+    "GroupState",
+    "GroupSync",
+    "GroupSynced",
+    "MemberClaim",
+    "PartitionName",
+]
+
+T = TypeVar("T")
+
+_GROUPS_PER_TURN = 100
+
+
+class GroupApi:
+    """Serves groups on the node that `find_coordinator` names. Topic names are full names.
+
+    Calls raise GroupRefused for what the group protocol has an error for, and RequestRefused for
+    the rest. Those that concern partitions return the ones that failed.
+    """
+
+    def __init__(self, coordinator: GroupCoordinator, admission: Admission) -> None:
+        self._coordinator = coordinator
+        self._admission = admission
+
+    async def find_coordinator(self, context: RequestContext) -> int:
+        with await self._admission.admit("FindCoordinator", context):
+            return await self._coordinator.locator.find()
+
+    async def join(self, name: str, request: GroupJoin, context: RequestContext) -> GroupJoined:
+        """Returns when the rebalance has chosen the members of the next generation."""
+        async with self._open("JoinGroup", name, context, Action.CONSUME) as (term, group):
+            self._require("JoinGroup", context, _rights(Action.CONSUME, group, request.topics))
+            if not request.topics and not self._may_consume_anything(context):
+                raise self._denial("JoinGroup", context, denied("the caller may consume nothing"))
+            principal = context.principal.name
+            return await self._coordinator.membership.join(term, group, request, principal)
+
+    async def sync(self, name: str, request: GroupSync, context: RequestContext) -> GroupSynced:
+        """Returns when the leader's assignment is replicated."""
+        async with self._open("SyncGroup", name, context, Action.CONSUME) as (term, group):
+            return await self._coordinator.membership.sync(term, group, request)
+
+    async def heartbeat(self, name: str, claim: MemberClaim, context: RequestContext) -> None:
+        async with self._open("Heartbeat", name, context, Action.CONSUME) as (term, group):
+            group.machine.heartbeat(claim, term.now_ms)
+
+    async def leave(
+        self, name: str, claims: Sequence[MemberClaim], context: RequestContext
+    ) -> list[GroupError | None]:
+        async with self._open("LeaveGroup", name, context, Action.CONSUME) as (term, group):
+            return await self._coordinator.membership.leave(term, group, claims)
+
+    async def commit(
+        self,
+        name: str,
+        claim: MemberClaim,
+        offsets: Mapping[PartitionName, CommittedOffset],
+        context: RequestContext,
+    ) -> Failures:
+        async with self._open("OffsetCommit", name, context, Action.CONSUME) as (term, group):
+            failures = self._forbidden("OffsetCommit", context, Action.CONSUME, group, offsets)
+            allowed = {key: offset for key, offset in offsets.items() if key not in failures}
+            commits, principal = self._coordinator.commits, context.principal.name
+            return failures | await commits.commit(term, group, claim, allowed, principal)
+
+    async def fetch_offsets(
+        self, name: str, partitions: Sequence[PartitionName] | None, context: RequestContext
+    ) -> tuple[dict[PartitionName, CommittedOffset], Failures]:
+        """Returns the offsets that exist. None stands for all partitions of the group's topics."""
+        action = Action.DESCRIBE if partitions is None else None
+        async with self._open("OffsetFetch", name, context, action) as (term, group):
+            asked = partitions or ()
+            failures = self._forbidden("OffsetFetch", context, Action.DESCRIBE, group, asked)
+            allowed = None if partitions is None else [one for one in asked if one not in failures]
+            return await self._coordinator.commits.fetch(term, group, allowed), failures
+
+    async def describe(self, name: str, context: RequestContext) -> GroupDescription:
+        async with self._open("DescribeGroup", name, context, Action.DESCRIBE) as (_, group):
+            if not group.exists:
+                return GroupDescription(name=name, state=GroupState.DEAD)
+            return group.machine.describe(name)
+
+    async def allowed_actions(self, name: str, context: RequestContext) -> Sequence[Action]:
+        async with self._open("DescribeGroup", name, context, Action.DESCRIBE) as (_, group):
+            actions = (Action.DESCRIBE, Action.CONSUME, Action.ADMIN)
+            return [a for a in actions if all(map(context.has, _group_rights(a, group, context)))]
+
+    async def list_groups(self, context: RequestContext) -> Sequence[GroupDescription]:
+        """Returns the visible groups without their members. Only the coordinator has any."""
+        with await self._admission.admit("ListGroups", context):
+            try:
+                term = self._coordinator.term()
+            except GroupRefused as refused:
+                if refused.error is not GroupError.NOT_COORDINATOR:
+                    raise
+                # Without a coordinator, an empty list would mislead.
+                await self._coordinator.locator.find()
+                return []
+            found = []
+            for number, key in enumerate(stored_keys(self._admission.catalog), 1):
+                with suppress(GroupRefused), term.open(key) as group:
+                    rights = _group_rights(Action.DESCRIBE, group, context)
+                    if group.exists and all(map(context.has, rights)):
+                        found.append(replace(group.machine.describe(group.name), members=()))
+                if number % _GROUPS_PER_TURN == 0:
+                    await asyncio.sleep(0)
+            if not term.is_current:
+                raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
+            return found
+
+    async def delete(self, name: str, context: RequestContext) -> None:
+        """Deletes a group without members, together with its subscriptions."""
+        async with self._open("DeleteGroup", name, context, Action.ADMIN) as (term, group):
+            removal = self._coordinator.removal
+            await self._audited(
+                "DeleteGroup", group, context, lambda: removal.delete_group(term, group)
+            )
+
+    async def delete_offsets(
+        self, name: str, partitions: Sequence[PartitionName], context: RequestContext
+    ) -> Failures:
+        async with self._open("OffsetDelete", name, context, Action.ADMIN) as (term, group):
+            failures = self._forbidden("OffsetDelete", context, Action.ADMIN, group, partitions)
+            allowed = [one for one in partitions if one not in failures]
+            removal = self._coordinator.removal
+            return failures | await self._audited(
+                "OffsetDelete", group, context, lambda: removal.delete_offsets(term, group, allowed)
+            )
+
+    @asynccontextmanager
+    async def _open(
+        self, operation: str, name: str, context: RequestContext, action: Action | None
+    ) -> AsyncIterator[tuple[CoordinatorTerm, HostedGroup]]:
+        """The block begins in the same turn as the check, so the group cannot gain a topic in
+        between. The coordinator leads the controller, so its ACL entries are current."""
+        with await self._admission.admit(operation, context):
+            try:
+                key = escape(name)
+            except RequestRefused as refused:
+                raise GroupRefused(GroupError.INVALID_GROUP_ID, str(refused)) from refused
+            term = self._coordinator.term()
+            with term.open(key, name) as group:
+                if action is not None:
+                    self._require(operation, context, _group_rights(action, group, context))
+                yield term, group
+
+    async def _audited(
+        self,
+        operation: str,
+        group: HostedGroup,
+        context: RequestContext,
+        run: Callable[[], Awaitable[T]],
+    ) -> T:
+        async def translated() -> T:
+            try:
+                return await run()
+            except GroupRefused as refused:
+                raise RequestRefused("OPERATION_CONFLICT", str(refused)) from refused
+
+        audited = AuditedObject(kind=GROUP_KIND, name=group.key)
+        try:
+            return await admitted_change(
+                self._admission, operation, context, audited=audited, needs=tuple, run=translated
+            )
+        except RequestRefused as refused:
+            if isinstance(refused.__cause__, GroupRefused):
+                raise refused.__cause__ from None
+            raise
+
+    def _require(
+        self, operation: str, context: RequestContext, permissions: Iterable[Permission]
+    ) -> None:
+        if context.authorizer is not None and not all(map(context.has, permissions)):
+            # The denial does not name the topic, which the caller may not know.
+            text = f"{context.principal.name} lacks a right on a topic of the consumer group"
+            raise self._denial(operation, context, denied(text))
+
+    def _forbidden(
+        self,
+        operation: str,
+        context: RequestContext,
+        action: Action,
+        group: HostedGroup,
+        partitions: Iterable[PartitionName],
+    ) -> Failures:
+        partitions = list(partitions)
+        rights = _rights(action, group, dict.fromkeys(topic for topic, _ in partitions))
+        lacking = [right for right in rights if not context.has(right)]
+        if lacking:
+            self._denial(operation, context, missing_right(context, lacking[0]))
+        topics = {right.topic for right in lacking}
+        refused = GroupRefused(GroupError.TOPIC_AUTHORIZATION_FAILED)
+        return {name: refused for name in partitions if name[0] in topics}
+
+    def _denial(self, operation: str, context: RequestContext, why: RequestRefused) -> Exception:
+        self._admission.record_denial(operation, context, why)
+        return why
+
+    def _may_consume_anything(self, context: RequestContext) -> bool:
+        return context.authorizer is None or any(
+            rule.action in (Action.CONSUME, Action.ADMIN)
+            for rule in context.authorizer.rules_of(context.principal)
+        )
+
+
+def _rights(action: Action, group: HostedGroup, topics: Iterable[str]) -> Iterator[Permission]:
+    return (Permission(action, topic, group.key) for topic in topics)
+
+
+def _group_rights(
+    action: Action, group: HostedGroup, context: RequestContext
+) -> Iterator[Permission]:
+    """A group without topics belongs to its creator, but any consumer may take an empty one."""
+    if topics := group.guarded_topics():
+        yield from _rights(action, group, sorted(topics))
+    elif group.owner != context.principal.name and (
+        group.machine.members or (group.exists and action is not Action.CONSUME)
+    ):
+        yield Permission(action)

@@ -1,0 +1,1 @@
+"""Coordinates consumer groups, whose clients compute their own assignment, as in Kafka."""

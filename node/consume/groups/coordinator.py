@@ -1,0 +1,108 @@
+"""Makes the controller's leader the coordinator of all consumer groups."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from google.protobuf.empty_pb2 import Empty
+
+from cluster.api import Cluster, PeerError
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from cluster.tasks import TaskGroup
+from node.consume.groups.commits import GroupCommits
+from node.consume.groups.locator import REMOVE_MEMBER, CoordinatorLocator
+from node.consume.groups.membership import GroupMembership
+from node.consume.groups.model import GroupError, GroupRefused, MemberClaim
+from node.consume.groups.offsets import GroupOffsets
+from node.consume.groups.removal import GroupRemoval
+from node.consume.groups.term import CoordinatorTerm
+from node.metadata.catalog_access import CatalogAccess
+from node.metadata.group_records import stored_keys
+from node.metadata.objects import ObjectStore
+from node.metadata.partition_router import PartitionRouter
+from node.rpc.errors import RequestRefused
+from node.v1.groups_pb2 import RemoveGroupMember
+
+EMPTY_GROUP_MS = 600_000  # An empty group without offsets is deleted after this time.
+_WATCH_S = 1.0
+_SWEEP_S = 60.0
+
+
+class GroupCoordinator:
+    """Exists on every node. `membership`, `commits` and `removal` work on a group that the current
+    `term` has opened."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        objects: ObjectStore,
+        tasks: TaskGroup,
+    ) -> None:
+        self._cluster = cluster
+        self._objects = objects
+        self._tasks = tasks
+        self._offsets = GroupOffsets(router, access)
+        self._term: CoordinatorTerm | None = None
+        self._cleaned: dict[str, int] = {}  # the revision of each group that has kept offsets
+        self.locator = CoordinatorLocator(cluster, router)
+        self.membership = GroupMembership(access.catalog, self._offsets, cluster.platform.random)
+        self.commits = GroupCommits(router, self._offsets)
+        self.removal = GroupRemoval(self._offsets, self.commits)
+        cluster.calls.serve(REMOVE_MEMBER, self._remove_here)
+        tasks.start(self._watch(), name="consumer groups")
+
+    def term(self) -> CoordinatorTerm:
+        """Raises GroupRefused unless this node is the coordinator."""
+        if self._term is None or not self._term.is_current:
+            self._term = None
+            controller = self._cluster.host.groups.get(CONTROLLER_GROUP_ID)
+            if controller is None or not controller.elected_term or not self.locator.is_enabled:
+                raise GroupRefused(GroupError.NOT_COORDINATOR)
+            if not controller.is_leader:  # It has not applied the log of earlier terms yet.
+                raise GroupRefused(GroupError.COORDINATOR_LOAD_IN_PROGRESS)
+            wall_ms = self._cluster.platform.clock.wall_ms()
+            self._term = CoordinatorTerm(
+                controller, self._objects, self._offsets, self._tasks, wall_ms
+            )
+        return self._term
+
+    async def _remove_here(self, request: RemoveGroupMember) -> Empty:
+        try:
+            term = self.term()
+            with term.open(request.key) as group:
+                await self.membership.leave(term, group, [MemberClaim(request.member_id)])
+        except (GroupRefused, RequestRefused) as refused:
+            raise PeerError("RETRY", str(refused)) from refused
+        return Empty()
+
+    async def _watch(self) -> None:
+        loop = asyncio.get_running_loop()
+        swept: CoordinatorTerm | None = None
+        sweep_at = 0.0
+        while True:
+            await asyncio.sleep(_WATCH_S)
+            try:
+                term = self.term()
+            except GroupRefused:
+                swept = None
+                continue
+            if term is not swept or loop.time() >= sweep_at:
+                await self._sweep(term, cleans=term is swept)
+                swept, sweep_at = term, loop.time() + _SWEEP_S
+
+    async def _sweep(self, term: CoordinatorTerm, *, cleans: bool) -> None:
+        """Loads every group, so that members time out even if none of them returns."""
+        cleaned, self._cleaned = self._cleaned, {}
+        for key in stored_keys(self._objects.catalog):
+            await asyncio.sleep(0)
+            with suppress(GroupRefused, RequestRefused), term.open(key) as group:
+                if not cleans or not group.machine.is_idle or (row := group.row) is None:
+                    continue
+                if self._cluster.platform.clock.wall_ms() < row.modified_at_ms + EMPTY_GROUP_MS:
+                    continue
+                if not group.topics or cleaned.get(key) != row.revision:
+                    await self.removal.clean_up(term, group)
+                self._cleaned[key] = row.revision

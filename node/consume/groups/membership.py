@@ -1,0 +1,172 @@
+"""Serves the requests with which members join, stay in and leave a group."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack, suppress
+from typing import TypeVar
+
+from cluster.api import RandomSource
+from node.consume.groups.hosted import HostedGroup
+from node.consume.groups.model import (
+    GROUP_PROTOCOLS_MAX,
+    GROUP_TEXT_BYTES_MAX,
+    SESSION_TIMEOUT_MS_MAX,
+    SESSION_TIMEOUT_MS_MIN,
+    GroupError,
+    GroupJoin,
+    GroupJoined,
+    GroupRefused,
+    GroupSync,
+    GroupSynced,
+    MemberClaim,
+)
+from node.consume.groups.offsets import GroupOffsets, has_owner
+from node.consume.groups.term import STEP_S, CoordinatorTerm
+from node.metadata.tables import TopicTables
+from node.rpc.call import Deadline
+from node.rpc.fan_out import ask_each
+
+T = TypeVar("T")
+
+# A partition without a leader delays a join by this much, and is then left out of the check.
+_PROBE_S = 1.0
+
+
+class GroupMembership:
+    """Answers a member only when what it learns has been saved."""
+
+    def __init__(self, catalog: TopicTables, offsets: GroupOffsets, random: RandomSource) -> None:
+        self._catalog = catalog
+        self._offsets = offsets
+        self._random = random
+
+    async def join(
+        self, term: CoordinatorTerm, group: HostedGroup, request: GroupJoin, principal: str
+    ) -> GroupJoined:
+        _check_join(request)
+        suffix = uuid.UUID(int=self._random.randrange(0, 1 << 128), version=4)
+        new_id = f"{request.instance_id or request.client_id}-{suffix}"
+        future: asyncio.Future[GroupJoined | GroupRefused] = asyncio.Future()
+        async with AsyncExitStack() as stack:
+            stack.enter_context(group.claim(request.topics, principal))
+            stack.callback(term.count, group)
+            group.machine.admit(request, new_id, term.now_ms, term.room)
+            if self._unopened(group, request.topics):
+                await stack.enter_async_context(group.opening)
+            try:
+                opened = await self._open(group, self._unopened(group, request.topics))
+            except BaseException:
+                # The client may give up, and the next rebalance must not wait for it.
+                group.machine.forget_promises(request.member_id)
+                raise
+            term.check()
+            group.machine.join(request, new_id, _resolve(future), term.now_ms, term.room)
+            group.use(request.topics)
+            term.count(group)
+            term.wake()
+            if opened:
+                await self._exclude_others(term, group, opened, request.member_id or new_id)
+        return await _saved(group, future)
+
+    async def sync(
+        self, term: CoordinatorTerm, group: HostedGroup, request: GroupSync
+    ) -> GroupSynced:
+        future: asyncio.Future[GroupSynced | GroupRefused] = asyncio.Future()
+        group.machine.sync(request, _resolve(future), term.now_ms, term.room)
+        if request.assignments:
+            term.count(group)
+        term.wake()
+        return await _saved(group, future)
+
+    async def leave(
+        self, term: CoordinatorTerm, group: HostedGroup, claims: Sequence[MemberClaim]
+    ) -> list[GroupError | None]:
+        errors: list[GroupError | None] = []
+        for claim in claims:
+            try:
+                group.machine.leave(claim, term.now_ms)
+                errors.append(None)
+            except GroupRefused as refused:
+                errors.append(refused.error)
+        term.count(group)
+        await group.save(Deadline(STEP_S))
+        return errors
+
+    def _unopened(self, group: HostedGroup, topics: Sequence[str]) -> list[str]:
+        """Returns the existing topics whose subscription the members do not have to themselves."""
+        return [
+            name
+            for name in topics
+            if self._catalog.topic_by_name(name) is not None
+            and (
+                (found := self._offsets.find(group.key, name)) is None
+                or found[1].subscription_id != group.opened.get(name)
+            )
+        ]
+
+    async def _open(self, group: HostedGroup, topics: Sequence[str]) -> dict[str, str]:
+        """Returns the id of each topic's subscription, which no native consumer is using."""
+        deadline = Deadline(STEP_S)
+        opened: dict[str, str] = {}
+
+        async def open_topic(name: str) -> GroupRefused | None:
+            try:
+                topic, row = await self._offsets.ensure(group.key, name, deadline)
+            except GroupRefused as refused:
+                return refused
+            opened[name] = row.subscription_id
+            if has_owner(await self._offsets.begin(topic, row, Deadline(_PROBE_S))):
+                text = f"native consumers are using subscription {row.name} of {name}"
+                return GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL, text)
+            return None
+
+        for refused in await ask_each(topics, open_topic) if topics else ():
+            if refused is not None:
+                raise refused
+        return opened
+
+    async def _exclude_others(
+        self, term: CoordinatorTerm, group: HostedGroup, opened: dict[str, str], member_id: str
+    ) -> None:
+        """Saves the record, which keeps native consumers out, and looks for one that was faster."""
+        group.machine.changes += 1
+        try:
+            await group.save(Deadline(STEP_S))
+            group.opened.update(await self._open(group, list(opened)))
+        except BaseException:
+            with suppress(GroupRefused):
+                group.machine.leave(MemberClaim(member_id), term.now_ms)
+            raise
+
+
+def _check_join(request: GroupJoin) -> None:
+    if not SESSION_TIMEOUT_MS_MIN <= request.session_timeout_ms <= SESSION_TIMEOUT_MS_MAX:
+        raise GroupRefused(GroupError.INVALID_SESSION_TIMEOUT)
+    if len(request.protocols) > GROUP_PROTOCOLS_MAX:
+        text = f"a member can offer {GROUP_PROTOCOLS_MAX} protocols at most"
+        raise GroupRefused(GroupError.INVALID_REQUEST, text)
+    texts = (
+        request.instance_id or "",
+        request.client_id,
+        request.protocol_type,
+        *request.protocols,
+    )
+    if any(len(text.encode()) > GROUP_TEXT_BYTES_MAX for text in texts):
+        text = f"ids and protocol names can have {GROUP_TEXT_BYTES_MAX} bytes at most"
+        raise GroupRefused(GroupError.INVALID_REQUEST, text)
+
+
+def _resolve(future: asyncio.Future[T]) -> Callable[[T], None]:
+    """Returns a reply that tolerates a caller that has gone."""
+    return lambda result: None if future.done() else future.set_result(result)
+
+
+async def _saved(group: HostedGroup, future: asyncio.Future[T | GroupRefused]) -> T:
+    result = await future
+    if isinstance(result, GroupRefused):
+        raise result
+    await group.save(Deadline(STEP_S))
+    return result

@@ -1,0 +1,88 @@
+"""Encodes the catalog objects of consumer groups, and finds the members of a subscription."""
+
+from __future__ import annotations
+
+import zlib
+from functools import lru_cache
+
+from node.metadata.model import Subscription, SubscriptionKind, Topic
+from node.metadata.object_model import GROUP_KIND, OBJECT_BYTES_MAX
+from node.metadata.tables import TopicTables
+from node.rpc.errors import RequestRefused
+from node.v1.groups_pb2 import GroupMemberRecord, GroupRecord
+
+# Group names are not divided into namespaces, because one group can read topics of several.
+_PREFIX = "_groups/"
+
+
+def encode_group(record: GroupRecord) -> bytes:
+    """Leaves the members out if they do not fit, so that a new coordinator makes them rejoin."""
+    value = zlib.compress(record.SerializeToString())
+    if len(value) > OBJECT_BYTES_MAX:
+        record = GroupRecord.FromString(record.SerializeToString())
+        record.ClearField("members")
+        value = zlib.compress(record.SerializeToString())
+    return value
+
+
+def stored_group(catalog: TopicTables, key: str) -> GroupRecord | None:
+    """Returns a group's record, which the caller must not modify. `key` is the escaped name of
+    the group, and therefore the name of its subscriptions."""
+    row = catalog.object_by_name(GROUP_KIND, object_name(key))
+    return None if row is None else _decode(row.value, catalog.cluster_id)
+
+
+def stored_keys(catalog: TopicTables) -> list[str]:
+    return sorted(row.name.removeprefix(_PREFIX) for row in catalog.objects_of(GROUP_KIND))
+
+
+def object_name(key: str) -> str:
+    return _PREFIX + key
+
+
+def active_group(
+    catalog: TopicTables, topic: Topic, subscription: Subscription
+) -> GroupRecord | None:
+    """Returns the group whose members consume through this subscription, if there is one."""
+    if subscription.kind is not SubscriptionKind.STREAM:
+        return None
+    record = stored_group(catalog, subscription.name)
+    return record if record is not None and topic.name in record.active_topics else None
+
+
+def group_members(
+    catalog: TopicTables, topic: Topic, subscription: Subscription
+) -> list[tuple[GroupMemberRecord, list[int]]]:
+    """Returns the members that subscribe to the topic, each with its partitions of it."""
+    record = active_group(catalog, topic, subscription)
+    return [
+        (member, _partitions(member, topic))
+        for member in (record.members if record else ())
+        if topic.name in member.topics
+    ]
+
+
+def refuse_active_group(catalog: TopicTables, topic: Topic, subscription: Subscription) -> None:
+    """Raises RequestRefused OPERATION_CONFLICT while a group's members use the subscription."""
+    if active_group(catalog, topic, subscription) is not None:
+        raise RequestRefused(
+            "OPERATION_CONFLICT",
+            f"subscription {subscription.name} of {topic.name} is in use by the members of a Kafka"
+            " consumer group; stop them first",
+        )
+
+
+def _partitions(member: GroupMemberRecord, topic: Topic) -> list[int]:
+    given = {
+        n for one in member.assignment.topics if one.topic == topic.name for n in one.partitions
+    }
+    return sorted(partition for partition in given if 0 <= partition < topic.partitions)
+
+
+@lru_cache(maxsize=16)
+def _decode(value: bytes, cluster_id: str) -> GroupRecord:
+    record = GroupRecord.FromString(zlib.decompress(value))
+    if record.cluster_id != cluster_id:
+        record.ClearField("members")
+        record.ClearField("active_topics")
+    return record

@@ -1,0 +1,44 @@
+"""Translates the failures of group requests into Kafka's error codes."""
+
+from __future__ import annotations
+
+import logging
+
+from node.api.groups import Failure, GroupRefused
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode
+from node.rpc.errors import RequestRefused
+
+logger = logging.getLogger(__name__)
+
+FAILURES = (GroupRefused, RequestRefused)
+
+# Clients end the consumer at most other codes, so everything else must look like a moved
+# coordinator, after which they repeat the request.
+_FINAL = {
+    "PERMISSION_DENIED": KafkaCode.GROUP_AUTHORIZATION_FAILED,
+    "UNAUTHENTICATED": KafkaCode.GROUP_AUTHORIZATION_FAILED,
+    "QUOTA": KafkaCode.POLICY_VIOLATION,
+    "BAD_CONFIG": KafkaCode.POLICY_VIOLATION,
+    "INTERNAL": KafkaCode.UNKNOWN_SERVER_ERROR,
+}
+_STEPS_OF_A_REBALANCE = (KafkaCode.MEMBER_ID_REQUIRED, KafkaCode.REBALANCE_IN_PROGRESS)
+_EXPLAINED = (
+    KafkaCode.POLICY_VIOLATION,
+    KafkaCode.GROUP_MAX_SIZE_REACHED,
+    KafkaCode.INCONSISTENT_GROUP_PROTOCOL,
+    KafkaCode.INVALID_REQUEST,
+)
+
+
+def group_code(call: KafkaCall, why: Failure | None) -> KafkaCode:
+    """Returns the code for a failure, and logs the reason that the response has no room for."""
+    if why is None:
+        return KafkaCode.NONE
+    if isinstance(why, GroupRefused):
+        code = KafkaCode[why.error.name]
+    else:
+        code = _FINAL.get(why.reason, KafkaCode.COORDINATOR_NOT_AVAILABLE)
+    if code in _EXPLAINED and not call.first_error:
+        logger.info("refused a group request from %s: %s", call.client_host, why)
+    return code if code in _STEPS_OF_A_REBALANCE else call.fail(code)

@@ -1,0 +1,199 @@
+"""Serves FindCoordinator, JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from kafka.protocol.consumer.group import (
+    HeartbeatRequest,
+    HeartbeatResponse,
+    JoinGroupRequest,
+    JoinGroupResponse,
+    LeaveGroupRequest,
+    LeaveGroupResponse,
+    SyncGroupRequest,
+    SyncGroupResponse,
+)
+from kafka.protocol.metadata.find_coordinator import FindCoordinatorRequest, FindCoordinatorResponse
+
+from node.api.groups import (
+    CONSUMER_PROTOCOL_TYPE,
+    GROUP_PROTOCOLS_MAX,
+    GroupAssignment,
+    GroupJoin,
+    GroupJoined,
+    GroupRefused,
+    GroupSync,
+    MemberClaim,
+)
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.consumer_protocol import parse_assignment, subscribed_topics
+from node.protocols.kafka.errors import KafkaCode
+from node.protocols.kafka.group_errors import FAILURES, group_code
+from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+
+_GROUP_KEY, _TRANSACTION_KEY = 0, 1
+# Larger assignments are passed on without being read, and listings do not show their partitions.
+_PARSED_BYTES_MAX = 1 << 20
+
+
+class KafkaGroupMembers(KafkaModule):
+    """Translates the classic group protocol."""
+
+    def __init__(self, parts: KafkaParts) -> None:
+        self._groups = parts.api.groups
+        self._brokers = parts.brokers
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        return (
+            KafkaRoute(FindCoordinatorRequest, 0, 6, self._find_coordinator),
+            KafkaRoute(JoinGroupRequest, 0, 9, self._join, cancels_on_close=True),
+            KafkaRoute(SyncGroupRequest, 0, 5, self._sync, cancels_on_close=True),
+            KafkaRoute(HeartbeatRequest, 0, 4, self._heartbeat),
+            KafkaRoute(LeaveGroupRequest, 0, 5, self._leave),
+        )
+
+    async def _find_coordinator(self, call: KafkaCall, request: Any) -> Any:
+        fields = await self._coordinator(call, request.key_type)
+        if call.version < 4:
+            return FindCoordinatorResponse(**fields)
+        entry = FindCoordinatorResponse.Coordinator
+        return FindCoordinatorResponse(
+            coordinators=[entry(key=key, **fields) for key in request.coordinator_keys]
+        )
+
+    async def _coordinator(self, call: KafkaCall, key_type: int) -> dict[str, Any]:
+        if key_type == _TRANSACTION_KEY:
+            # Clients retry most other errors of this request for ever.
+            code = call.fail(KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+            return _no_coordinator(code, "transactions are not supported")
+        if key_type != _GROUP_KEY:
+            code = call.fail(KafkaCode.INVALID_REQUEST)
+            return _no_coordinator(code, "only consumer groups have a coordinator")
+        try:
+            node_id = await self._groups.find_coordinator(call.context)
+        except FAILURES as why:
+            return _no_coordinator(group_code(call, why), str(why))
+        if (broker := self._brokers.live().get(node_id)) is None:
+            code = call.fail(KafkaCode.COORDINATOR_NOT_AVAILABLE)
+            return _no_coordinator(code, f"node {node_id} coordinates, but has no Kafka port")
+        address = {"node_id": node_id, "host": broker.host, "port": broker.port}
+        return {"error_code": 0, "error_message": None, **address}
+
+    async def _join(self, call: KafkaCall, request: Any) -> Any:
+        try:
+            joined = await self._groups.join(
+                request.group_id, _join_of(call, request), call.context
+            )
+        except FAILURES as why:
+            given_id = why.member_id if isinstance(why, GroupRefused) else ""
+            return JoinGroupResponse(
+                error_code=group_code(call, why),
+                generation_id=-1,
+                protocol_name=None if call.version >= 7 else "",
+                leader="",
+                member_id=given_id or request.member_id,
+                members=[],
+            )
+        return _join_response(joined, call.version)
+
+    async def _sync(self, call: KafkaCall, request: Any) -> Any:
+        given = {one.member_id: bytes(one.assignment) for one in request.assignments}
+        is_parsed = sum(map(len, given.values())) <= _PARSED_BYTES_MAX
+        sync = GroupSync(
+            claim=_claim(request),
+            assignments={
+                member_id: parse_assignment(data) if is_parsed else GroupAssignment(data=data)
+                for member_id, data in given.items()
+            },
+            protocol_type=request.protocol_type,
+            protocol=request.protocol_name,
+        )
+        try:
+            synced = await self._groups.sync(request.group_id, sync, call.context)
+        except FAILURES as why:
+            return SyncGroupResponse(error_code=group_code(call, why), assignment=b"")
+        return SyncGroupResponse(
+            error_code=0,
+            protocol_type=synced.protocol_type,
+            protocol_name=synced.protocol,
+            assignment=synced.assignment,
+        )
+
+    async def _heartbeat(self, call: KafkaCall, request: Any) -> Any:
+        try:
+            await self._groups.heartbeat(request.group_id, _claim(request), call.context)
+        except FAILURES as why:
+            return HeartbeatResponse(error_code=group_code(call, why))
+        return HeartbeatResponse(error_code=0)
+
+    async def _leave(self, call: KafkaCall, request: Any) -> Any:
+        if call.version < 3:
+            claims = [MemberClaim(request.member_id)]
+        else:
+            claims = [MemberClaim(one.member_id, one.group_instance_id) for one in request.members]
+        try:
+            errors = await self._groups.leave(request.group_id, claims, call.context)
+        except FAILURES as why:
+            return LeaveGroupResponse(error_code=group_code(call, why), members=[])
+        codes = [group_code(call, error and GroupRefused(error)) for error in errors]
+        return LeaveGroupResponse(
+            error_code=codes[0] if call.version < 3 else 0,
+            members=[
+                LeaveGroupResponse.MemberResponse(
+                    member_id=claim.member_id, group_instance_id=claim.instance_id, error_code=code
+                )
+                for claim, code in zip(claims, codes, strict=True)
+            ],
+        )
+
+
+def _no_coordinator(code: KafkaCode, message: str) -> dict[str, Any]:
+    return {"error_code": code, "error_message": message, "node_id": -1, "host": "", "port": -1}
+
+
+def _claim(request: Any) -> MemberClaim:
+    return MemberClaim(request.member_id, request.group_instance_id, request.generation_id)
+
+
+def _join_of(call: KafkaCall, request: Any) -> GroupJoin:
+    protocols = {one.name: bytes(one.metadata) for one in request.protocols}
+    is_read = (
+        request.protocol_type == CONSUMER_PROTOCOL_TYPE and len(protocols) <= GROUP_PROTOCOLS_MAX
+    )
+    rebalance_timeout_ms = request.rebalance_timeout_ms
+    return GroupJoin(
+        member_id=request.member_id,
+        instance_id=request.group_instance_id,
+        client_id=call.client_id,
+        client_host=call.client_host,
+        session_timeout_ms=request.session_timeout_ms,
+        rebalance_timeout_ms=(
+            request.session_timeout_ms if rebalance_timeout_ms < 0 else rebalance_timeout_ms
+        ),
+        protocol_type=request.protocol_type,
+        protocols=protocols,
+        topics=subscribed_topics(protocols.values()) if is_read else (),
+        requires_member_id=call.version >= 4,
+    )
+
+
+def _join_response(joined: GroupJoined, version: int) -> Any:
+    # A restarted static leader that cannot be told to skip the assignment must not know it leads.
+    is_hidden = bool(joined.replaced_leader_id) and version < 9
+    return JoinGroupResponse(
+        error_code=0,
+        generation_id=joined.generation,
+        protocol_type=joined.protocol_type,
+        protocol_name=joined.protocol,
+        leader=joined.replaced_leader_id if is_hidden else joined.leader_id,
+        skip_assignment=bool(joined.replaced_leader_id) and not is_hidden,
+        member_id=joined.member_id,
+        members=[
+            JoinGroupResponse.JoinGroupResponseMember(
+                member_id=one.member_id, group_instance_id=one.instance_id, metadata=one.metadata
+            )
+            for one in (() if is_hidden else joined.members)
+        ],
+    )

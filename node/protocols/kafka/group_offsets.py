@@ -1,0 +1,135 @@
+"""Serves OffsetCommit, OffsetFetch and OffsetDelete."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from kafka.protocol.consumer.group import (
+    OffsetCommitRequest,
+    OffsetCommitResponse,
+    OffsetDeleteRequest,
+    OffsetDeleteResponse,
+    OffsetFetchRequest,
+    OffsetFetchResponse,
+)
+
+from node.api.groups import CommittedOffset, Failure, MemberClaim, PartitionName
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode
+from node.protocols.kafka.group_errors import FAILURES, group_code
+from node.protocols.kafka.names import kafka_name, topic_name
+from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.rpc.errors import RequestRefused
+
+_NO_TOPIC = "invalid/"  # No topic has this name, so the broker treats it as unknown.
+_NO_OFFSET = CommittedOffset()
+
+
+class KafkaGroupOffsets(KafkaModule):
+    """Translates the requests on committed offsets. Leader epochs are always -1."""
+
+    def __init__(self, parts: KafkaParts) -> None:
+        self._groups = parts.api.groups
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        return (
+            KafkaRoute(OffsetCommitRequest, 2, 8, self._commit),
+            KafkaRoute(OffsetFetchRequest, 1, 7, self._fetch),
+            KafkaRoute(OffsetDeleteRequest, 0, 0, self._delete),
+        )
+
+    async def _commit(self, call: KafkaCall, request: Any) -> Any:
+        generation = request.generation_id_or_member_epoch
+        claim = MemberClaim(request.member_id, request.group_instance_id, generation)
+        offsets = {
+            (_full_name(topic.name), one.partition_index): CommittedOffset(
+                one.committed_offset, one.committed_metadata or ""
+            )
+            for topic in request.topics
+            for one in topic.partitions
+        }
+        try:
+            failures = await self._groups.commit(request.group_id, claim, offsets, call.context)
+        except FAILURES as why:
+            failures = dict.fromkeys(offsets, why)
+        entry = OffsetCommitResponse.OffsetCommitResponseTopic
+        results = _results(call, request, failures, entry, entry.OffsetCommitResponsePartition)
+        return OffsetCommitResponse(topics=results)
+
+    async def _delete(self, call: KafkaCall, request: Any) -> Any:
+        names = {
+            (_full_name(topic.name), one.partition_index): None
+            for topic in request.topics
+            for one in topic.partitions
+        }
+        try:
+            failures = await self._groups.delete_offsets(
+                request.group_id, list(names), call.context
+            )
+        except FAILURES as why:
+            return OffsetDeleteResponse(error_code=group_code(call, why), topics=[])
+        entry = OffsetDeleteResponse.OffsetDeleteResponseTopic
+        results = _results(call, request, failures, entry, entry.OffsetDeleteResponsePartition)
+        return OffsetDeleteResponse(error_code=0, topics=results)
+
+    async def _fetch(self, call: KafkaCall, request: Any) -> Any:
+        asked: dict[str, dict[int, None]] = {}
+        for topic in request.topics or ():
+            asked.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
+        names = [(_full_name(name), n) for name, partitions in asked.items() for n in partitions]
+        try:
+            offsets, failures = await self._groups.fetch_offsets(
+                request.group_id, None if request.topics is None else names, call.context
+            )
+        except FAILURES as why:
+            if call.version >= 2:
+                return OffsetFetchResponse(error_code=group_code(call, why), topics=[])
+            offsets, failures = {}, dict.fromkeys(names, why)
+        if request.topics is None:
+            for full_name, partition in offsets:
+                if (name := kafka_name(full_name)) is not None:
+                    asked.setdefault(name, {})[partition] = None
+        entry = OffsetFetchResponse.OffsetFetchResponseTopic
+
+        def result(name: PartitionName) -> Any:
+            committed = offsets.get(name, _NO_OFFSET)
+            return entry.OffsetFetchResponsePartition(
+                partition_index=name[1],
+                committed_offset=committed.offset,
+                committed_leader_epoch=-1,
+                metadata=committed.metadata,
+                error_code=group_code(call, failures.get(name)),
+            )
+
+        topics = [
+            entry(name=name, partitions=[result((_full_name(name), n)) for n in partitions])
+            for name, partitions in asked.items()
+        ]
+        return OffsetFetchResponse(error_code=KafkaCode.NONE, topics=topics)
+
+
+def _full_name(name: str) -> str:
+    try:
+        return topic_name(name)
+    except RequestRefused:
+        return _NO_TOPIC
+
+
+def _results(
+    call: KafkaCall,
+    request: Any,
+    failures: Mapping[PartitionName, Failure],
+    topic_entry: Any,
+    partition_entry: Any,
+) -> list[Any]:
+    """Returns an error code for each partition of the request."""
+    results = []
+    for topic in request.topics:
+        name, indexes = _full_name(topic.name), (one.partition_index for one in topic.partitions)
+        partitions = [
+            partition_entry(partition_index=n, error_code=group_code(call, failures.get((name, n))))
+            for n in indexes
+        ]
+        results.append(topic_entry(name=topic.name, partitions=partitions))
+    return results
