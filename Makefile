@@ -15,7 +15,8 @@ GENERATOR := clients/python/hatch_build.py
 
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint released format test stress test-install test-compatibility \
-  jepsen fuzz adapters test-clients test-languages test-operations test-sqs test-benchmarks \
+  stress-simulated stress-real jepsen fuzz adapters test-clients test-languages test-operations \
+  test-sqs test-benchmarks \
   soak demo cluster wheels lock clean
 
 help: ## List these targets
@@ -78,10 +79,14 @@ test: setup lint ## Run lint and the tests that every change must pass
 	$(PYTEST_REAL_NODES) -m 'not longer' tests/integration
 
 # These tests load their clusters more heavily.
-stress test-benchmarks test-compatibility: CLUSTERS = 2
-stress: setup ## Run the long tests: more seeds, and faults on real processes
-	$(PYTEST_IN_PROCESS) -m longer $(IN_PROCESS_TESTS)
-	$(PYTEST_IN_PROCESS) -m simulated tests/stress
+stress-real test-benchmarks test-compatibility: CLUSTERS = 2
+stress: stress-simulated stress-real ## Run the long tests: more seeds, and faults on real processes
+
+stress-simulated: setup ## Run the long tests that use virtual time
+	$(PYTEST_IN_PROCESS) -m 'longer or simulated' tests/simulation tests/stress/test_seeds.py
+
+stress-real: setup ## Run the long tests that use real time
+	$(PYTEST_IN_PROCESS) -m longer $(filter-out tests/simulation,$(IN_PROCESS_TESTS))
 	$(PYTEST_REAL_NODES) -m longer tests/integration
 	$(PYTEST_REAL_NODES) -m 'not simulated' --ignore tests/stress/test_benchmarks.py tests/stress
 
