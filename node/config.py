@@ -41,9 +41,9 @@ ENVIRONMENT_PREFIX = "QUORUMQ_"
 AUTH_MODES = ("disabled", "permissive", "required")
 TLS_MODES = ("allowed", "preferred", "required")
 # In the file, `[tls]` followed by `mode = ...` is the same as `tls_mode = ...`.
-FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs")
+FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs", "kafka")
 # The protocols of other brokers. Each has the settings NAME_listen and NAME_advertise.
-PROTOCOLS = ("sqs",)
+PROTOCOLS = ("sqs", "kafka")
 LOG_FORMATS = ("json", "console")
 LOG_LEVELS = ("debug", "info", "warning", "error")
 WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
@@ -99,6 +99,13 @@ def _parse_keyword(value: object) -> str:
 def _parse_log_level(value: object) -> str:
     level = _parse_keyword(value)
     return "warning" if level == "warn" else level
+
+
+def _parse_switch(value: object) -> bool:
+    word = str(value).strip().lower()  # TOML reads `true` as a boolean.
+    if word not in ("true", "false"):
+        raise ValueRefused(f"{value!r} is neither true nor false")
+    return word == "true"
 
 
 def _parse_account(value: object) -> str:
@@ -207,6 +214,30 @@ class NodeConfig:
         "Time after which an SQS connection is closed if it is unused, or if its client has not"
         " finished sending a request or reading a response.",
         least=100,
+    )
+
+    # --- Kafka protocol
+    kafka_listen: str = _endpoint("", "Listen address for Kafka clients.", shown="disabled")
+    kafka_advertise: str = _endpoint(
+        "",
+        "Address that Kafka clients are told to use for this node. They must be able to reach it.",
+        shown="`kafka_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    kafka_connections_max: int = _number(
+        4_096, "Maximum Kafka connections. At the limit, a new one replaces the longest idle one."
+    )
+    kafka_idle_ms: int = _duration(
+        600_000,
+        "Time after which a Kafka connection is closed if it has no request in progress.",
+        least=100,
+    )
+    kafka_auto_create_topics: bool = _setting(
+        True,
+        _parse_switch,
+        "Create a missing topic when a Kafka client that has the right to create it asks for it.",
+    )
+    kafka_default_partitions: int = _number(
+        1, "Partitions of a topic that a Kafka client creates without giving their number."
     )
 
     # --- TLS

@@ -99,6 +99,27 @@ def _sqs(parts: ListenerParts, connections_max: int) -> ListenerAdapter:
     return SqsAdapter(parts.api, options, counters=parts.counters, accept_tls=accept_tls)
 
 
+def _kafka(parts: ListenerParts, connections_max: int) -> ListenerAdapter:
+    from node.protocols.kafka.adapter import KafkaAdapter
+    from node.protocols.kafka.options import KafkaOptions
+    from node.protocols.kafka.server import KafkaServer
+
+    config = parts.config
+    options = KafkaOptions(
+        node_id=config.node_id,
+        advertised=config.kafka_advertise,
+        wall_ms=parts.wall_ms,
+        creates_topics=config.kafka_auto_create_topics,
+        default_partitions=config.kafka_default_partitions,
+    )
+    return KafkaAdapter(
+        KafkaServer(parts.api, options, counters=parts.counters, on_failure=parts.on_failure),
+        accept_tls=None if parts.tls is None else partial(parts.tls.accept_api, port="Kafka"),
+        connections_max=connections_max,
+        idle_ms=config.kafka_idle_ms,
+    )
+
+
 def _allowed_hosts(config: NodeConfig, *endpoints: str) -> tuple[str, ...]:
     own_hosts = (endpoint.rpartition(":")[0] for endpoint in (config.advertise, *endpoints))
     # In a listen address, `*` means every interface and not every name.
@@ -113,6 +134,7 @@ class _ListenerKind(NamedTuple):
 _LISTENERS = {
     "http": _ListenerKind("the HTTP API and the console", _http),
     "sqs": _ListenerKind("the Amazon SQS API", _sqs),
+    "kafka": _ListenerKind("the Kafka protocol", _kafka),
 }
 
 

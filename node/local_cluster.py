@@ -37,7 +37,8 @@ class LocalCluster:
 
     With `secure`, the nodes require TLS and authentication. Connect with `client_options`. With
     `http`, each node serves the HTTP API and the console at its `http_url`. With `sqs`, each node
-    serves the Amazon SQS API at its `sqs_url`."""
+    serves the Amazon SQS API at its `sqs_url`. With `kafka`, Kafka clients connect to
+    `kafka_bootstrap`."""
 
     def __init__(
         self,
@@ -49,6 +50,7 @@ class LocalCluster:
         secure: bool = False,
         http: bool = False,
         sqs: bool = False,
+        kafka: bool = False,
     ) -> None:
         # Set it before the end to look at what a temporary cluster left behind.
         self.keep_files = base_dir is not None or bool(os.environ.get("QUORUMQ_KEEP_FILES"))
@@ -59,7 +61,8 @@ class LocalCluster:
         self._environment = dict(environment or {})
         self.secure = secure
         self.http = http
-        self._listeners = [name for name, is_on in (("http", http), ("sqs", sqs)) if is_on]
+        listeners = {"http": http, "sqs": sqs, "kafka": kafka}
+        self._listeners = [name for name, is_on in listeners.items() if is_on]
         self.tls = TlsDirectory(self.base_dir.absolute() / "tls")
         if secure and not self.tls.ca_file.exists():
             self.tls.initialize({})
@@ -125,6 +128,11 @@ class LocalCluster:
     def servers(self) -> str:
         """For `connect` and `--server`."""
         return ",".join(node.client_endpoint for node in self.nodes.values())
+
+    @property
+    def kafka_bootstrap(self) -> str:
+        """Returns the value of `bootstrap.servers` for Kafka clients."""
+        return ",".join(node.kafka_endpoint for node in self.nodes.values())
 
     @property
     def client_options(self) -> dict[str, Any]:

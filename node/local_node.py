@@ -111,6 +111,11 @@ class LocalNode:
         """Returns the endpoint URL for AWS SDKs, or "" if there is no SQS port."""
         return self._url("sqs_listen")
 
+    @property
+    def kafka_endpoint(self) -> str:
+        """Returns `host:port` for Kafka clients, or "" if there is no Kafka port."""
+        return str(self.settings.get("kafka_listen", ""))
+
     def _url(self, setting: str) -> str:
         endpoint = self.settings.get(setting)
         scheme = "https" if self.settings.get("tls_cert_file") else "http"

@@ -10,6 +10,7 @@ from node.admin.service import AdminService
 from node.api.admission import Admission
 from node.api.context import RequestContext
 from node.api.rules import ADMIN_CLUSTER, AUTHENTICATED, AccessRule
+from node.api.topology import TopologyApi
 from node.api.trace_access import redact, trace_rule
 from node.auth.permissions import Action, Permission
 from quorumq.v1 import admin_pb2 as pb
@@ -30,6 +31,7 @@ class AdminApi:
 
     def __init__(self, service: AdminService, admission: Admission) -> None:
         self._catalog = admission.catalog
+        self.topology = TopologyApi(service.topology, admission)
         self._add_topic_calls(service, admission)
         self._add_subscription_calls(service, admission)
         self._add_cluster_calls(service, admission)

@@ -15,7 +15,7 @@ from node.api.ticket import Ticket
 from node.auth.audit import AuditLog
 from node.auth.authenticator import Authenticator, unless_outdated
 from node.auth.authorizer import Authorizer
-from node.auth.credentials import Origin, Password, SignedRequest
+from node.auth.credentials import Origin, Password, ScramProof, SignedRequest
 from node.auth.options import AuthMode, SecurityOptions
 from node.auth.permissions import ANONYMOUS, AuthMethod, Principal
 from node.auth.quotas import PrincipalQuotas, Traffic
@@ -54,6 +54,7 @@ class Admission:
         self.catalog = access.catalog
         self.authorizer = Authorizer(access.catalog)
         self.quotas = PrincipalQuotas(access.catalog, counters)
+        self.challenge = authenticator.challenge
         self._access = access
         self._authenticator = authenticator
         self._audit = audit
@@ -188,7 +189,10 @@ class Admission:
         it may be a password that was typed into the wrong field."""
         with suppress(RequestRefused):  # The credentials may be malformed.
             credentials = context.credentials()
-            if isinstance(credentials, Password) and credentials.user in self.catalog.users:
+            if (
+                isinstance(credentials, Password | ScramProof)
+                and credentials.user in self.catalog.users
+            ):
                 return Principal(credentials.user, AuthMethod.PASSWORD)
             if isinstance(credentials, SignedRequest) and (
                 key := self.catalog.tokens.get(credentials.key_id)

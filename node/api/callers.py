@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from google.protobuf.empty_pb2 import Empty
 
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
 from node.api.rules import AUTHENTICATED, AccessRule
+from node.api.ticket import Ticket
 from node.auth.logins import LoginStore
 from node.auth.permissions import Action
+from node.auth.quotas import Traffic
+from node.auth.scram_exchange import ScramExchange
 from node.rpc.errors import RequestRefused
 
 
@@ -31,6 +36,32 @@ class CallerApi:
         """Sets the context's principal. A rejection is audited under the name `operation`."""
         with AS_REFUSALS, await self._admission.admit(operation, context):
             pass
+
+    async def connect(self, operation: str, context: RequestContext) -> Ticket:
+        """Authenticates a connection, which counts against its quota until the ticket is left."""
+        with AS_REFUSALS:
+            return await self._admission.admit(operation, context)
+
+    async def challenge(
+        self, operation: str, exchange: ScramExchange, context: RequestContext
+    ) -> bytes:
+        """Returns the answer to a client's first SCRAM message. Raises RequestRefused."""
+        try:
+            return await self._admission.challenge(exchange, context.origin())
+        except RequestRefused as refused:
+            self._admission.record_denial(operation, context, refused)
+            raise
+
+    def has_quota(self, context: RequestContext, traffic: Traffic) -> bool:
+        return self._admission.quotas.limits(context.principal, traffic)
+
+    def quota_wait_s(self, context: RequestContext, traffic: Traffic) -> float:
+        """Returns the time until the caller's earlier traffic is paid for."""
+        return self._admission.quotas.wait_s(context.principal, traffic)
+
+    def quota_pauses(self, context: RequestContext, traffic: Traffic) -> Iterator[float]:
+        """Yields the seconds to sleep until the caller's earlier traffic is paid for."""
+        return self._admission.quotas.pauses(context.principal, traffic, 0)
 
     async def log_in(self, context: RequestContext, lifetime_s: float) -> str:
         """Verifies the context's credentials, and returns a secret that stands for them."""

@@ -20,7 +20,7 @@ class Ticket:
     """Represents an admitted call until its `with` block ends.
 
     The call is revoked when its credentials become invalid or it has none of `permissions` left.
-    That matters only within `guard`, so short calls simply finish.
+    That matters only to `guard` and `on_revoked`, so short calls simply finish.
     """
 
     def __init__(
@@ -35,6 +35,7 @@ class Ticket:
         self.origin = origin or _UNKNOWN
         self.permissions: dict[Permission, None] = {}
         self.revocation: RequestRefused | None = None
+        self.on_revoked: Callable[[], None] | None = None
         self._on_exit = on_exit
         self._scope: asyncio.Timeout | None = None
 
@@ -53,6 +54,8 @@ class Ticket:
         self.revocation = why
         if self._scope is not None:
             self._scope.reschedule(0)
+        if self.on_revoked is not None:
+            self.on_revoked()
 
     def guard(self, start: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         """Awaits `start()`, but cancels it and raises RequestRefused if the call is revoked."""

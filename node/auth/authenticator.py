@@ -18,11 +18,13 @@ from node.auth.credentials import (
     Credentials,
     Origin,
     Password,
+    ScramProof,
     SignedRequest,
 )
 from node.auth.failed_logins import FailedLogins
 from node.auth.options import AuthMode, SecurityOptions
 from node.auth.permissions import ANONYMOUS, ROOT_NAME, AuthMethod, Principal
+from node.auth.scram_exchange import ScramExchange
 from node.auth.tokens import RootToken, digest_of, token_id_of
 from node.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.rpc.call import Deadline
@@ -80,7 +82,8 @@ class Authenticator:
         known = self._known(presented, scope)
         if known is not None and not self.why_invalid(known):
             return known
-        attempt = origin.host, presented.user if isinstance(presented, Password) else ""
+        user = presented.user if isinstance(presented, Password | ScramProof) else ""
+        attempt = origin.host, user
         self._failures.check(*attempt)
         if isinstance(presented, BearerToken) and presented.secret.count(".") == 2:
             with self._failures.attempt(*attempt):
@@ -93,6 +96,20 @@ class Authenticator:
         if isinstance(presented, Password):
             self._remember(presented, principal, scope)
         return principal
+
+    async def challenge(self, exchange: ScramExchange, origin: Origin) -> bytes:
+        """Answers a client's first SCRAM message, without revealing whether its user exists."""
+        self._failures.check(origin.host, exchange.user)
+        # The password may have been set through another node a moment ago.
+        await self._access.fresh(Deadline(FRESH_S))
+        return exchange.challenge(self._verifier)
+
+    def _verifier(self, name: str, mechanism: str) -> str:
+        user = self._catalog.users.get(name)
+        if user is None or not user.scram_sha256:
+            # Clients never see the real cluster id, and it is the same on all nodes.
+            return scram.decoy_verifier(name, mechanism, self._catalog.cluster_id)
+        return user.scram_sha256 if mechanism == scram.SHA_256 else user.scram_sha512
 
     def why_invalid(self, principal: Principal) -> str:
         """Returns why an authenticated principal is no longer accepted, or an empty string."""
@@ -124,6 +141,8 @@ class Authenticator:
         self, presented: Credentials | ClientCertificate, scope: str | None = None
     ) -> Principal | None:
         """Returns the principal if that takes no slow check. It may be invalid by now."""
+        if isinstance(presented, ScramProof):
+            return None  # It may be a guess, so it must pass the limit on failures.
         if isinstance(presented, ClientCertificate):
             name, expires_at_ms = presented.common_name, presented.expires_at_ms
             return self._user(name, AuthMethod.CERTIFICATE, expires_at_ms=expires_at_ms)
@@ -160,6 +179,8 @@ class Authenticator:
             if known is not None and not self.why_invalid(known):
                 return known  # It was verified on another connection.
             return await self._verify_password(presented)
+        if isinstance(presented, ScramProof):
+            return self._verify_proof(presented)
         if known is not None:
             return known
         if isinstance(presented, ClientCertificate):
@@ -180,6 +201,12 @@ class Authenticator:
         if principal is None or not matches:
             raise _rejected("the user name or password is wrong")
         return self._remember(credentials, principal)
+
+    def _verify_proof(self, proof: ScramProof) -> Principal:
+        user = self._catalog.users.get(proof.user)
+        if user and proof.verifier and proof.verifier in (user.scram_sha256, user.scram_sha512):
+            return Principal(user.name, AuthMethod.PASSWORD, (), 0, user.number, user.scram_sha256)
+        raise _rejected("the user name or password is wrong")
 
     async def _verify_jwt(self, token: BearerToken) -> Principal:
         if self._oidc is None:

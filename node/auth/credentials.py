@@ -54,7 +54,16 @@ class SignedRequest:
     signature: bytes = field(repr=False)
 
 
-Credentials = Password | BearerToken | SignedRequest
+@dataclass(frozen=True, slots=True)
+class ScramProof:
+    """Holds the outcome of a SCRAM exchange."""
+
+    user: str
+    # This is the verifier whose password the client has proved to know, or empty if it failed.
+    verifier: str = field(repr=False)
+
+
+Credentials = Password | BearerToken | SignedRequest | ScramProof
 
 
 def parse_authorization(header: str) -> Credentials:

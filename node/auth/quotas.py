@@ -64,6 +64,10 @@ class PrincipalQuotas:
         if (bucket := self._bucket(principal, traffic)) is not None:
             bucket.take(size)
 
+    def wait_s(self, principal: Principal, traffic: Traffic) -> float:
+        bucket = self._bucket(principal, traffic)
+        return 0.0 if bucket is None else bucket.wait_s()
+
     def limits(self, principal: Principal, traffic: Traffic) -> bool:
         return self._limit(principal, traffic) > 0
 

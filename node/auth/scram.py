@@ -1,6 +1,6 @@
 """Creates and checks SCRAM verifiers (RFC 5802) in the text form of RFC 5803.
 
-Both functions take milliseconds of CPU time, so they must run in a thread. Passwords are encoded
+Hashing a password takes milliseconds of CPU time, so it must run in a thread. Passwords are encoded
 as UTF-8 without SASLprep, as Kafka clients encode them.
 """
 
@@ -14,7 +14,7 @@ from base64 import b64decode, b64encode
 SHA_256, SHA_512 = "SCRAM-SHA-256", "SCRAM-SHA-512"
 # SCRAM clients repeat this work on every connection, and Kafka allows no more than this.
 ITERATIONS = 16_384
-_DIGESTS = {SHA_256: "sha256", SHA_512: "sha512"}
+DIGESTS = {SHA_256: "sha256", SHA_512: "sha512"}
 
 
 def make_verifier(
@@ -22,12 +22,19 @@ def make_verifier(
 ) -> str:
     """Returns `mechanism$iterations:salt$StoredKey:ServerKey`, by default with a random salt."""
     salt = secrets.token_bytes(16) if salt is None else salt
-    digest = _DIGESTS[mechanism]
+    digest = DIGESTS[mechanism]
     salted = hashlib.pbkdf2_hmac(digest, password.encode(), salt, iterations)
     stored_key = hashlib.new(digest, hmac.digest(salted, b"Client Key", digest)).digest()
     server_key = hmac.digest(salted, b"Server Key", digest)
     encoded = [b64encode(part).decode() for part in (salt, stored_key, server_key)]
     return f"{mechanism}${iterations}:{encoded[0]}${encoded[1]}:{encoded[2]}"
+
+
+def decoy_verifier(user: str, mechanism: str, secret: str) -> str:
+    """Returns a verifier that no password fits, with a salt that is always the same for `user`."""
+    salt = hmac.digest(secret.encode(), f"{mechanism} {user}".encode(), "sha256")[:16]
+    key = b64encode(secrets.token_bytes(hashlib.new(DIGESTS[mechanism]).digest_size)).decode()
+    return f"{mechanism}${ITERATIONS}:{b64encode(salt).decode()}${key}:{key}"
 
 
 def matches(password: str, verifier: str) -> bool:

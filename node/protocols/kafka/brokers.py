@@ -1,11 +1,14 @@
-"""Tells which nodes Kafka clients can be sent to, and at which addresses."""
+"""Determines which nodes Kafka clients can be sent to, and at which addresses."""
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import NamedTuple
 
 from node.api.broker import BrokerApi
 from node.protocols.kafka.options import KafkaOptions
+
+_PROTOCOL = "kafka"
 
 
 class BrokerAddress(NamedTuple):
@@ -18,20 +21,42 @@ class BrokerAddress(NamedTuple):
 
 
 class KafkaBrokers:
-    """Lists the live nodes that have a Kafka port."""
+    """Lists the nodes that have a Kafka port."""
 
     def __init__(self, api: BrokerApi, options: KafkaOptions) -> None:
         self._api = api
         self._options = options
 
     def live(self) -> dict[int, BrokerAddress]:
-        """Returns the addresses by node id, in ascending order. This node is always included."""
-        found = {}
-        own_id = self._options.node_id
-        nodes = {own_id: ("", ""), **self._api.topology.listeners("kafka")}
-        for node_id, (endpoint, zone) in sorted(nodes.items()):
-            # The catalog learns this node's address up to a second after it has started.
-            if address := self._options.advertised if node_id == own_id else endpoint:
-                host, _, port = address.rpartition(":")
-                found[node_id] = BrokerAddress(node_id, host.strip("[]"), int(port), zone or None)
-        return found
+        """Returns the reachable nodes by id, in ascending order. This one is always included."""
+        return self._addresses(with_unreachable=False)
+
+    def all(self) -> dict[int, BrokerAddress]:
+        """Does the same, but includes the nodes that this one cannot reach."""
+        return self._addresses(with_unreachable=True)
+
+    def is_cut_off(self) -> bool:
+        """Returns whether this node reaches no majority of the nodes."""
+        nodes = self._api.admin.topology.listeners(_PROTOCOL)
+        return 2 * sum(node.is_reachable for node in nodes) <= len(nodes)
+
+    def controller(self, brokers: Container[int]) -> int:
+        """Returns where clients should send administrative requests. Every node serves them."""
+        leader = self._api.admin.topology.controller
+        return leader if leader in brokers else self._options.node_id
+
+    def _addresses(self, *, with_unreachable: bool) -> dict[int, BrokerAddress]:
+        own_id, own_endpoint = self._options.node_id, self._options.advertised
+        # The catalog learns this node's address up to a second after it has started.
+        found = {own_id: _address(own_id, own_endpoint, "")}
+        for node_id, endpoint, zone, is_reachable in self._api.admin.topology.listeners(_PROTOCOL):
+            if node_id == own_id:
+                found[node_id] = _address(node_id, own_endpoint, zone)
+            elif endpoint and (is_reachable or with_unreachable):
+                found[node_id] = _address(node_id, endpoint, zone)
+        return dict(sorted(found.items()))
+
+
+def _address(node_id: int, endpoint: str, zone: str) -> BrokerAddress:
+    host, _, port = endpoint.rpartition(":")
+    return BrokerAddress(node_id, host.strip("[]"), int(port), zone or None)

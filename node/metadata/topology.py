@@ -1,0 +1,118 @@
+"""Answers from this node's own knowledge where nodes listen and where partitions are led."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import NamedTuple
+
+from cluster.api import Cluster
+from cluster.controller.model import CONTROLLER_GROUP_ID
+from node.metadata.catalog_access import CatalogAccess, shown
+from node.metadata.endpoints import endpoints_of
+from node.metadata.model import Topic
+from node.rpc.call import Deadline
+
+_POLL_S = 0.02
+
+
+class NodeListener(NamedTuple):
+    """Gives a node's advertised address for a protocol, which is empty if it does not serve it."""
+
+    node_id: int
+    endpoint: str
+    zone: str
+    is_reachable: bool
+
+
+class PartitionMove(NamedTuple):
+    """Lists the nodes that hold a partition now, and those that are to hold it."""
+
+    present: tuple[int, ...]
+    desired: tuple[int, ...]
+
+
+class PartitionPlace(NamedTuple):
+    """Lists the nodes of a partition. `leader` is 0 unless a reachable node is known to lead."""
+
+    leader: int
+    replicas: tuple[int, ...]
+    live_replicas: tuple[int, ...]
+
+
+class Topology:
+    """Serves protocols whose clients choose the node for each partition themselves."""
+
+    def __init__(self, cluster: Cluster, access: CatalogAccess) -> None:
+        self._cluster = cluster
+        self._access = access
+        self._catalog = access.catalog
+
+    @property
+    def cluster_id(self) -> str:
+        return shown(self._catalog.cluster_id)
+
+    @property
+    def controller(self) -> int:
+        """Returns the node that leads the catalog, or 0."""
+        return self._leader(CONTROLLER_GROUP_ID)
+
+    async def catch_up(self, deadline: Deadline) -> bool:
+        """Waits briefly for changes made through other nodes. Returns whether all are known."""
+        return await self._access.fresh(deadline)
+
+    def listeners(self, protocol: str) -> list[NodeListener]:
+        """Describes every member of the cluster."""
+        return [
+            NodeListener(
+                member.node_id,
+                endpoints_of(self._catalog, member.node_id).get(protocol, ""),
+                member.zone,
+                self._is_reachable(member.node_id),
+            )
+            for member in self._catalog.members()
+        ]
+
+    def places(self, topic: Topic) -> list[PartitionPlace]:
+        """Returns the place of each partition, in order."""
+        members = (member.node_id for member in self._catalog.members())
+        live = frozenset(filter(self._is_reachable, members))
+        found = []
+        for group_id in topic.group_ids:
+            group = self._catalog.group(group_id)
+            nodes = () if group is None else group.desired_nodes()
+            known = self._cluster.leader_of(group_id)
+            leader = known[0] if known is not None and known[0] in live else 0
+            if leader and leader not in nodes:
+                nodes += (leader,)  # Its replica is being moved away.
+            found.append(PartitionPlace(leader, nodes, tuple(n for n in nodes if n in live)))
+        return found
+
+    def moves(self, topic: Topic) -> dict[int, PartitionMove]:
+        """Returns the partitions whose replicas are being moved."""
+        found = {}
+        for partition, group_id in enumerate(topic.group_ids):
+            if (group := self._catalog.group(group_id)) is not None:
+                present = tuple(map(group.node_of, group.observed.voters or group.founding))
+                if sorted(present) != sorted(group.desired_nodes()):
+                    found[partition] = PartitionMove(present, group.desired_nodes())
+        return found
+
+    async def await_leaders(self, topic: Topic, deadline: Deadline) -> None:
+        """Returns when every partition has a reachable leader, or at the deadline."""
+        for group_id in topic.group_ids:
+            # No event reports that a node has become unreachable or reachable.
+            while not self._leader(group_id):
+                if not deadline.left_s() or self._catalog.is_group_deleted(group_id):
+                    return
+                await asyncio.sleep(min(_POLL_S, deadline.left_s()) + 0.001)
+
+    def _leader(self, group_id: int) -> int:
+        known = self._cluster.leader_of(group_id)
+        return known[0] if known is not None and self._is_reachable(known[0]) else 0
+
+    def _is_reachable(self, node_id: int) -> bool:
+        """A broken connection shows a killed node sooner than its missing heartbeats do."""
+        cluster = self._cluster
+        if node_id == cluster.node_id:
+            return True
+        return cluster.is_alive(node_id) and cluster.trouble(node_id) is None

@@ -1,0 +1,92 @@
+"""Bounds the memory that all Kafka connections of a node hold together."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Protocol
+
+SERVING_BYTES_MAX = 48 << 20
+RECEIVING_BYTES_MAX = 128 << 20
+# Fetches wait above the first bound. Above the second, connections are closed at once.
+SENDING_BYTES_HIGH, SENDING_BYTES_MAX = 48 << 20, 128 << 20
+STALLED_S = 5.0
+
+
+class BudgetHolder(Protocol):
+    """Describes a connection to the budget."""
+
+    def advance(self) -> None:
+        """Starts the requests that can start."""
+
+    def abort(self, why: str) -> None:
+        """Closes the connection, and releases what it holds."""
+
+
+class TransitBytes:
+    """Counts bytes that wait for clients. At its limit, the oldest transfer loses its connection."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.total = 0
+        self._bytes_max = bytes_max
+        self._held: dict[BudgetHolder, tuple[int, float]] = {}  # bytes and start, oldest first
+
+    def hold(self, holder: BudgetHolder, size: int) -> None:
+        """Sets how much a connection holds. A transfer ends when that is 0."""
+        if not size:
+            self.total -= self._held.pop(holder, (0, 0.0))[0]
+            return
+        before, since = self._held.get(holder) or (0, asyncio.get_running_loop().time())
+        self._held[holder] = size, since
+        self.total += size - before
+        while self.total > self._bytes_max:
+            self._evict(next(iter(self._held)))
+
+    def evict_stalled(self) -> None:
+        limit = asyncio.get_running_loop().time() - STALLED_S
+        for holder in [holder for holder, (_, since) in self._held.items() if since <= limit]:
+            self._evict(holder)
+
+    def _evict(self, holder: BudgetHolder) -> None:
+        self.hold(holder, 0)
+        holder.abort("its transfer is the slowest, and other connections need the memory")
+
+
+class ConnectionBudget:
+    """Makes produce requests wait for earlier ones, and fetches for responses to be read."""
+
+    def __init__(self) -> None:
+        self.serving = 0  # These are the bytes of requests whose handlers run.
+        self.receiving = TransitBytes(RECEIVING_BYTES_MAX)
+        self.sending = TransitBytes(SENDING_BYTES_MAX)
+        self._waiting: dict[BudgetHolder, None] = {}
+
+    def admits(self, holder: BudgetHolder, *, is_download: bool) -> bool:
+        """Returns whether a request may start. If not, a later `wake` advances the connection."""
+        if self.serving < SERVING_BYTES_MAX and not (is_download and self._is_congested):
+            return True
+        self._waiting[holder] = None
+        return False
+
+    def wake(self) -> None:
+        """Advances the waiting connections in order of arrival."""
+        if self._waiting and self.serving < SERVING_BYTES_MAX:
+            waiting, self._waiting = self._waiting, {}
+            for holder in waiting:
+                holder.advance()
+
+    def forget(self, holder: BudgetHolder) -> None:
+        self._waiting.pop(holder, None)
+        self.receiving.hold(holder, 0)
+        self.sending.hold(holder, 0)
+
+    async def watch(self) -> None:
+        """Keeps clients that do not read from delaying the fetches of others for long."""
+        while True:
+            await asyncio.sleep(1.0)
+            if self._is_congested:
+                self.sending.evict_stalled()
+            self.wake()
+
+    @property
+    def _is_congested(self) -> bool:
+        return self.sending.total >= SENDING_BYTES_HIGH

@@ -1,0 +1,73 @@
+"""Turns frames into requests, and responses into frames."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from struct import Struct
+from struct import error as ShortRead
+from typing import Any, NamedTuple
+
+from kafka.protocol.metadata import ApiVersionsRequest
+
+from node.protocols.kafka.request_check import MalformedRequest, RequestCheck
+from node.protocols.kafka.routes import KafkaRoute
+
+_REQUEST_HEADER = Struct(">hhih")
+_RESPONSE_HEADER = Struct(">ii")
+_API_VERSIONS: int = ApiVersionsRequest.API_KEY
+
+Buffer = bytes | bytearray | memoryview
+
+
+class ParsedRequest(NamedTuple):
+    """Holds a request's header and body. The body is None for an ApiVersions that is too new."""
+
+    route: KafkaRoute
+    version: int
+    correlation_id: int
+    client_id: str
+    body: Any
+
+
+def parse_request(frame: bytes | memoryview, routes: Mapping[int, KafkaRoute]) -> ParsedRequest:
+    """Parses a frame without its size. `routes` are by API key. Raises MalformedRequest."""
+    data = memoryview(frame)
+    try:
+        key, version, correlation_id, id_bytes = _REQUEST_HEADER.unpack_from(data)
+        route = routes.get(key)
+        if route is None or not route.min_version <= version <= route.max_version:
+            if route is not None and key == _API_VERSIONS:
+                return ParsedRequest(route, 0, correlation_id, "", None)
+            raise MalformedRequest(f"version {version} of API {key} is not supported")
+        at = _REQUEST_HEADER.size + max(id_bytes, 0)
+        client_id = str(data[_REQUEST_HEADER.size : at], "utf-8", "replace")
+        is_flexible = route.request.flexible_version_q(version)
+        if is_flexible:
+            at = RequestCheck(data, is_flexible=True).tagged_fields(at) if data[at] else at + 1
+        if at > len(data):
+            raise MalformedRequest("the request header is truncated")
+        body: Any = data[at:]
+        if not route.is_raw:
+            RequestCheck(body, is_flexible=is_flexible).body(route.request, version)
+            body = route.request.decode(body, version=version)
+    except (ShortRead, IndexError, ValueError) as error:
+        raise MalformedRequest(f"the request cannot be decoded: {error}") from None
+    return ParsedRequest(route, version, correlation_id, client_id, body)
+
+
+def encode_response(request: ParsedRequest, response: Any, throttle_ms: int) -> list[Buffer]:
+    """Returns the parts of the frame for what a handler returned."""
+    if isinstance(response, list):
+        parts = response
+    elif isinstance(response, bytes | bytearray | memoryview):
+        parts = [response]
+    else:
+        if throttle_ms:
+            response.throttle_time_ms = throttle_ms
+        response.API_VERSION = request.version
+        parts = [response.encode()]
+    kind = request.route.request
+    # A client must be able to read this one header before it knows the versions.
+    has_tags = kind.flexible_version_q(request.version) and kind is not ApiVersionsRequest
+    size = 4 + has_tags + sum(map(len, parts))
+    return [_RESPONSE_HEADER.pack(size, request.correlation_id) + b"\0" * has_tags, *parts]

@@ -1,0 +1,179 @@
+"""Answers Metadata, which decides the node that a client uses for each partition.
+
+Every node serves every partition, so the leader is only the cheapest choice. A client asks again at
+once when it loses a connection, but then only about once a second. The first answer after a failure
+therefore waits briefly for the election, and never names a node that this one knows to be gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from typing import Any
+
+from kafka.protocol.metadata import MetadataRequest, MetadataResponse
+
+from node.api.topology import PartitionPlace, Topic
+from node.protocols.kafka.brokers import BrokerAddress
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode, code_of
+from node.protocols.kafka.names import topic_name, topic_uuid
+from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.topic_configs import new_config
+from node.protocols.kafka.topic_lookup import names_by_uuid, visible_topics
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused
+from quorumq.v1 import admin_pb2 as pb
+
+ELECTION_WAIT_S = 0.5
+CREATIONS_MAX = 20  # The client asks again for the other topics of its request.
+_CREATION_MS = 5_000
+_ROWS_PER_TURN = 1_000
+_KAFKA_INTERNAL = ("__consumer_offsets", "__transaction_state", "__share_group_state")
+
+_TopicRow = MetadataResponse.MetadataResponseTopic
+_PartitionRow = _TopicRow.MetadataResponsePartition
+
+
+class MetadataRequests(KafkaModule):
+    """Describes nodes and topics, and creates missing topics on request."""
+
+    def __init__(self, parts: KafkaParts) -> None:
+        self._admin = parts.api.admin
+        self._topology = parts.api.admin.topology
+        self._options = parts.options
+        self._brokers = parts.brokers
+        self._answers = 0
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        yield KafkaRoute(MetadataRequest, 0, 12, self._metadata)
+
+    async def _metadata(self, call: KafkaCall, request: Any) -> Any:
+        election = Deadline(ELECTION_WAIT_S)
+        call.limit_time(int(ELECTION_WAIT_S * 1000))
+        rows: list[Any] = []
+        found: Mapping[str, Topic | KafkaCode]
+        if request.topics is None or (call.version == 0 and not request.topics):
+            found = await visible_topics(self._topology, call)
+        else:
+            found = await self._find(call, await self._names(call, request.topics, rows))
+            if request.allow_auto_topic_creation and self._options.creates_topics:
+                found = await self._create_missing(call, found)
+        for topic in found.values():
+            if isinstance(topic, Topic) and election.left_s():
+                await self._topology.await_leaders(topic, election)
+        # A client that was told of this node alone could never find the majority.
+        is_cut_off = self._brokers.is_cut_off()
+        brokers = self._brokers.all() if is_cut_off else self._brokers.live()
+        self._answers += 1
+        work = 0
+        for name, topic in found.items():
+            if isinstance(topic, Topic):
+                rows.append(self._topic_row(name, topic, brokers, is_cut_off=is_cut_off))
+                work += topic.partitions
+            else:
+                rows.append(_TopicRow(error_code=call.fail(topic), name=name))
+            if (work := work + 1) >= _ROWS_PER_TURN:
+                work = 0
+                await asyncio.sleep(0)
+        return MetadataResponse(
+            brokers=[
+                MetadataResponse.MetadataResponseBroker(**b._asdict()) for b in brokers.values()
+            ],
+            cluster_id=self._topology.cluster_id,
+            controller_id=self._brokers.controller(brokers),
+            topics=rows,
+        )
+
+    async def _names(self, call: KafkaCall, asked: list[Any], rows: list[Any]) -> list[str]:
+        """Returns the names that are asked for, and adds a row for each unknown topic id."""
+        names = [topic.name for topic in asked if topic.name is not None and not topic.topic_id]
+        if len(names) < len(asked):
+            known = await names_by_uuid(self._topology, call)
+            for topic in asked:
+                if topic.topic_id in known:
+                    names.append(known[topic.topic_id])
+                elif topic.topic_id or topic.name is None:
+                    code = call.fail(KafkaCode.UNKNOWN_TOPIC_ID)
+                    name = None if call.version >= 12 else ""
+                    rows.append(_TopicRow(error_code=code, name=name, topic_id=topic.topic_id))
+        return names
+
+    async def _find(self, call: KafkaCall, names: Iterable[str]) -> dict[str, Topic | KafkaCode]:
+        found: dict[str, Topic | KafkaCode] = {}
+        valid = {}
+        for name in names:
+            found[name] = KafkaCode.INVALID_TOPIC_EXCEPTION
+            try:
+                valid[topic_name(name)] = name
+            except RequestRefused:
+                continue
+        topics = await self._topology.find_topics(valid, call.context, within_s=ELECTION_WAIT_S)
+        for full_name, topic in topics.items():
+            found[valid[full_name]] = topic if isinstance(topic, Topic) else _code(topic)
+        return found
+
+    async def _create_missing(
+        self, call: KafkaCall, found: Mapping[str, Topic | KafkaCode]
+    ) -> dict[str, Topic | KafkaCode]:
+        missing = (
+            name
+            for name, topic in found.items()
+            if topic is KafkaCode.UNKNOWN_TOPIC_OR_PARTITION and name not in _KAFKA_INTERNAL
+        )
+        call.limit_time(_CREATION_MS)
+        config = new_config({}, partitions=self._options.default_partitions)
+        created, refusals = [], {}
+        for name in islice(missing, CREATIONS_MAX):
+            try:
+                request = pb.CreateTopicRequest(name=topic_name(name), config=config)
+                await self._admin.create_topic(request, call.context)
+            except RequestRefused as refused:
+                if refused.reason != "ALREADY_EXISTS":
+                    refusals[name] = _code(refused)
+                    continue
+            created.append(name)
+        return {**found, **refusals, **await self._find(call, created)}
+
+    def _topic_row(
+        self, name: str, topic: Topic, brokers: Mapping[int, BrokerAddress], *, is_cut_off: bool
+    ) -> Any:
+        partitions = []
+        for index, place in enumerate(self._topology.places(topic)):
+            leader = place.leader
+            if leader not in brokers:
+                leader = self._stand_in(index, place, brokers, is_cut_off=is_cut_off)
+            partitions.append(
+                _PartitionRow(
+                    error_code=0,
+                    partition_index=index,
+                    leader_id=leader,
+                    leader_epoch=-1,
+                    replica_nodes=place.replicas,
+                    isr_nodes=place.live_replicas,
+                    offline_replicas=[n for n in place.replicas if n not in place.live_replicas],
+                )
+            )
+        return _TopicRow(name=name, topic_id=topic_uuid(topic.topic_id), partitions=partitions)
+
+    def _stand_in(
+        self,
+        index: int,
+        place: PartitionPlace,
+        brokers: Mapping[int, BrokerAddress],
+        *,
+        is_cut_off: bool,
+    ) -> int:
+        """Chooses a node for a partition whose leader is unknown or has no Kafka port."""
+        if is_cut_off and not place.leader:
+            # The client may reach nodes that this one cannot. Each answer tries another one.
+            live = self._brokers.live()
+            if others := [node_id for node_id in brokers if node_id not in live]:
+                return others[self._answers % len(others)]
+        nodes = [node_id for node_id in place.live_replicas if node_id in brokers] or list(brokers)
+        return nodes[index % len(nodes)]
+
+
+def _code(refused: RequestRefused) -> KafkaCode:
+    return KafkaCode.LEADER_NOT_AVAILABLE if refused.error.retriable else code_of(refused)

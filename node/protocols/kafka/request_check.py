@@ -1,0 +1,140 @@
+"""Checks the structure of a request before kafka-python decodes it.
+
+Its decoder trusts counts and lengths, accepts null anywhere, and copies the rest of the request for
+each section of tagged fields. This check follows the same schemas and allocates nothing.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from struct import Struct
+from struct import error as ShortRead
+from typing import Any, NamedTuple
+
+ELEMENTS_MAX = 50_000  # This counts the array elements and tagged fields of one request.
+STRING_BYTES_MAX = 32_767
+_COPIED_BYTES_MAX = 128 << 20
+
+_INT16, _INT32 = Struct(">h"), Struct(">i")
+_SIZES = {"bool": 1, "int8": 1, "int16": 2, "uint16": 2, "int32": 4, "bitfield": 4}
+_SIZES |= {"int64": 8, "float64": 8, "uuid": 16}
+
+
+class MalformedRequest(Exception):
+    """A client sent bytes that are not a request that this node accepts."""
+
+
+class _Step(NamedTuple):
+    """Skips `fixed` bytes, and then one field of the given kind, if any."""
+
+    fixed: int
+    kind: str = ""
+    is_nullable: bool = False
+    inner: tuple[_Step, ...] = ()
+    known_tags: frozenset[int] = frozenset()
+
+
+class RequestCheck:
+    """Walks over one request. Its methods return the next position, or raise MalformedRequest."""
+
+    def __init__(self, data: memoryview, *, is_flexible: bool) -> None:
+        self._data = data
+        self._is_flexible = is_flexible
+        self._elements = 0
+        self._copied = 0
+
+    def body(self, request: Any, version: int) -> None:
+        """Checks the data as the body of a request class. Like Kafka, it ignores trailing bytes."""
+        try:
+            end = self._walk(_plan(request, version), 0)
+        except (IndexError, ShortRead):
+            end = len(self._data) + 1
+        if end > len(self._data):
+            raise MalformedRequest("the request is truncated")
+
+    def tagged_fields(self, at: int, known: frozenset[int] = frozenset()) -> int:
+        count, at = self._varint(at)
+        self._count(count)
+        self._copied += len(self._data) if count else 0
+        if self._copied > _COPIED_BYTES_MAX:
+            raise MalformedRequest("the request has too many tagged fields")
+        for _ in range(count):
+            tag, at = self._varint(at)
+            size, at = self._varint(at)
+            # The decoder ignores the size of a field that it knows, so it could lose our position.
+            if tag in known:
+                raise MalformedRequest(f"tagged field {tag} is only sent between Kafka brokers")
+            at += size
+        return at
+
+    def _walk(self, steps: tuple[_Step, ...], at: int) -> int:
+        for fixed, kind, is_nullable, inner, known_tags in steps:
+            at += fixed
+            if kind == "tags":
+                at = self.tagged_fields(at, known_tags) if self._data[at] else at + 1
+            elif kind:
+                length, at = self._length(kind, at)
+                if length < 0:
+                    if length != -1 or not is_nullable:
+                        raise MalformedRequest(f"a required {kind} field has the length {length}")
+                elif kind == "array":
+                    self._count(length)
+                    for _ in range(length):
+                        at = self._walk(inner, at)
+                elif kind == "string" and length > STRING_BYTES_MAX:
+                    raise MalformedRequest(f"a string has more than {STRING_BYTES_MAX} bytes")
+                else:
+                    at += length
+        return at
+
+    def _length(self, kind: str, at: int) -> tuple[int, int]:
+        if self._is_flexible:
+            length, at = self._varint(at)
+            return length - 1, at
+        prefix = _INT16 if kind == "string" else _INT32
+        return prefix.unpack_from(self._data, at)[0], at + prefix.size
+
+    def _varint(self, at: int) -> tuple[int, int]:
+        value = 0
+        for shift in (0, 7, 14, 21, 28):
+            byte = self._data[at]
+            at += 1
+            value |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                return value, at
+        raise MalformedRequest("a variable-length integer has more than five bytes")
+
+    def _count(self, elements: int) -> None:
+        self._elements += elements
+        if self._elements > ELEMENTS_MAX:
+            raise MalformedRequest(f"the request has more than {ELEMENTS_MAX} elements")
+
+
+@cache
+def _plan(request: Any, version: int) -> tuple[_Step, ...]:
+    is_flexible = request.flexible_version_q(version)
+
+    def of_struct(struct: Any, *, is_nested: bool = True) -> tuple[_Step, ...]:
+        steps: list[_Step] = []
+        fixed = 0
+        for field in struct.untagged_fields(version):
+            step = of_field(field)
+            fixed += step.fixed
+            if step.kind:
+                steps.append(step._replace(fixed=fixed))
+                fixed = 0
+        # Nothing follows the outermost tagged fields, so the decoder may read those.
+        tagged = (f.tag for f in struct.fields.values() if is_nested and f.tagged_field_q(version))
+        return (*steps, _Step(fixed, "tags" if is_flexible else "", known_tags=frozenset(tagged)))
+
+    def of_field(field: Any, *, is_element: bool = False) -> _Step:
+        is_nullable = field.nullable_for_version_q(version) and not is_element
+        if field.is_struct_array():
+            return _Step(0, "array", is_nullable, of_struct(field.array_of))
+        if field.is_array():
+            return _Step(0, "array", is_nullable, (of_field(field.array_of, is_element=True),))
+        if field.type_str in ("string", "bytes", "records"):
+            return _Step(0, field.type_str, is_nullable)
+        return _Step(_SIZES[field.type_str])
+
+    return of_struct(request._struct, is_nested=False)

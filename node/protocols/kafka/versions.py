@@ -1,0 +1,41 @@
+"""Answers ApiVersions from the routes that a node serves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from kafka.protocol.metadata import ApiVersionsRequest, ApiVersionsResponse
+from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
+
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+
+
+class Negotiation(KafkaModule):
+    """Declares the APIs that a client may use before it has authenticated."""
+
+    def __init__(self, served: Mapping[int, KafkaRoute]) -> None:
+        self._served = served
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        yield KafkaRoute(ApiVersionsRequest, 0, 4, self._api_versions, precedes_login=True)
+        yield KafkaRoute(SaslHandshakeRequest, 0, 1, _served_by_login, precedes_login=True)
+        yield KafkaRoute(SaslAuthenticateRequest, 0, 2, _served_by_login, precedes_login=True)
+
+    async def _api_versions(self, _call: KafkaCall, request: Any) -> Any:
+        # A newer client always begins with a version that is refused, so that is not counted.
+        return ApiVersionsResponse(
+            error_code=KafkaCode.UNSUPPORTED_VERSION if request is None else KafkaCode.NONE,
+            api_keys=[
+                ApiVersionsResponse.ApiVersion(
+                    api_key=key, min_version=route.min_version, max_version=route.max_version
+                )
+                for key, route in sorted(self._served.items())
+            ],
+        )
+
+
+async def _served_by_login(_call: KafkaCall, _request: Any) -> None:
+    raise AssertionError("each connection passes SASL requests to its own KafkaLogin")
