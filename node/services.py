@@ -16,6 +16,9 @@ from node.admin.service import AdminService
 from node.api.admission import Admission
 from node.api.backup import BackupApi
 from node.api.broker import BrokerApi
+from node.api.groups import GroupApi
+from node.api.log_reading import LogReadingApi
+from node.api.log_writing import LogWritingApi
 from node.api.objects import ObjectApi
 from node.api.publishing import PublisherApi
 from node.api.queues import QueueApi
@@ -29,6 +32,7 @@ from node.auth.service import SecurityAdmin
 from node.backup.service.exporter import BackupExporter
 from node.backup.service.importer import BackupImporter
 from node.config import default_of
+from node.consume.groups.coordinator import GroupCoordinator
 from node.consume.service import ConsumeService
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.endpoints import advertise
@@ -41,6 +45,8 @@ from node.produce.producers import ProducerService
 from node.produce.publisher import Publisher
 from node.produce.service import ProduceLimits, ProduceService
 from node.protocols.grpc.handlers import direct_origin, grpc_handlers
+from node.read.fetch import FetchService
+from node.read.newest import NewestRecords
 from node.read.offsets import Offsets
 from node.read.service import ReadService
 from node.rpc import methods as own
@@ -155,6 +161,7 @@ class Services:
             self._tasks.start(admission.review_tickets(), name="revocation")
         usage = NamespaceUsage(cluster, router)
         self._tasks.start(usage.run(), name="namespace usage")
+        fetching = FetchService(router, self._offsets, self._reading)
         return BrokerApi(
             produce=self._producing,
             producers=ProducerService(cluster, router, counters),
@@ -164,10 +171,22 @@ class Services:
             security=SecurityAdmin(router, access, usage),
             backup=BackupApi(self._exporter, self._importer, admission),
             publisher=PublisherApi(self._publisher, admission, usage),
+            log_writing=LogWritingApi(
+                service=self._producing,
+                producer_ids=ProducerIds(cluster),
+                router=router,
+                admission=admission,
+                usage=usage,
+                counters=counters,
+            ),
+            log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission),
             queues=QueueApi(
                 QueueDeclarations(self._objects, admin.topics, admin.subscriptions), admission
             ),
             objects=ObjectApi(self._objects, admission),
+            groups=GroupApi(
+                GroupCoordinator(cluster, router, access, self._objects, self._tasks), admission
+            ),
             admission=admission,
             logins=logins,
             usage=usage,

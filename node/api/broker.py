@@ -13,6 +13,9 @@ from node.api.admission import AS_REFUSALS, Admission
 from node.api.backup import BackupApi
 from node.api.callers import CallerApi
 from node.api.context import RequestContext
+from node.api.groups import GroupApi
+from node.api.log_reading import LogReadingApi
+from node.api.log_writing import LogWritingApi
 from node.api.objects import ObjectApi
 from node.api.producers import ProducerOwnership
 from node.api.publishing import PublishApi, PublisherApi
@@ -57,8 +60,11 @@ class BrokerApi:
         security: SecurityAdmin,
         backup: BackupApi,
         publisher: PublisherApi,
+        log_writing: LogWritingApi,
+        log_reading: LogReadingApi,
         queues: QueueApi,
         objects: ObjectApi,
+        groups: GroupApi,
         admission: Admission,
         logins: LoginStore,
         usage: NamespaceUsage,
@@ -73,8 +79,11 @@ class BrokerApi:
         self.security = SecurityApi(security, admission)
         self.backup = backup
         self.publisher = publisher
+        self.log_writing = log_writing
+        self.log_reading = log_reading
         self.queues = queues
         self.objects = objects
+        self.groups = groups
         self.callers = CallerApi(admission, logins)
         ownership = ProducerOwnership(producers, admission)
         publishing = PublishApi(produce, admission, ownership, usage)

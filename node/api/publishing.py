@@ -72,6 +72,8 @@ class PublishApi:
             await self._service.produce_stream(requests, send, admit=partial(self._admit, ticket))
 
     async def _admit(self, ticket: Ticket, received: ReceivedProduce) -> None:
+        if received.request.producer.sequence_rules:  # To clients, this is an unknown field.
+            received.request.producer.sequence_rules = 0
         await self._admission.authorize(ticket, received.request, *self._rules)
         if ticket.context.authorizer is not None:
             with AS_REFUSALS:

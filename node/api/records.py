@@ -7,11 +7,22 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
+import zstandard
+
 from node.records.compression import decompressed
+from node.records.ingest import CODEC_ZSTD
+from node.records.ingest import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
 from node.records.ingest import HEADERS_MAX as HEADERS_MAX
+from node.records.ingest import HEADERS_PER_BATCH_MAX as HEADERS_PER_BATCH_MAX
+from node.records.ingest import NUMBER_MAX as NUMBER_MAX
 from node.records.ingest import PRIORITY_MAX as PRIORITY_MAX
+from node.records.ingest import RECORDS_MAX as RECORDS_MAX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2 as pb
+
+# Producers may not use header names that begin like this.
+RESERVED_HEADER_PREFIX = "quorumq-"
+_RECORDS_TAG = b"\x22"  # RecordBatch.records
 
 
 class DeliveredRecord(NamedTuple):
@@ -29,6 +40,7 @@ class WireProtocol(Enum):
     """Gives each protocol the first byte of its `Record.protocol_data`. Values are stored."""
 
     SQS = b"\x01"
+    KAFKA = b"\x02"
 
 
 def protocol_data(protocol: WireProtocol, payload: bytes) -> bytes:
@@ -46,6 +58,17 @@ def encode_batch(records: Sequence[pb.Record]) -> bytes:
     """Returns the batch that publishes these records."""
     batch = pb.RecordBatch(record_count=len(records), records=pb.RecordList(records=records))
     return batch.SerializeToString()
+
+
+def batch_of_list(record_list: bytes, record_count: int, *, compress: bool) -> bytes:
+    """Returns the batch that publishes a serialized RecordList, without parsing it."""
+    batch = wire.OpaqueRecordBatch(record_count=record_count)
+    if compress:
+        batch.compressed = zstandard.compress(record_list, 1)
+        batch.codec, batch.uncompressed_bytes = CODEC_ZSTD, len(record_list)
+        return batch.SerializeToString()
+    length = wire.OpaqueRecordBatch(record_count=len(record_list)).SerializeToString()[1:]
+    return b"".join((batch.SerializeToString(), _RECORDS_TAG, length or b"\0", record_list))
 
 
 def decode_delivery(delivery: wire.Delivery) -> list[DeliveredRecord]:

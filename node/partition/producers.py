@@ -10,6 +10,8 @@ takes no place in the window: its id says where it is (dedup.py).
 
 An unknown id is accepted at sequence 0 only, and only above the highest id ever expired here: one
 below may have been forgotten, and its "first" batch be a repeat.
+
+Self-fencing producers, such as Kafka's, follow other rules: see SequenceRules.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from node.partition.commands import (
     ProducerOpened,
     ProducerSequence,
     Reason,
+    SequenceRules,
 )
 from node.partition.state import FORMAT_VERSION, SegmentReader
 
@@ -35,6 +38,7 @@ _HEAD = struct.Struct("<QIQQQBH")  # id, epoch, next_sequence, last_offset + 1, 
 _PREFIX = b"producers/"
 _BUCKETS = 256
 _WINDOW_BYTES = PRODUCER_WINDOW_BATCHES * _BATCH.size
+_SEQUENCE_WRAP = 1 << 31
 
 
 class KnownProducer(NamedTuple):
@@ -70,6 +74,8 @@ class Producers(BucketTable[int, KnownProducer]):
     ) -> Appended | CommandRefused | None:
         """None: the batch is the producer's next one, `appended` must follow. Else the answer."""
         known = self._rows(sequence.producer_id % _BUCKETS).get(sequence.producer_id)
+        if sequence.rules:
+            return self._check_self_fencing(sequence, known, record_count)
         if known is None:
             return self._check_unknown(sequence)
         if sequence.epoch != known.epoch:
@@ -105,11 +111,11 @@ class Producers(BucketTable[int, KnownProducer]):
             if in_window
             else b""
         )
-        if known is None:
-            assert base_sequence == 0, f"unknown producer at sequence {base_sequence}"
+        if known is None or known.epoch < sequence.epoch:
+            assert base_sequence == 0 or sequence.rules, f"{sequence} is not a first batch"
             window = batch
         else:
-            assert base_sequence == known.next_sequence, f"{sequence} is not next to {known}"
+            assert base_sequence == _expected(sequence, known), f"{sequence} does not fit {known}"
             window = known.window + batch
             if len(window) > _WINDOW_BYTES:
                 window = window[_BATCH.size :]
@@ -165,6 +171,32 @@ class Producers(BucketTable[int, KnownProducer]):
         known = self._rows(bucket)
         return sorted(i for i, p in known.items() if p.log_time_ms <= idle_since_ms)
 
+    def _check_self_fencing(
+        self, sequence: ProducerSequence, known: KnownProducer | None, record_count: int
+    ) -> Appended | CommandRefused | None:
+        """Never reports a batch as stored unless the window has it: after a wrap or a resumption,
+        a low sequence proves nothing."""
+        if known is not None and sequence.epoch < known.epoch:
+            return _fenced(sequence.producer_id, sequence.epoch, known.epoch)
+        if known is None and self.count >= PRODUCERS_MAX:
+            return _too_many()
+        if known is None and sequence.rules is SequenceRules.RESUMING:
+            return None
+        window, expected = b"", 0
+        if known is not None and sequence.epoch == known.epoch:
+            window, expected = known.window, _expected(sequence, known)
+        if sequence.base_sequence == expected:
+            return None
+        for base_sequence, count, base_offset, append_time_ms in _BATCH.iter_unpack(window):
+            if base_sequence == sequence.base_sequence and count == record_count:
+                return Appended(base_offset, count, append_time_ms, duplicate=True)
+        return CommandRefused(
+            Reason.SEQUENCE_GAP,
+            f"producer {sequence.producer_id} sent sequence {sequence.base_sequence}, "
+            f"the next is {expected}",
+            expected_sequence=expected,
+        )
+
     def _check_unknown(self, sequence: ProducerSequence) -> CommandRefused | None:
         if sequence.producer_id <= self.highest_expired_id:
             return CommandRefused(
@@ -179,6 +211,10 @@ class Producers(BucketTable[int, KnownProducer]):
                 expected_sequence=0,
             )
         return _too_many() if self.count >= PRODUCERS_MAX else None
+
+
+def _expected(sequence: ProducerSequence, known: KnownProducer) -> int:
+    return known.next_sequence % _SEQUENCE_WRAP if sequence.rules else known.next_sequence
 
 
 def _other_epoch(sequence: ProducerSequence, known: KnownProducer) -> CommandRefused:

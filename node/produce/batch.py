@@ -59,6 +59,7 @@ class ProducedBatch:
         "in_doubt",
         "leader_term",
         "partition",
+        "partition_epoch",
         "producer",
         "request_id",
         "result_count",
@@ -85,9 +86,11 @@ class ProducedBatch:
         append: Append | None = None,
         in_doubt: bool = False,
         result_count: int = 0,
+        partition_epoch: int = 0,
     ) -> None:
         self.topic = topic
         self.partition = partition
+        self.partition_epoch = partition_epoch  # of the slot map that chose it; 0 is not checked
         self.group_id = group_id
         self.batch = batch
         self.size = len(batch)
@@ -121,9 +124,9 @@ class ProducedBatch:
             appends = split_by_dedup_id(whole, dedup_ids, limits, has_producer=has_producer)
         if self.producer is not None:
             producer_id, epoch = self.producer.producer_id, self.producer.epoch
-            sequence = self.producer.base_sequence
+            sequence, rules = self.producer.base_sequence, self.producer.rules
             for append in appends:
-                append.producer = ProducerSequence(producer_id, epoch, sequence)
+                append.producer = ProducerSequence(producer_id, epoch, sequence, rules)
                 sequence += append.record_count
         if len(appends) == 1:
             self.append = whole = appends[0]
@@ -165,11 +168,13 @@ class ProducedBatch:
             partition=self.partition,
             batch=bytes(self.batch),
             expected_next_offset=self.expected_next_offset,
+            partition_epoch=self.partition_epoch or None,
         )
         if self.producer is not None:
             request.producer.producer_id = self.producer.producer_id
             request.producer.epoch = self.producer.epoch
             request.producer.base_sequence = self.producer.base_sequence
+            request.producer.sequence_rules = self.producer.rules
         return request
 
 

@@ -1,0 +1,96 @@
+"""Admits fetches, for protocols whose clients keep their own offsets and poll."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+
+from node.api.admission import AS_REFUSALS, Admission
+from node.api.context import RequestContext
+from node.api.rules import AccessRule
+from node.auth.permissions import Action
+from node.auth.quotas import Traffic
+from node.metadata.model import Topic
+from node.metadata.partition_router import PartitionRouter
+from node.read.fetch import ASK_S, FetchService
+from node.read.fetch import FetchedPartition as FetchedPartition
+from node.read.newest import NewestRecords
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import messaging_pb2 as pb
+
+_READ = AccessRule(Action.CONSUME)
+_DESCRIBE = AccessRule(Action.DESCRIBE, via_subscription=True)
+
+
+class LogReadingApi:
+    """Offers a fetch in two steps, so that a caller reads only what fits into its response."""
+
+    def __init__(
+        self,
+        service: FetchService,
+        newest: NewestRecords,
+        router: PartitionRouter,
+        admission: Admission,
+    ) -> None:
+        self._service = service
+        self._router = router
+        self._admission = admission
+        self.newest_created = admission.query("ListOffsets", newest.newest_created, _DESCRIBE)
+
+    async def wait(
+        self,
+        partitions: Sequence[FetchedPartition],
+        context: RequestContext,
+        *,
+        min_bytes: int,
+        wait_s: float,
+        woken: asyncio.Event,
+    ) -> None:
+        """Sets the bounds or the refusal of each partition, after waiting for `min_bytes`.
+
+        Setting `woken` ends the wait. Raises RequestRefused if the whole call is refused.
+        """
+        with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
+            deadline = Deadline(ASK_S)
+            topics: dict[str, Topic] = {}
+            refusals: dict[str, RequestRefused] = {}
+            for one in partitions:
+                if one.refused is None and one.name not in topics and one.name not in refusals:
+                    try:
+                        await self._admission.authorize(
+                            ticket, pb.ReadRequest(topic=one.name), _READ
+                        )
+                        name = context.qualify(one.name)
+                        topics[one.name] = await self._router.topic(name, None, deadline)
+                    except RequestRefused as refused:
+                        refusals[one.name] = refused
+                one.refused = one.refused or refusals.get(one.name)
+                if one.refused is None:
+                    await self._resolve(one, topics[one.name], deadline)
+            wait = partial(self._service.wait, min_bytes=min_bytes, wait_s=wait_s, woken=woken)
+            await ticket.guard(partial(wait, partitions, context))
+
+    async def read(
+        self, one: FetchedPartition, context: RequestContext, bytes_max: int
+    ) -> list[wire.Delivery]:
+        """Continues a partition that `wait` has accepted; see `FetchService.read`."""
+        with AS_REFUSALS:
+            if context.authorizer is not None:  # The right may have ended during the wait.
+                with await self._admission.admit("Read", context) as ticket:
+                    await self._admission.authorize(ticket, pb.ReadRequest(topic=one.name), _READ)
+            deliveries = await self._service.read(one, context, bytes_max)
+        if context.authorizer is not None:
+            size = sum(len(delivery.batch) for delivery in deliveries)
+            self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
+        return deliveries
+
+    async def _resolve(self, one: FetchedPartition, topic: Topic, deadline: Deadline) -> None:
+        try:
+            if one.partition >= topic.partitions:
+                topic = await self._router.with_partition(topic, one.partition, deadline)
+            one.topic, one.group_id = topic, self._router.group_id(topic, one.partition)
+        except RequestRefused as refused:
+            one.refused = refused

@@ -1,0 +1,165 @@
+"""Admits batches for a partition that the client chose, from producers that fence themselves."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+from typing import NamedTuple
+
+from node.api.admission import AS_REFUSALS, Admission
+from node.api.context import RequestContext
+from node.api.reply_topics import reply_topic_rule
+from node.api.rules import AccessRule, denied
+from node.auth.namespace_usage import NamespaceUsage
+from node.auth.options import AuthMode
+from node.auth.permissions import ANONYMOUS, Action, Permission
+from node.auth.quotas import Traffic
+from node.metadata.partition_router import PartitionRouter
+from node.metadata.producer_ids import ProducerIds
+from node.metadata.topic_settings import settings_of
+from node.observability.counters import NodeCounters
+from node.partition.commands import SELF_FENCING_VERSION, SequenceRules
+from node.produce.service import ProduceService
+from node.records.ingest import BatchLimits
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused
+from node.rpc.produce_request import ReceivedProduce
+from node.v1 import wire_pb2 as wire
+
+_PRODUCE = AccessRule(Action.PRODUCE)
+# A token has 63 bits: a MAC, and then the producer id.
+_ID_BITS, _MAC_BITS = 36, 27
+
+
+class AppendTarget(NamedTuple):
+    """Describes a partition to which the caller may produce."""
+
+    topic: str
+    topic_id: str
+    partition: int
+    limits: BatchLimits
+    first_offset: int  # This is what the replica on this node knows, or -1.
+
+
+class SelfFencedSequence(NamedTuple):
+    """Identifies a batch under `SequenceRules.SELF_FENCING`. Epochs start at 0."""
+
+    token: int
+    epoch: int
+    base_sequence: int
+    resumes: bool = False  # See `SequenceRules.RESUMING`.
+
+
+class LogWritingApi:
+    """Issues producer tokens, and queues batches in the order of the calls.
+
+    These producers choose their own epochs, so the epoch cannot prove ownership as it does for
+    other unnamed producers. Instead, the token carries a MAC of the id and the principal.
+    """
+
+    def __init__(
+        self,
+        *,
+        service: ProduceService,
+        producer_ids: ProducerIds,
+        router: PartitionRouter,
+        admission: Admission,
+        usage: NamespaceUsage,
+        counters: NodeCounters,
+    ) -> None:
+        self._service = service
+        self._producer_ids = producer_ids
+        self._router = router
+        self._admission = admission
+        self._usage = usage
+        self._counters = counters
+
+    async def open_producer(self, context: RequestContext) -> int:
+        """Returns a token that works for every topic to which the caller may produce."""
+        with AS_REFUSALS, await self._admission.admit("OpenProducer", context):
+            timeout_ms = max(1, int(Deadline.of(context).left_s() * 1000))
+            await self._router.ensure_cluster_version(SELF_FENCING_VERSION)
+            producer_id = await self._producer_ids.next(timeout_ms=timeout_ms)
+            if producer_id >> _ID_BITS:
+                raise RequestRefused("QUOTA", "the cluster has used up its producer ids")
+            self._counters.producers_opened += 1
+            return self._token(producer_id, context.principal.name)
+
+    async def target(self, topic: str, partition: int, context: RequestContext) -> AppendTarget:
+        """Checks the caller's right and finds the limits, before a batch is decoded."""
+        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+            request = wire.ProduceRequest(topic=topic)
+            await self._admission.authorize(ticket, request, _PRODUCE)
+            deadline = Deadline.of(context)
+            found = await self._router.topic(request.topic, None, deadline)
+            found = await self._router.with_partition(found, partition, deadline)
+            local = self._router.local(self._router.group_id(found, partition))
+            first_offset = -1 if local is None else local.store.machine.first_offset
+            limits = settings_of(found).limits
+            return AppendTarget(found.name, found.topic_id, partition, limits, first_offset)
+
+    async def append(
+        self,
+        target: AppendTarget,
+        batch: bytes,
+        sequence: SelfFencedSequence | None,
+        context: RequestContext,
+    ) -> asyncio.Future[wire.ProduceResponse]:
+        """Returns once the batch has its place. The future is done when it is durable or failed.
+
+        This charges the caller's quota. Waiting for the quota is the caller's job.
+        """
+        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+            request = wire.ProduceRequest(
+                topic=target.topic, topic_id=target.topic_id, partition=target.partition
+            )
+            received = ReceivedProduce(request, batch)
+            if context.authorizer is not None:
+                self._admission.quotas.charge(context.principal, Traffic.PRODUCE, len(batch))
+                await self._admission.authorize(ticket, request, _PRODUCE)
+                await self._admission.authorize(ticket, received, self._reply_rule)
+            if sequence is not None:
+                await self._admission.authorize(ticket, sequence, self._owner_rule)
+                await self._identify(request.producer, sequence, context)
+            self._usage.check(target.topic)
+            return await self._service.enqueue(received, Deadline.of(context))
+
+    async def _identify(
+        self, producer: wire.ProducerIdentity, sequence: SelfFencedSequence, context: RequestContext
+    ) -> None:
+        if not self._is_owned(sequence.token, context):
+            raise RequestRefused("PRODUCER_EXPIRED", "the producer id was not issued to the caller")
+        await self._router.ensure_cluster_version(SELF_FENCING_VERSION)
+        producer.producer_id = sequence.token % (1 << _ID_BITS)
+        producer.epoch = sequence.epoch + 1
+        producer.base_sequence = sequence.base_sequence
+        rules = SequenceRules.RESUMING if sequence.resumes else SequenceRules.SELF_FENCING
+        producer.sequence_rules = rules
+
+    def _reply_rule(
+        self, received: ReceivedProduce, context: RequestContext
+    ) -> tuple[Permission, ...]:
+        return reply_topic_rule(self._admission.catalog, received, context)
+
+    def _owner_rule(
+        self, sequence: SelfFencedSequence, context: RequestContext
+    ) -> tuple[Permission, ...]:
+        if not self._is_owned(sequence.token, context):
+            raise denied(f"producer {sequence.token} was not opened by the caller")
+        return ()
+
+    def _is_owned(self, token: int, context: RequestContext) -> bool:
+        producer_id = token % (1 << _ID_BITS)
+        if self._admission.catalog.producer_by_id(producer_id) is not None:
+            return False  # Even a guessed MAC must not fence a named producer.
+        if token == self._token(producer_id, context.principal.name):
+            return True
+        # A producer that was opened before authentication was enabled continues until required.
+        accepts_unowned = self._admission.mode is not AuthMode.REQUIRED
+        return accepts_unowned and token == self._token(producer_id, ANONYMOUS.name)
+
+    def _token(self, producer_id: int, principal: str) -> int:
+        # Clients only ever see a hash of the cluster id, so it can serve as the key.
+        key = self._admission.catalog.cluster_id.encode()
+        mac = hmac.digest(key, f"producer token {producer_id} {principal}".encode(), "sha256")
+        return int.from_bytes(mac[:4]) >> (32 - _MAC_BITS) << _ID_BITS | producer_id

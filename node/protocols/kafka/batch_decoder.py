@@ -1,0 +1,247 @@
+"""Turns a produced Kafka batch into exactly one batch in the stored format.
+
+Records are parsed by aiokafka's compiled reader, which trusts its input. It therefore sees only
+uncompressed runs of bounded size, under a header that is built here, and followed by a guard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from typing import Any
+
+from aiokafka.errors import CorruptRecordException
+from aiokafka.record.default_records import DefaultRecordBatch
+
+from node.api.records import (
+    HEADERS_MAX,
+    HEADERS_PER_BATCH_MAX,
+    NUMBER_MAX,
+    RECORDS_MAX,
+    batch_of_list,
+)
+from node.protocols.kafka import batch_format
+from node.protocols.kafka.batch_format import HEADER_BYTES, NO_TIMESTAMP, KafkaBatchHeader, invalid
+from node.protocols.kafka.decompression import decompress
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused
+from node.protocols.kafka.record_details import (
+    KAFKA_HEADERS_MAX,
+    KafkaHeader,
+    detailed_record,
+    is_ordinary_name,
+)
+from node.v1.wire_pb2 import OpaqueRecordList
+
+RUN_BYTES = 256 << 10
+# The reader checks every length, but can read two varints (20 bytes) past the end of its buffer.
+# These bytes follow the buffer, and make such a varint invalid.
+_GUARD = b"\xff" * 32
+# A Kafka record can be this much larger than the stored one.
+_OVERHEAD_BYTES_MAX = 16
+_VARINT_BITS_MAX = 70
+_CACHED_PREFIXES = 4_096
+_CACHED_NAME_LENGTH_MAX = 200
+
+
+class KafkaBatchDecoder:
+    """Decodes one batch in steps, so that its caller can let other work run in between.
+
+    Every method raises KafkaRefused for a batch that must not be stored.
+    """
+
+    def __init__(self, data: bytes, header: KafkaBatchHeader) -> None:
+        """`header` must come from `parse_header(data)`, which checks size and checksum."""
+        _check_header(header)
+        self._data = data
+        self._header = header
+        self._encoded: list[bytes] = []
+        self._record_count = 0
+        self._header_count = 0
+
+    def steps(self, bytes_max: int) -> Iterator[int]:
+        """Yields the number of bytes that each step has decoded."""
+        header = self._header
+        body = decompress(
+            header.attributes & batch_format.CODEC_MASK,
+            memoryview(self._data)[HEADER_BYTES:],
+            bytes_max + _OVERHEAD_BYTES_MAX * header.record_count,
+        )
+        for run, count in _runs(memoryview(body), header.record_count):
+            records = _read(run, header._replace(attributes=0, record_count=count))
+            self._check_offsets(records)
+            self._encoded.append(self._encode(records))
+            self._record_count += count
+            yield len(run)
+
+    def batch(self) -> bytes:
+        """Returns the result after the last step. It is compressed if the input was."""
+        is_compressed = bool(self._header.attributes & batch_format.CODEC_MASK)
+        return batch_of_list(b"".join(self._encoded), self._record_count, compress=is_compressed)
+
+    def _check_offsets(self, records: Sequence[Any]) -> None:
+        first = self._record_count
+        if [record.offset for record in records] != list(range(first, first + len(records))):
+            raise invalid("the offsets of the records are not consecutive")
+
+    def _encode(self, records: Sequence[Any]) -> bytes:
+        """Joins the fields of each `Record` by hand, which is much faster than building it."""
+        encoded = []
+        last_timestamp_ms: object = self
+        timestamp = b""
+        for record in records:
+            if record.timestamp != last_timestamp_ms:
+                last_timestamp_ms = record.timestamp
+                timestamp = _timestamp_field(record.timestamp)
+            rest = timestamp
+            if record.headers or not timestamp:
+                rest = self._rest(record.timestamp, timestamp, record.headers)
+            key, value = record.key, record.value
+            if value is not None:
+                rest = _VALUE[len(value)] + value + rest
+            encoded.append(rest if key is None else _KEY[len(key)] + key + rest)
+        return OpaqueRecordList(records=encoded).SerializeToString()
+
+    def _rest(
+        self, timestamp_ms: int | None, timestamp: bytes, headers: Sequence[KafkaHeader]
+    ) -> bytes:
+        """Returns the fields that follow the value."""
+        self._header_count += len(headers)
+        _check_header_count(len(headers))
+        if self._header_count > HEADERS_PER_BATCH_MAX:
+            text = f"a batch may have {HEADERS_PER_BATCH_MAX} headers: send smaller batches"
+            raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
+        if timestamp and len(headers) <= HEADERS_MAX:
+            parts = [timestamp]
+            for name, value in headers:
+                if len(name) > _CACHED_NAME_LENGTH_MAX or not (field := _name_field(name)):
+                    break
+                if value is not None:
+                    field += _VALUE[len(value)] + value
+                parts += _HEADER[len(field)], field
+            else:
+                return b"".join(parts)
+        known_ms = NO_TIMESTAMP if timestamp_ms is None else timestamp_ms
+        return detailed_record(known_ms, headers).SerializeToString()
+
+
+def _check_header(header: KafkaBatchHeader) -> None:
+    if header.attributes & batch_format.CONTROL:
+        raise invalid("clients may not write control batches")
+    if header.attributes & batch_format.TRANSACTIONAL:
+        code = KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        raise KafkaRefused(code, "transactions are not supported")
+    if header.attributes & batch_format.LOG_APPEND_TIME:
+        raise KafkaRefused(KafkaCode.INVALID_TIMESTAMP, "a producer may not set LogAppendTime")
+    if header.record_count < 1 or header.last_offset_delta != header.record_count - 1:
+        raise invalid(
+            f"the batch has {header.record_count} records,"
+            f" and its last offset delta is {header.last_offset_delta}"
+        )
+    if header.record_count > RECORDS_MAX:
+        text = f"a batch may have {RECORDS_MAX} records: send smaller batches"
+        raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
+    if header.producer_id >= 0 and min(header.producer_epoch, header.base_sequence) < 0:
+        raise invalid("a batch with a producer id needs an epoch and a sequence number")
+
+
+def _runs(body: memoryview, record_count: int) -> Iterator[tuple[memoryview, int]]:
+    """Yields runs of whole records and their counts. Only a single record exceeds RUN_BYTES."""
+    start = 0
+    while len(body) - start > RUN_BYTES:
+        end, count = start, 0
+        while end < len(body) and count < record_count:
+            length, at = _read_varint(body, end)
+            if not 0 < length <= len(body) - at:
+                raise invalid(f"a record claims {length} bytes")
+            if count and at + length - start > RUN_BYTES:
+                break
+            end, count = at + length, count + 1
+        if not count:
+            raise invalid("the batch has more records than it claims")
+        if end - start > RUN_BYTES:
+            _check_large_record(body[start:end])
+        yield body[start:end], count
+        start, record_count = end, record_count - count
+    if record_count or start < len(body):
+        yield body[start:], record_count
+
+
+def _check_large_record(record: memoryview) -> None:
+    """An empty header grows from two bytes to 64 in the reader, so headers are counted first."""
+    at = 0
+    for _ in ("length", "attributes", "timestamp", "offset"):
+        _, at = _read_varint(record, at)
+    for _ in ("key", "value"):
+        length, at = _read_varint(record, at)
+        at += max(0, length)
+    _check_header_count(_read_varint(record, at)[0])
+
+
+def _check_header_count(count: int) -> None:
+    if count > KAFKA_HEADERS_MAX:
+        raise invalid(f"a record has {count} headers, {KAFKA_HEADERS_MAX} are allowed")
+
+
+def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
+    """Returns a zigzag number and the position after it."""
+    number = shift = 0
+    while at < len(data) and shift < _VARINT_BITS_MAX:
+        byte = data[at]
+        at += 1
+        number |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            number &= 0xFFFF_FFFF_FFFF_FFFF  # The reader drops higher bits too.
+            return (number >> 1) ^ -(number & 1), at
+        shift += 7
+    raise invalid("a record is truncated")
+
+
+def _read(run: memoryview, header: KafkaBatchHeader) -> list[Any]:
+    guarded = b"".join((batch_format.bare_header(header), run, _GUARD))
+    try:
+        return list(DefaultRecordBatch(memoryview(guarded)[: -len(_GUARD)]))
+    except UnicodeDecodeError as error:
+        raise invalid("a header name is not UTF-8") from error
+    # A length near 2^63 overflows the reader's check, and then fails to be allocated.
+    except (CorruptRecordException, OverflowError, MemoryError) as error:
+        raise invalid(f"a record is malformed: {error}") from error
+
+
+def _timestamp_field(timestamp_ms: int | None) -> bytes:
+    """Returns `Record.timestamp_ms`, or nothing if the broker cannot store this value in it."""
+    if timestamp_ms is not None and abs(timestamp_ms) > NUMBER_MAX:
+        raise KafkaRefused(KafkaCode.INVALID_TIMESTAMP, f"timestamp {timestamp_ms} is out of range")
+    return b"" if timestamp_ms is None or timestamp_ms < 0 else b"\x18" + _varint(timestamp_ms)
+
+
+@lru_cache(maxsize=_CACHED_PREFIXES)
+def _name_field(name: str) -> bytes:
+    """Returns `Header.name`, or nothing if the broker refuses this name."""
+    encoded = name.encode()
+    return _KEY[len(encoded)] + encoded if is_ordinary_name(name) else b""
+
+
+def _varint(number: int) -> bytes:
+    encoded = bytearray()
+    while number > 0x7F:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)
+
+
+class _FieldPrefixes(dict[int, bytes]):
+    """Maps a length to the bytes that precede a protobuf field of that length."""
+
+    def __init__(self, field_number: int) -> None:
+        self._tag = _varint(field_number << 3 | 2)
+
+    def __missing__(self, length: int) -> bytes:
+        prefix = self._tag + _varint(length)
+        if length < _CACHED_PREFIXES:
+            self[length] = prefix
+        return prefix
+
+
+# A header's name and value have the same field numbers as a record's key and value.
+_KEY, _VALUE, _HEADER = _FieldPrefixes(1), _FieldPrefixes(2), _FieldPrefixes(4)

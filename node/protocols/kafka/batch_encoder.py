@@ -1,0 +1,133 @@
+"""Turns stored batches into uncompressed Kafka batches, with aiokafka's compiled builder."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import repeat
+from typing import NamedTuple
+
+from aiokafka.record.default_records import DefaultRecordBatchBuilder
+
+from node.protocols.kafka.batch_format import (
+    HEADER_BYTES,
+    MAGIC,
+    NO_TIMESTAMP,
+    KafkaBatchHeader,
+    framed,
+)
+from node.protocols.kafka.record_details import KafkaHeader, kafka_header, restore_details
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import records_pb2 as pb
+from quorumq.v1.columns_pb2 import RecordBatchColumns, RecordColumns
+
+# A step of this many records, or headers, takes a few milliseconds.
+STEP_ITEMS = 10_000
+_OFFSET_DELTA_MAX = 2**31 - 1
+_UNLIMITED_BYTES = 1 << 62
+
+
+class _KafkaColumns(NamedTuple):
+    """Holds the builder's arguments for some consecutive records."""
+
+    timestamps_ms: Sequence[int]
+    keys: Iterable[bytes | None]
+    values: Iterable[bytes | None]
+    headers: Iterable[list[KafkaHeader]]
+
+
+def encode_steps(delivery: wire.Delivery) -> Iterator[bytes]:
+    """Yields Kafka batches that together span the offsets of an uncompressed delivery.
+
+    A large delivery becomes several batches, so that the caller can let other work run in between.
+    """
+    data = delivery.batch
+    batch = RecordBatchColumns.FromString(data)
+    count, columns = batch.record_count, batch.records.records
+    deltas: Sequence[int] = batch.offset_deltas[:] or range(count)
+    if not count:
+        yield empty_batch(delivery.base_offset, delivery.next_offset)
+        return
+    if _is_uniform(columns, count):
+        steps = _from_columns(columns, count, delivery.append_time_ms)
+    else:
+        steps = _from_records(pb.RecordBatch.FromString(data), delivery.append_time_ms)
+    first = 0
+    for step in steps:
+        end = first + len(step.timestamps_ms)
+        # The last batch also covers the offsets of removed records after it.
+        next_offset = delivery.next_offset
+        if end < count:
+            next_offset = delivery.base_offset + deltas[end]
+        yield _build(delivery.base_offset, deltas[first:end], next_offset, step)
+        first = end
+
+
+def empty_batch(base_offset: int, next_offset: int) -> bytes:
+    """Returns a batch without records, which moves a consumer to `next_offset`."""
+    base_offset = max(base_offset, next_offset - _OFFSET_DELTA_MAX)
+    header = KafkaBatchHeader(0, next_offset - base_offset - 1, NO_TIMESTAMP, NO_TIMESTAMP)
+    return framed(base_offset, header, b"")
+
+
+def _is_uniform(columns: RecordColumns, count: int) -> bool:
+    """Returns whether the records are plain, and either all or none of them have each field."""
+    sizes = {len(columns.key), len(columns.value), len(columns.timestamp_ms)}
+    return sizes <= {0, count} and not columns.headers and not columns.protocol_data
+
+
+def _from_columns(
+    columns: RecordColumns, count: int, append_time_ms: int
+) -> Iterator[_KafkaColumns]:
+    for first in range(0, count, STEP_ITEMS):
+        end = min(count, first + STEP_ITEMS)
+        yield _KafkaColumns(
+            columns.timestamp_ms[first:end] or [append_time_ms] * (end - first),
+            columns.key[first:end] or repeat(None),
+            columns.value[first:end] or repeat(None),
+            repeat([]),
+        )
+
+
+def _from_records(batch: pb.RecordBatch, append_time_ms: int) -> Iterator[_KafkaColumns]:
+    rows: list[tuple[int, bytes | None, bytes | None, list[KafkaHeader]]] = []
+    items = 0
+    for record in batch.records.records:
+        timestamp_ms, key, value = record.timestamp_ms, record.key, record.value
+        if not timestamp_ms and not record.HasField("timestamp_ms"):
+            timestamp_ms = append_time_ms
+        headers = list(map(kafka_header, record.headers[:]))
+        if record.protocol_data:
+            timestamp_ms = restore_details(record, timestamp_ms, headers)
+        rows.append(
+            (
+                timestamp_ms,
+                key if key or record.HasField("key") else None,
+                value if value or record.HasField("value") else None,
+                headers,
+            )
+        )
+        items += 1 + len(headers)
+        if items >= STEP_ITEMS:
+            yield _KafkaColumns._make(zip(*rows, strict=True))
+            rows, items = [], 0
+    if rows:
+        yield _KafkaColumns._make(zip(*rows, strict=True))
+
+
+def _build(origin: int, deltas: Sequence[int], next_offset: int, step: _KafkaColumns) -> bytes:
+    """Record `i` has the offset `origin + deltas[i]`."""
+    base_offset = origin + deltas[0]
+    if deltas[-1] - deltas[0] == len(deltas) - 1:
+        deltas = range(len(deltas))
+    else:
+        deltas = [origin + delta - base_offset for delta in deltas]
+    timestamps_ms = step.timestamps_ms
+    base_ms, max_ms = timestamps_ms[0], max(timestamps_ms)
+    if base_ms == NO_TIMESTAMP:  # The builder would take the next timestamp for the first one.
+        timestamps_ms = [timestamp_ms - base_ms for timestamp_ms in timestamps_ms]
+    builder = DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, _UNLIMITED_BYTES)
+    deque(map(builder.append, deltas, timestamps_ms, step.keys, step.values, step.headers), 0)
+    last_delta = next_offset - base_offset - 1
+    header = KafkaBatchHeader(0, last_delta, base_ms, max_ms, record_count=len(deltas))
+    return framed(base_offset, header, memoryview(builder.build())[HEADER_BYTES:])

@@ -1,0 +1,78 @@
+"""Describes the header of a Kafka record batch (message format 2), and its checksum."""
+
+from __future__ import annotations
+
+import struct
+from typing import NamedTuple
+
+import google_crc32c
+
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused
+
+MAGIC = 2
+CODEC_MASK = 0x07
+LOG_APPEND_TIME = 0x08
+TRANSACTIONAL = 0x10
+CONTROL = 0x20
+NO_TIMESTAMP = -1
+
+# The checksum ends the first part of the header, and covers everything after it.
+_UNCHECKED = struct.Struct(">qiibI")
+_CHECKED = struct.Struct(">hiqqqhii")
+HEADER_BYTES = _UNCHECKED.size + _CHECKED.size
+# The length field counts neither itself nor the base offset.
+_UNCOUNTED_BYTES = 12
+
+
+class KafkaBatchHeader(NamedTuple):
+    """Holds the fields that the checksum covers."""
+
+    attributes: int
+    last_offset_delta: int
+    base_timestamp_ms: int
+    max_timestamp_ms: int
+    producer_id: int = -1
+    producer_epoch: int = -1
+    base_sequence: int = -1
+    record_count: int = 0
+
+
+def parse_header(data: bytes) -> KafkaBatchHeader:
+    """Checks that `data` is exactly one undamaged batch. Raises KafkaRefused."""
+    if len(data) < _UNCHECKED.size:
+        raise invalid(f"{len(data)} bytes are too few for a record batch")
+    base_offset, length, _, magic, checksum = _UNCHECKED.unpack_from(data)
+    if magic in (0, 1):
+        raise invalid(f"message format {magic} is not supported")
+    if magic != MAGIC:
+        raise _corrupt(f"message format {magic} is unknown")
+    size = length + _UNCOUNTED_BYTES
+    if not HEADER_BYTES <= size <= len(data):
+        raise invalid(f"the batch claims {size} bytes, but has {len(data)}")
+    if size < len(data):
+        raise invalid("a partition may have only one record batch")
+    if base_offset:
+        raise invalid(f"the base offset of a produced batch must be 0, not {base_offset}")
+    if google_crc32c.value(data[_UNCHECKED.size :]) != checksum:
+        raise _corrupt("the checksum of the batch is wrong")
+    return KafkaBatchHeader._make(_CHECKED.unpack_from(data, _UNCHECKED.size))
+
+
+def framed(base_offset: int, header: KafkaBatchHeader, records: bytes | memoryview) -> bytes:
+    """Returns the batch that consists of this header and these encoded records."""
+    checked = _CHECKED.pack(*header) + records
+    length = _UNCHECKED.size + len(checked) - _UNCOUNTED_BYTES
+    return _UNCHECKED.pack(base_offset, length, -1, MAGIC, google_crc32c.value(checked)) + checked
+
+
+def bare_header(header: KafkaBatchHeader) -> bytes:
+    """Returns a header without length and checksum, which suffices for reading records."""
+    return _UNCHECKED.pack(0, 0, -1, MAGIC, 0) + _CHECKED.pack(*header)
+
+
+def invalid(message: str) -> KafkaRefused:
+    return KafkaRefused(KafkaCode.INVALID_RECORD, message)
+
+
+def _corrupt(message: str) -> KafkaRefused:
+    return KafkaRefused(KafkaCode.CORRUPT_MESSAGE, message)

@@ -1,0 +1,185 @@
+"""Serves Fetch. There are no fetch sessions, so every request names all its partitions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any
+
+from kafka.protocol.consumer import FetchRequest
+
+from node.api.log_reading import FetchedPartition, LogReadingApi
+from node.auth.quotas import Traffic
+from node.protocols.kafka.batch_encoder import empty_batch, encode_steps
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode, code_of
+from node.protocols.kafka.fetch_response import FetchAnswer, encode_fetch_response
+from node.protocols.kafka.names import topic_name
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.rpc.errors import RequestRefused
+from node.v1 import wire_pb2 as wire
+
+# A response has at most this many bytes of records, or one batch.
+RESPONSE_BYTES_MAX = 4 << 20
+FILLING_MAX = 4
+CACHE_BYTES_MAX = 16 << 20
+_CACHE_ENTRY_BYTES = 300
+# A batch costs at least as much time as this many bytes, which bounds the work for a response.
+_BATCH_COST_BYTES = 2 << 10
+_STEP_BYTES = 256 << 10
+
+_CacheKey = tuple[str, int, int, int, int]
+
+
+class EncodedBatches:
+    """Remembers recent results of transcoding, for the consumers that read the same records."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._room = bytes_max
+        self._batches: OrderedDict[_CacheKey, list[bytes]] = OrderedDict()
+
+    async def of(self, delivery: wire.Delivery) -> list[bytes]:
+        # Compaction only removes records, so it changes the size of what lies between two offsets.
+        span = delivery.base_offset, delivery.next_offset, len(delivery.batch)
+        key = (delivery.topic_id, delivery.partition, *span)
+        if (batches := self._batches.get(key)) is not None:
+            return batches
+        batches = []
+        for batch in encode_steps(delivery):
+            if batches:
+                await asyncio.sleep(0)
+            batches.append(batch)
+        if key not in self._batches:
+            self._batches[key] = batches
+            self._room -= _CACHE_ENTRY_BYTES + sum(map(len, batches))
+            while self._room < 0:
+                _, oldest = self._batches.popitem(last=False)
+                self._room += _CACHE_ENTRY_BYTES + sum(map(len, oldest))
+        return batches
+
+
+class _ResponseRoom:
+    """Counts what a response can still take."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self.bytes = min(max_bytes, RESPONSE_BYTES_MAX)
+        self.is_empty = True
+        self._work_bytes = RESPONSE_BYTES_MAX
+        self._unyielded_bytes = 0
+
+    def allows(self, partition_bytes: int) -> bool:
+        """The first batch of a response is sent whatever its size, so that a consumer advances."""
+        return self._work_bytes > 0 and (self.is_empty or min(self.bytes, partition_bytes) > 0)
+
+    async def count_work(self, size: int) -> None:
+        self._work_bytes -= max(size, _BATCH_COST_BYTES)
+        self._unyielded_bytes += max(size, _BATCH_COST_BYTES)
+        if self._unyielded_bytes >= _STEP_BYTES:
+            self._unyielded_bytes = 0
+            await asyncio.sleep(0)
+
+
+class KafkaFetch(KafkaModule):
+    """Waits without holding records. Only a few requests at a time then fill their responses."""
+
+    def __init__(self, api: LogReadingApi) -> None:
+        self._api = api
+        self._encoded = EncodedBatches(CACHE_BYTES_MAX)
+        self._filling = asyncio.Semaphore(FILLING_MAX)
+        self._waiting: dict[asyncio.Event, None] = {}
+        self._is_draining = False
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        yield KafkaRoute(
+            FetchRequest, 4, 12, self._fetch, cancels_on_close=True, traffic=Traffic.CONSUME
+        )
+
+    def start_draining(self) -> None:
+        self._is_draining = True
+        for woken in self._waiting:
+            woken.set()
+
+    async def _fetch(self, call: KafkaCall, request: Any) -> list[bytes]:
+        if request.session_epoch not in (-1, 0):
+            code = call.fail(KafkaCode.FETCH_SESSION_ID_NOT_FOUND)
+            return encode_fetch_response(call.version, call.throttle_ms(), code, [])
+        asked = [(topic.topic, one) for topic in request.topics for one in topic.partitions]
+        partitions = [_partition(name, one) for name, one in asked]
+        await self._wait(call, request, partitions)
+        batches: dict[FetchedPartition, list[bytes]] = {}
+        if any(one.refused is None and one.offset < one.end_offset for one in partitions):
+            async with self._filling:
+                room = _ResponseRoom(request.max_bytes)
+                for one, (_, wanted) in zip(partitions, asked, strict=True):
+                    batches[one] = await self._fill(call, one, wanted.partition_max_bytes, room)
+        answers = (_answer(call, one, batches.get(one, [])) for one in partitions)
+        topics = [(t.topic, list(islice(answers, len(t.partitions)))) for t in request.topics]
+        return encode_fetch_response(call.version, call.throttle_ms(), KafkaCode.NONE, topics)
+
+    async def _wait(
+        self, call: KafkaCall, request: Any, partitions: list[FetchedPartition]
+    ) -> None:
+        woken = asyncio.Event()
+        self._waiting[woken] = None
+        try:
+            await self._api.wait(
+                partitions,
+                call.context,
+                min_bytes=min(request.min_bytes, RESPONSE_BYTES_MAX),
+                wait_s=0 if self._is_draining else request.max_wait_ms / 1000,
+                woken=woken,
+            )
+        except RequestRefused as refused:
+            for one in partitions:
+                one.refused = refused
+        finally:
+            del self._waiting[woken]
+
+    async def _fill(
+        self, call: KafkaCall, one: FetchedPartition, bytes_max: int, room: _ResponseRoom
+    ) -> list[bytes]:
+        batches: list[bytes] = []
+        start = one.offset
+        while one.refused is None and one.offset < one.end_offset and room.allows(bytes_max):
+            before = one.offset
+            try:
+                deliveries = await self._api.read(one, call.context, min(bytes_max, room.bytes))
+            except RequestRefused as refused:
+                one.refused = refused
+                break
+            for delivery in deliveries:
+                encoded = await self._encoded.of(delivery)
+                size = sum(map(len, encoded))
+                await room.count_work(size)
+                if size > min(bytes_max, room.bytes) and not room.is_empty:
+                    return batches
+                batches += encoded
+                bytes_max, room.bytes, room.is_empty = bytes_max - size, room.bytes - size, False
+            if one.offset == before:
+                break
+            if not deliveries:
+                await room.count_work(_STEP_BYTES)
+        if not batches and one.refused is None and one.offset > start:
+            return [empty_batch(start, one.offset)]
+        return batches
+
+
+def _partition(name: str, wanted: Any) -> FetchedPartition:
+    one = FetchedPartition(name, wanted.partition, wanted.fetch_offset)
+    try:
+        one.name = topic_name(name)
+    except RequestRefused as refused:
+        one.refused = RequestRefused("TOPIC_NOT_FOUND", refused.error.message)
+    return one
+
+
+def _answer(call: KafkaCall, one: FetchedPartition, batches: list[bytes]) -> FetchAnswer:
+    """Records that were read before a refusal are sent. The next fetch meets the refusal again."""
+    if one.refused is None or batches:
+        return FetchAnswer(one.partition, KafkaCode.NONE, one.first_offset, one.end_offset, batches)
+    code = code_of(one.refused)
+    if code is KafkaCode.REQUEST_TIMED_OUT:  # Java's consumer fails on this code in a fetch.
+        code = KafkaCode.NOT_LEADER_OR_FOLLOWER
+    return FetchAnswer(one.partition, call.fail(code), -1, -1, [])

@@ -1,0 +1,75 @@
+"""Encodes Fetch responses of versions 4 to 12 as lists of parts, without copying the batches."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from node.protocols.kafka.errors import KafkaCode
+
+_FIRST_LOG_START_VERSION, _FIRST_SESSION_VERSION = 5, 7
+_FIRST_PREFERRED_REPLICA_VERSION, _FIRST_FLEXIBLE_VERSION = 11, 12
+_PARTITION = struct.Struct(">ihqq")
+_NO_REPLICA = struct.pack(">i", -1)
+# A transport writes one large part faster than many small ones.
+_JOINED_BYTES_MAX = 16 << 10
+
+
+class FetchAnswer(NamedTuple):
+    """Holds the result for one partition. Without transactions, its end is also stable."""
+
+    partition: int
+    code: KafkaCode
+    first_offset: int
+    end_offset: int
+    batches: list[bytes]
+
+
+def encode_fetch_response(
+    version: int,
+    throttle_ms: int,
+    code: KafkaCode,
+    topics: Sequence[tuple[str, Sequence[FetchAnswer]]],
+) -> list[bytes]:
+    is_flexible = version >= _FIRST_FLEXIBLE_VERSION
+    length, no_tags = (_compact_length, b"\0") if is_flexible else (_length, b"")
+    after_offsets = length(0)  # There are no aborted transactions.
+    if version >= _FIRST_PREFERRED_REPLICA_VERSION:
+        after_offsets += _NO_REPLICA
+    parts: list[bytes] = []
+    text = bytearray(throttle_ms.to_bytes(4))
+    if version >= _FIRST_SESSION_VERSION:
+        text += struct.pack(">hi", code, 0)
+    text += length(len(topics))
+    for name, answers in topics:
+        encoded = name.encode()
+        text += length(len(encoded)) if is_flexible else len(encoded).to_bytes(2)
+        text += encoded + length(len(answers))
+        for partition, error, first_offset, end_offset, batches in answers:
+            text += _PARTITION.pack(partition, error, end_offset, end_offset)
+            if version >= _FIRST_LOG_START_VERSION:
+                text += first_offset.to_bytes(8, signed=True)
+            text += after_offsets + length(sum(map(len, batches)))
+            for batch in batches:
+                if len(batch) <= _JOINED_BYTES_MAX:
+                    text += batch
+                else:
+                    parts += (bytes(text), batch) if text else (batch,)
+                    text.clear()
+            text += no_tags
+        text += no_tags
+    return [*parts, bytes(text + no_tags)]
+
+
+def _length(count: int) -> bytes:
+    return count.to_bytes(4)
+
+
+def _compact_length(count: int) -> bytes:
+    encoded, number = bytearray(), count + 1
+    while number > 0x7F:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)

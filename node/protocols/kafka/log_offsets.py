@@ -1,0 +1,128 @@
+"""Serves ListOffsets and DeleteRecords."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from kafka.protocol.admin import DeleteRecordsRequest, DeleteRecordsResponse
+from kafka.protocol.consumer import ListOffsetsRequest, ListOffsetsResponse
+
+from node.api.broker import BrokerApi
+from node.api.records import NUMBER_MAX
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode
+from node.protocols.kafka.names import topic_name
+from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+from node.rpc.errors import RequestRefused
+from node.rpc.fan_out import ask_all
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import messaging_pb2 as pb
+
+LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3
+_FIRST_MAX_TIMESTAMP_VERSION = 7
+_LIST_TIMEOUT_MS = 5_000
+_DELETE_TIMEOUT_MS_MIN, _DELETE_TIMEOUT_MS_MAX = 1_000, 60_000
+_ListedTopic = ListOffsetsResponse.ListOffsetsTopicResponse
+_DeletedTopic = DeleteRecordsResponse.DeleteRecordsTopicResult
+
+
+class KafkaLogOffsets(KafkaModule):
+    """Asks each partition's leader, so that a result includes every acknowledged record."""
+
+    def __init__(self, api: BrokerApi) -> None:
+        self._api = api
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        yield KafkaRoute(ListOffsetsRequest, 1, 7, self._list_offsets, cancels_on_close=True)
+        yield KafkaRoute(DeleteRecordsRequest, 0, 2, self._delete_records)
+
+    async def _list_offsets(self, call: KafkaCall, request: Any) -> Any:
+        call.limit_time(_LIST_TIMEOUT_MS)
+        topics = await _by_topic(request, partial(self._list_partition, call))
+        return ListOffsetsResponse(topics=[_ListedTopic(name=n, partitions=p) for n, p in topics])
+
+    async def _list_partition(self, call: KafkaCall, name: str, wanted: Any) -> Any:
+        partition, code, offset, time_ms = wanted.partition_index, KafkaCode.NONE, -1, -1
+        try:
+            offset, time_ms = await self._find(call, name, partition, wanted.timestamp)
+        except RequestRefused as refused:
+            code = call.fail(refused)
+        return _ListedTopic.ListOffsetsPartitionResponse(
+            partition_index=partition,
+            error_code=code,
+            timestamp=time_ms,
+            offset=offset,
+            leader_epoch=-1,
+        )
+
+    async def _find(
+        self, call: KafkaCall, name: str, partition: int, time_ms: int
+    ) -> tuple[int, int]:
+        """Returns an offset and its timestamp, or -1 for each that does not exist."""
+        topic = _checked_name(name, partition)
+        if time_ms == MAX_TIMESTAMP and call.version >= _FIRST_MAX_TIMESTAMP_VERSION:
+            asked = admin.GetRecordRequest(topic=topic, partition=partition)
+            newest = await self._api.log_reading.newest_created(asked, call.context)
+            time_ms = newest.time_ms
+        if time_ms < EARLIEST:
+            text = f"version {call.version} of ListOffsets has no timestamp {time_ms}"
+            raise RequestRefused("FEATURE_NOT_ENABLED", text)
+        query = admin.OffsetQuery(partition=partition)
+        if time_ms == EARLIEST:
+            query.start.earliest.SetInParent()
+        elif time_ms != LATEST:
+            query.start.time_ms = min(time_ms, NUMBER_MAX)
+        by = pb.TIME_BY_CREATED if time_ms >= 0 else pb.TIME_BY_APPENDED
+        request = admin.ListOffsetsRequest(topic=topic, queries=[query], by=by)
+        (result,) = (await self._api.admin.list_offsets(request, call.context)).results
+        if result.HasField("error"):
+            raise RequestRefused.from_error(result.error)
+        if time_ms < 0:
+            return result.offset, -1
+        return (result.offset, result.time_ms) if result.HasField("time_ms") else (-1, -1)
+
+    async def _delete_records(self, call: KafkaCall, request: Any) -> Any:
+        timeout_ms = max(request.timeout_ms, _DELETE_TIMEOUT_MS_MIN)
+        call.limit_time(min(timeout_ms, _DELETE_TIMEOUT_MS_MAX))
+        topics = await _by_topic(request, partial(self._delete_in_partition, call))
+        results = [_DeletedTopic(name=name, partitions=partitions) for name, partitions in topics]
+        return DeleteRecordsResponse(topics=results)
+
+    async def _delete_in_partition(self, call: KafkaCall, name: str, wanted: Any) -> Any:
+        partition, offset, code, first_offset = wanted.partition_index, wanted.offset, 0, -1
+        try:
+            topic = _checked_name(name, partition)
+            if offset == LATEST:
+                offset, _ = await self._find(call, name, partition, LATEST)
+            elif not 0 <= offset <= NUMBER_MAX:
+                raise RequestRefused("OFFSET_OUT_OF_RANGE", f"there is no offset {offset}")
+            before = admin.PartitionOffset(partition=partition, offset=offset)
+            request = admin.DeleteRecordsRequest(topic=topic, before=[before])
+            response = await self._api.admin.delete_records(request, call.context)
+            first_offset = response.earliest[0].offset
+        except RequestRefused as refused:
+            code = call.fail(refused)
+        return _DeletedTopic.DeleteRecordsPartitionResult(
+            partition_index=partition, low_watermark=first_offset, error_code=code
+        )
+
+
+async def _by_topic(
+    request: Any, answer: Callable[[str, Any], Awaitable[Any]]
+) -> list[tuple[str, list[Any]]]:
+    """Answers all partitions of a request concurrently. `answer` must not raise RequestRefused."""
+    asked = [(topic.name, one) for topic in request.topics for one in topic.partitions]
+    answers = iter(await ask_all(asked, lambda pair: answer(*pair)))
+    return [(topic.name, list(islice(answers, len(topic.partitions)))) for topic in request.topics]
+
+
+def _checked_name(name: str, partition: int) -> str:
+    if partition < 0:
+        raise RequestRefused("PARTITION_NOT_FOUND", f"there is no partition {partition}")
+    try:
+        return topic_name(name)
+    except RequestRefused as refused:
+        raise RequestRefused("TOPIC_NOT_FOUND", refused.error.message) from refused

@@ -1,0 +1,220 @@
+"""Serves Produce and InitProducerId."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from kafka.protocol.producer import (
+    InitProducerIdRequest,
+    InitProducerIdResponse,
+    ProduceRequest,
+    ProduceResponse,
+)
+
+from node.api.log_writing import AppendTarget, LogWritingApi, SelfFencedSequence
+from node.auth.quotas import Traffic
+from node.protocols.kafka.batch_decoder import RUN_BYTES, KafkaBatchDecoder
+from node.protocols.kafka.batch_format import CODEC_MASK, parse_header
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.decompression import KafkaCodec
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
+from node.protocols.kafka.names import topic_name
+from node.protocols.kafka.produce_order import PartitionKey, ProduceOrder, is_gap
+from node.protocols.kafka.routes import CloseConnection, KafkaModule, KafkaRoute
+from node.rpc.call import HOLD_S
+from node.rpc.errors import RequestRefused
+from node.v1 import wire_pb2 as wire
+
+# Each batch that is being decoded can hold a few times the topic's batch_bytes_max.
+DECODING_MAX = 2
+_TIMEOUT_MS_MIN, _TIMEOUT_MS_MAX = 1_000, int(HOLD_S * 1000)
+_FIRST_SERVED_VERSION, _FIRST_ZSTD_VERSION = 3, 7
+# Other work gets a turn after this many partitions of a request, however small their batches are.
+_STEP_PARTITIONS = 64
+_TopicResponse = ProduceResponse.TopicProduceResponse
+_PartitionResponse = _TopicResponse.PartitionProduceResponse
+
+
+@dataclass(slots=True)
+class _PendingBatch:
+    key: PartitionKey
+    sequence: SelfFencedSequence | None = None
+    target: AppendTarget | None = None
+    batch: bytes = b""
+    answered: asyncio.Future[wire.ProduceResponse] | None = None
+    base_offset: int = -1
+    code: KafkaCode = KafkaCode.NONE
+    message: str | None = None
+
+    def fail(self, why: KafkaRefused | RequestRefused) -> None:
+        if isinstance(why, KafkaRefused):
+            self.code, self.message = why.code, str(why)
+        else:
+            self.code, self.message = _partition_code(why), why.error.message
+
+
+class KafkaProduce(KafkaModule):
+    """Stores every batch durably before it responds, whatever `acks` is."""
+
+    def __init__(self, api: LogWritingApi) -> None:
+        self._api = api
+        # Requests can still start after their connection has closed, so the keys are weak.
+        self._orders: WeakKeyDictionary[asyncio.Future[None], ProduceOrder] = WeakKeyDictionary()
+        self._decoding = asyncio.Semaphore(DECODING_MAX)
+        self._unyielded_bytes = 0
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        # Old librdkafka compresses only if version 0 is advertised.
+        yield KafkaRoute(
+            ProduceRequest, 0, 9, self._produce, overlaps=True, traffic=Traffic.PRODUCE
+        )
+        yield KafkaRoute(InitProducerIdRequest, 0, 4, self._init_producer_id)
+
+    async def _init_producer_id(self, call: KafkaCall, request: Any) -> Any:
+        if request.transactional_id is not None:
+            code = KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        else:
+            try:
+                token = await self._api.open_producer(call.context)
+                return InitProducerIdResponse(error_code=0, producer_id=token, producer_epoch=0)
+            except RequestRefused as refused:
+                code = _producer_code(refused)
+        return InitProducerIdResponse(error_code=call.fail(code), producer_id=-1, producer_epoch=-1)
+
+    async def _produce(self, call: KafkaCall, request: Any) -> Any:
+        if call.version < _FIRST_SERVED_VERSION:
+            raise CloseConnection(f"version {call.version} has an unsupported message format")
+        order, received_at = self._order(call), asyncio.get_running_loop().time()
+        call.limit_time(min(max(request.timeout_ms, _TIMEOUT_MS_MIN), _TIMEOUT_MS_MAX))
+        previous, finished = order.next_turn()
+        try:
+            async with order.queueing:
+                topics = [await self._queue_topic(call, request, one) for one in request.topic_data]
+            if previous is not None and not previous.done():
+                await asyncio.shield(previous)
+            for batches in topics:
+                for pending in batches:
+                    await self._finish(call, order, pending, received_at)
+        finally:
+            finished.set_result(None)
+        if request.acks == 0:
+            if call.first_error:  # Closing is the only way to make this client notice.
+                raise CloseConnection(f"a batch with acks=0 failed with {call.first_error.name}")
+            return None
+        responses = [
+            _TopicResponse(name=topic.name, partition_responses=list(map(_response, batches)))
+            for topic, batches in zip(request.topic_data, topics, strict=True)
+        ]
+        return ProduceResponse(responses=responses)
+
+    def _order(self, call: KafkaCall) -> ProduceOrder:
+        order = self._orders.get(call.closed)
+        if order is None:
+            order = self._orders[call.closed] = ProduceOrder()
+        return order
+
+    async def _queue_topic(self, call: KafkaCall, request: Any, topic: Any) -> list[_PendingBatch]:
+        batches = []
+        for data in topic.partition_data:
+            batches.append(pending := _PendingBatch((topic.name, data.index)))
+            try:
+                _check_request(request)
+                await self._queue(call, pending, bytes(data.records or b""))
+            except (KafkaRefused, RequestRefused) as refused:
+                pending.fail(refused)
+            await self._yield_after(RUN_BYTES // _STEP_PARTITIONS)
+        return batches
+
+    async def _queue(self, call: KafkaCall, pending: _PendingBatch, data: bytes) -> None:
+        header = parse_header(data)
+        if header.producer_id >= 0:
+            pending.sequence = SelfFencedSequence(
+                header.producer_id, header.producer_epoch, header.base_sequence
+            )
+        name, partition = pending.key
+        pending.target = target = await self._api.target(topic_name(name), partition, call.context)
+        if header.attributes & CODEC_MASK == KafkaCodec.ZSTD and call.version < _FIRST_ZSTD_VERSION:
+            text = f"zstd needs version {_FIRST_ZSTD_VERSION} of Produce"
+            raise KafkaRefused(KafkaCode.UNSUPPORTED_COMPRESSION_TYPE, text)
+        # Kafka's max.message.bytes, which is this setting, limits a batch as it was sent.
+        if len(data) > (bytes_max := target.limits.record_bytes_max):
+            text = f"the batch has {len(data)} bytes, but max.message.bytes is {bytes_max}"
+            raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
+        async with self._decoding:
+            decoder = KafkaBatchDecoder(data, header)
+            for size in decoder.steps(target.limits.batch_bytes_max):
+                await self._yield_after(size)
+            batch = decoder.batch()
+            del decoder
+        pending.answered = await self._api.append(target, batch, pending.sequence, call.context)
+        if pending.sequence is not None:
+            pending.batch = batch
+
+    async def _yield_after(self, size: int) -> None:
+        self._unyielded_bytes += size
+        if self._unyielded_bytes >= RUN_BYTES // 2:
+            self._unyielded_bytes = 0
+            await asyncio.sleep(0)
+
+    async def _finish(
+        self, call: KafkaCall, order: ProduceOrder, pending: _PendingBatch, received_at: float
+    ) -> None:
+        key, sequence = pending.key, pending.sequence
+        if pending.answered is not None:
+            try:
+                response = await pending.answered
+                if sequence is not None and is_gap(response):
+                    resend = partial(self._resend, call, pending)
+                    response = await order.close_gap(key, sequence, response, resend, received_at)
+                if response.HasField("error"):
+                    raise RequestRefused.from_error(response.error)
+                pending.base_offset = response.base_offset
+            except RequestRefused as refused:
+                pending.fail(refused)
+        if pending.code:
+            call.fail(pending.code)
+        if sequence is not None:
+            order.record(key, sequence, pending.code)
+
+    async def _resend(
+        self, call: KafkaCall, pending: _PendingBatch, sequence: SelfFencedSequence
+    ) -> wire.ProduceResponse:
+        assert pending.target is not None
+        call.limit_time(_TIMEOUT_MS_MAX)
+        return await (await self._api.append(pending.target, pending.batch, sequence, call.context))
+
+
+def _check_request(request: Any) -> None:
+    if request.acks not in (-1, 0, 1):
+        raise KafkaRefused(KafkaCode.INVALID_REQUIRED_ACKS, "acks must be 0, 1 or all")
+    if request.transactional_id is not None:
+        code = KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        raise KafkaRefused(code, "transactions are not supported")
+
+
+def _response(pending: _PendingBatch) -> Any:
+    return _PartitionResponse(
+        index=pending.key[1],
+        error_code=pending.code,
+        base_offset=pending.base_offset,
+        log_append_time_ms=-1,
+        log_start_offset=pending.target.first_offset if pending.target and not pending.code else -1,
+        record_errors=[],
+        error_message=pending.message,
+    )
+
+
+def _partition_code(refused: RequestRefused) -> KafkaCode:
+    is_unknown = refused.reason == "BAD_NAME"
+    return KafkaCode.UNKNOWN_TOPIC_OR_PARTITION if is_unknown else code_of(refused)
+
+
+def _producer_code(refused: RequestRefused) -> KafkaCode:
+    if refused.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
+        return KafkaCode.CLUSTER_AUTHORIZATION_FAILED
+    return KafkaCode.COORDINATOR_LOAD_IN_PROGRESS if refused.error.retriable else code_of(refused)

@@ -1,0 +1,81 @@
+"""Converts headers and unusual timestamps between Kafka records and quorumq records."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from contextlib import suppress
+
+from google.protobuf.message import DecodeError
+
+from node.api.records import (
+    HEADER_NAME_BYTES_MAX,
+    HEADERS_MAX,
+    NUMBER_MAX,
+    RESERVED_HEADER_PREFIX,
+    WireProtocol,
+    payload_of,
+    protocol_data,
+)
+from node.v1.kafka_record_pb2 import KafkaRecordDetails
+from quorumq.v1 import records_pb2 as pb
+
+KafkaHeader = tuple[str, bytes | None]
+
+KAFKA_HEADERS_MAX = 10_000
+_NUMBERS = {
+    pb.HEADER_TYPE_INT64: struct.Struct(">q"),
+    pb.HEADER_TYPE_TIMESTAMP_MS: struct.Struct(">q"),
+    pb.HEADER_TYPE_DOUBLE: struct.Struct(">d"),
+}
+_BOOLEANS = {b"\x00": b"false", b"\x01": b"true"}
+
+
+def is_ordinary_name(name: str) -> bool:
+    """Returns whether the broker accepts a header of this name from a producer."""
+    is_reserved = name.startswith(RESERVED_HEADER_PREFIX)
+    return 0 < len(name.encode()) <= HEADER_NAME_BYTES_MAX and not is_reserved
+
+
+def detailed_record(timestamp_ms: int, headers: Sequence[KafkaHeader]) -> pb.Record:
+    """Returns a record without key and value. What the broker would refuse is protocol data."""
+    record, details = pb.Record(), KafkaRecordDetails()
+    if timestamp_ms < 0:
+        details.timestamp_ms = timestamp_ms
+    else:
+        record.timestamp_ms = timestamp_ms
+    for position, (name, value) in enumerate(headers):
+        if is_ordinary_name(name) and len(record.headers) < HEADERS_MAX:
+            record.headers.add(name=name, value=value)
+        else:
+            details.headers.add(position=position, name=name, value=value)
+    if payload := details.SerializeToString():
+        record.protocol_data = protocol_data(WireProtocol.KAFKA, payload)
+    return record
+
+
+def kafka_header(header: pb.Header) -> KafkaHeader:
+    """Kafka's headers have no types, so numbers and booleans become text."""
+    if not header.HasField("value"):
+        return header.name, None
+    value = header.value
+    if header.type == pb.HEADER_TYPE_BOOL:
+        value = _BOOLEANS.get(value, value)
+    elif (layout := _NUMBERS.get(header.type)) is not None and len(value) == layout.size:
+        value = repr(layout.unpack(value)[0]).encode()
+    return header.name, value
+
+
+def restore_details(record: pb.Record, timestamp_ms: int, headers: list[KafkaHeader]) -> int:
+    """Inserts the record's hidden headers, and returns its Kafka timestamp.
+
+    Any producer can write protocol data, so details that this adapter never writes are ignored.
+    """
+    with suppress(DecodeError):
+        details = KafkaRecordDetails.FromString(payload_of(record, WireProtocol.KAFKA) or b"")
+        for hidden in details.headers[:KAFKA_HEADERS_MAX]:
+            value = hidden.value if hidden.HasField("value") else None
+            headers.insert(hidden.position, (hidden.name, value))
+        if -NUMBER_MAX <= details.timestamp_ms < 0:
+            return details.timestamp_ms
+    return timestamp_ms
