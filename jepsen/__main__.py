@@ -24,8 +24,8 @@ from jepsen.run import RunOptions, new_folder, run
 from jepsen.suite import INVALID, SUITES, UNKNOWN, VALID, run_suite
 from jepsen.variants.catching import VARIANTS, catch
 from jepsen.verdict import check
-from jepsen.workloads import WORKLOADS
-from jepsen.workloads.workload import LIBRARY, STUBS, WorkloadOptions
+from jepsen.workloads import KAFKA_WORKLOADS, WORKLOADS, workload_class
+from jepsen.workloads.workload import KAFKA, LIBRARY, STUBS, WorkloadOptions
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
@@ -34,14 +34,21 @@ def cli() -> None:
 
 
 @cli.command("run")
-@click.option("--workload", type=click.Choice(list(WORKLOADS)), default="log", show_default=True)
+@click.option(
+    "--workload",
+    default="log",
+    show_default=True,
+    help=f"Workloads that run at once, as NAME,… Names: {', '.join(WORKLOADS)}",
+)
 @click.option(
     "--nemesis", default="", help=f"Faults, as NAME[:TARGET],… Names: {', '.join(nemeses.names())}"
 )
 @click.option("--nodes", type=click.IntRange(1, 9), default=5, show_default=True)
 @click.option("--seconds", type=click.FloatRange(min=1), default=60.0, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True)
-@click.option("--client", type=click.Choice([LIBRARY, STUBS]), default=LIBRARY, show_default=True)
+@click.option(
+    "--client", type=click.Choice([LIBRARY, STUBS, KAFKA]), default=LIBRARY, show_default=True
+)
 @click.option(
     "--rate",
     type=click.FloatRange(min=1),
@@ -74,9 +81,9 @@ def run_command(
     variant: str,
     folder: Path | None,
 ) -> int:
-    """Run one workload with faults on a new cluster."""
+    """Run workloads with faults on a new cluster."""
     options = RunOptions(
-        workload=workload,
+        workloads=_workloads(workload, client, secure=secure),
         nemeses=[name for name in nemesis.split(",") if name],
         seconds=seconds,
         seed=seed,
@@ -100,6 +107,17 @@ def run_command(
         print(f"invalid: {error}")
         return INVALID
     return judge(folder)
+
+
+def _workloads(option: str, client: str, *, secure: bool) -> list[str]:
+    names = option.split(",")
+    if not set(names) <= WORKLOADS.keys() or len(set(names)) < len(names):
+        raise click.UsageError(f"--workload takes each of {', '.join(WORKLOADS)} at most once")
+    if client == KAFKA and not all(workload_class(name, client).client for name in names):
+        raise click.UsageError(f"{KAFKA} runs only {', '.join(KAFKA_WORKLOADS)}")
+    if client == KAFKA and secure:
+        raise click.UsageError(f"--secure does not support {KAFKA}")
+    return names
 
 
 @cli.command("suite")

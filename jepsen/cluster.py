@@ -23,6 +23,7 @@ READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 30.0
 _LOOK_S = 0.05
 _LAST_LINES = 15
+_KAFKA_PORT = 9092
 _PORTS = {"listen": 9400, "peer_listen": 9500, "metrics_listen": 9600}
 
 
@@ -160,6 +161,15 @@ class TestedCluster:
     def servers(self) -> str:
         return ",".join(node.endpoint for node in self.nodes.values())
 
+    @property
+    def kafka_bootstrap(self) -> str:
+        return ",".join(str(node.settings["kafka_listen"]) for node in self.nodes.values())
+
+    def serve_kafka(self) -> None:
+        """Gives each node a Kafka listener from its next start on."""
+        for node_id, node in self.nodes.items():
+            node.settings["kafka_listen"] = f"{address_of(node_id)}:{_KAFKA_PORT}"
+
     async def connect(self) -> quorumq.Client:
         """Connects as the workload's user."""
         return await self.access.connect(self.servers)
@@ -197,8 +207,8 @@ class TestedCluster:
     async def _is_ready(self, node_id: int) -> bool:
         node = self.nodes[node_id]
         if not node.is_running:
-            if node.exit_code in node.expected_exits:
-                return False  # `watch` starts it again
+            if node.exit_code in node.expected_exits or not node.is_wanted:
+                return False  # `watch`, or the fault that ended it, starts it again
             raise NodeFailed(f"node {node_id} ended with {node.exit_code}\n{node.last_words()}")
         status, _ = await http_get(node.metrics_endpoint, "/readyz", self.access)
         return status == 200

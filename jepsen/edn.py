@@ -4,6 +4,8 @@ jepsen.tests.kafka/checker           kafka.edn: logs. The last look at a replica
                                      process from the beginning
 jepsen.checker/total-queue           total-queue.edn: queues. Each delivered record is a dequeue
 jepsen.checker/linearizable          register-N.edn: one for each register
+
+In a run of several workloads, each file name begins with the name of its workload.
 """
 
 from __future__ import annotations
@@ -28,6 +30,8 @@ def write_edn(run: Path) -> list[Path]:
     try:
         for event in read_history(run / "history.jsonl"):
             for name, operation in translate(event):
+                if "workload" in event:
+                    name = f"{event['workload']}-{name}"
                 if name not in writers:
                     if event["f"] == "read-replica":
                         continue  # without sends, Jepsen's kafka checker would test nothing

@@ -12,6 +12,7 @@ the other types. It is written down before its request leaves, and after its ans
     type       invoke; ok: done; fail: certainly not done; info: nobody knows
     f, value   what is done, see below
     error      why it was not done, in words; may be missing
+    workload   which workload the process belongs to; present only if the run has several
 
 A process that ends in `info` does nothing more, because its operation may still take effect at any
 time. Who goes on in its place is a new process, with connections, identity and session of its own.
@@ -57,6 +58,22 @@ node serves it from its own replica. For a queue it ends at an offset fixed befo
 
 Records that were given up go to the topic `dead-letters`; `read-replica` shows that one, too. A
 consumer that loses its session ends in `info`.
+
+**groups through a Kafka client**: `settle` commits offsets, and one more process runs
+
+    committed     null → {partition: offset, or -1 if the group has committed none}
+
+**compaction**: as queue. An `enqueue` has a {key}. That of a tombstone also has {tombstone_ms}, the
+time for which it must be kept, and its value travels in a header.
+
+    locate        null → [[partition, offset, value], …] of the process's last delivery
+    scan          {partition} → the same and {records: [[offset, value], …]}, from the beginning
+
+**growth, growth-groups**: as keys and groups. An `enqueue` has a {key} and the number of its
+{producer}, which sends in the order of the invocations.
+
+    grow          {from, to}: the topic is to have `to` partitions; `from` were requested before
+    follow        null → as for poll, with one element for each run of records from one partition
 
 **sqs**: a value may be sent again to a FIFO queue, which must deduplicate it. The `ok` of a batch
 lists the values whose entries succeeded; the others are indeterminate.
@@ -108,6 +125,7 @@ class HistoryEvent(TypedDict, total=False):
     f: str
     value: Any
     error: str
+    workload: str
 
 
 def read_history(path: Path) -> Iterator[HistoryEvent]:

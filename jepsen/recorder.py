@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import time
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 from typing import Any
-
-from jepsen.history import NEMESIS
 
 Process = int | str
 
@@ -20,27 +20,32 @@ class Recorder:
     its operation may still take effect at any time."""
 
     def __init__(self, path: Path, *, now_ns: Callable[[], int] = time.monotonic_ns) -> None:
-        self.acked = 0
         self._file = path.open("w", encoding="utf-8")
         self._now_ns = now_ns
         self._began_ns = now_ns()
-        self._index = 0
-        self._processes = 0
+        self._indexes = count()
+        self._processes = count()
+        self._workload = ""
+
+    def for_workload(self, name: str) -> Recorder:
+        """Returns a recorder that writes to the same history and marks its events with `name`."""
+        recorder = copy.copy(self)
+        recorder._workload = name
+        return recorder
 
     def now_ns(self) -> int:
         """Since the run began, as in the history."""
         return self._now_ns() - self._began_ns
 
     def new_process(self) -> int:
-        self._processes += 1
-        return self._processes - 1
+        return next(self._processes)
 
     def write(
         self, process: Process, kind: str, function: str, value: Any, error: str = ""
     ) -> None:
         """`kind`: invoke, ok, fail or info."""
         line = {
-            "index": self._index,
+            "index": next(self._indexes),
             "time": self.now_ns(),
             "process": process,
             "type": kind,
@@ -49,8 +54,8 @@ class Recorder:
         }
         if error:
             line["error"] = error
-        self._index += 1
-        self.acked += kind == "ok" and process != NEMESIS
+        if self._workload:
+            line["workload"] = self._workload
         self._file.write(json.dumps(line, separators=(",", ":")) + "\n")
 
     def close(self) -> None:

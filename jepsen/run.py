@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 
@@ -24,8 +24,8 @@ from jepsen.leaders import LeaderLog
 from jepsen.nemeses.nemesis import Nemesis, Surroundings
 from jepsen.recorder import Recorder
 from jepsen.variants import Variant
-from jepsen.workloads import WORKLOADS
-from jepsen.workloads.workload import WorkloadOptions
+from jepsen.workloads import workload_class
+from jepsen.workloads.workload import WorkloadOptions, together
 
 RUNS = REPOSITORY / "results" / "jepsen"
 CALM_S = (0.5, 4.0)  # between two faults of a nemesis
@@ -34,9 +34,10 @@ DRAIN_S = 60.0
 
 @dataclass(frozen=True)
 class RunOptions:
-    """What is to be run. `settings` are those of `quorumq serve`."""
+    """What is to be run. `settings` are those of `quorumq serve`. The workloads run at the same
+    time, each on its own topics, and share the rate equally."""
 
-    workload: str
+    workloads: Sequence[str]
     nemeses: Sequence[str]
     seconds: float
     seed: int
@@ -90,12 +91,16 @@ class _Run:
             nemeses.create(wanted, surroundings, Random(f"{options.seed} {wanted}"))
             for wanted in options.nemeses
         ]
-        self._workload = WORKLOADS[options.workload](
-            self._cluster,
-            self._recorder,
-            Random(f"{options.seed} workload"),
-            options.workload_options,
-        )
+        whole, count = options.workload_options, len(options.workloads)
+        self._workloads = [
+            workload_class(name, whole.client)(
+                self._cluster,
+                self._recorder.for_workload(name) if count > 1 else self._recorder,
+                Random(f"{options.seed} {name if count > 1 else 'workload'}"),
+                replace(whole, rate=whole.rate / count),
+            )
+            for name in options.workloads
+        ]
 
     async def go(self) -> None:
         try:
@@ -123,13 +128,15 @@ class _Run:
     async def _load(self) -> None:
         """The workload, with faults first and without them at the end."""
         if self._options.secure:
-            await security.create_workload_user(self._cluster, self._workload.actions)
-        await self._workload.set_up()
+            actions = {action for workload in self._workloads for action in workload.actions}
+            await security.create_workload_user(self._cluster, sorted(actions))
+        await together(*(workload.set_up() for workload in self._workloads))
         async with asyncio.TaskGroup() as tasks:
-            running = tasks.create_task(self._workload.run())
+            running = tasks.create_task(together(*(workload.run() for workload in self._workloads)))
             await self._break_things()
             await self._cluster.wait_ready(self._cluster.nodes)
-            self._workload.stop()
+            for workload in self._workloads:
+                workload.stop()
             try:
                 async with asyncio.timeout(DRAIN_S):
                     await asyncio.shield(running)
@@ -137,7 +144,7 @@ class _Run:
                 raise NodeFailed(
                     f"operations have no answer {DRAIN_S} s after the last fault"
                 ) from None
-        await self._workload.finish()
+        await together(*(workload.finish() for workload in self._workloads))
 
     async def _break_things(self) -> None:
         """Each nemesis takes its own turns, so faults overlap. Returns when all are healed."""
@@ -181,7 +188,9 @@ class _Run:
 
 def new_folder(workload: str, nemeses: Sequence[str], seed: int) -> Path:
     """It begins with the time, and does not exist yet: others may begin in the same second."""
-    about = "-".join([workload, *(name.replace(":", "-") for name in nemeses), str(seed)])
+    about = "-".join(
+        [*workload.split(","), *(name.replace(":", "-") for name in nemeses), str(seed)]
+    )
     while True:
         folder = RUNS / f"{time.strftime('%Y%m%d-%H%M%S')}-{about}"
         with suppress(FileExistsError):
@@ -191,9 +200,11 @@ def new_folder(workload: str, nemeses: Sequence[str], seed: int) -> Path:
 
 
 def _about(options: RunOptions) -> dict[str, object]:
+    wanted = options.workload_options.client
+    clients = (workload_class(name, wanted).client or wanted for name in options.workloads)
     return {
-        "workload": options.workload,
-        "client": WORKLOADS[options.workload].client or options.workload_options.client,
+        "workload": ",".join(options.workloads),
+        "client": ",".join(clients),
         "secure": options.secure,
         "nemeses": options.nemeses,
         "nodes": options.nodes,

@@ -15,7 +15,7 @@ from jepsen.verdict import read_verdict
 
 VALID, INVALID, UNKNOWN = 0, 1, 2  # exit codes
 
-CI_SECONDS = 45
+CI_SECONDS = 25
 FULL_SECONDS = 120
 
 
@@ -34,19 +34,22 @@ class Mix:
 
 STUBS = ("--client", "stubs")
 SECURE = ("--secure",)
+KAFKA = ("--client", "confluent-kafka")
+# With random targets, three overlapping faults would rarely leave a majority.
+THREE_FAULTS = "kill:one,partition,power-loss:minority"
 FIVE_REPLICAS = ("--replication-factor", "5")
 SOON_DEAD = ("--set", "dead_after_ms=3000")  # an empty node takes the place of the one before then
 SUITES = {
     "ci": (
         CI_SECONDS,
         (
-            Mix("log", "kill"),
-            Mix("log", "partition", FIVE_REPLICAS),
+            Mix("log", "kill,partition", FIVE_REPLICAS, seconds=30),
             Mix("log", "pause,packet-loss", STUBS),
             Mix("log", "power-loss-all"),
             Mix("queue", "kill:leaders", SECURE),
             Mix("keys", "partition,pause"),
-            Mix("sqs", "kill:leader,partition", seconds=30),
+            Mix("sqs", "kill:leader,partition", seconds=20),
+            Mix("log,groups,compaction,growth", THREE_FAULTS, (*KAFKA, "--rate", "800"), 30),
         ),
     ),
     "full": (
@@ -73,6 +76,12 @@ SUITES = {
             Mix("delayed", "kill,partition"),
             Mix("groups", "kill,partition"),
             Mix("sqs", "kill:leader,partition", SECURE),
+            Mix("log,groups", "kill,partition", KAFKA),
+            Mix("log,groups", "power-loss-all", KAFKA),
+            Mix("compaction", THREE_FAULTS, KAFKA),
+            Mix("compaction", "kill,partition"),
+            Mix("growth,growth-groups", "kill,partition"),
+            Mix("compaction,growth,growth-groups", "power-loss-all"),
         ),
     ),
 }

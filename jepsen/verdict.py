@@ -45,8 +45,10 @@ def check(run: Path) -> RunVerdict:
     """Judge the folder of a run."""
     about = read_about(run)
     try:
-        history = read_history(run / "history.jsonl")
-        findings = judge(history, about["workload"], nemeses=about["nemeses"])
+        findings, workloads = Findings(), about["workload"].split(",")
+        for workload in workloads:
+            found = judge(read_history(run / "history.jsonl"), workload, nemeses=about["nemeses"])
+            findings.include(found, f"{workload}: " if len(workloads) > 1 else "")
     except (ValueError, KeyError, TypeError) as error:
         findings = Findings()
         findings.doubt(f"the history cannot be read: {error!r}")

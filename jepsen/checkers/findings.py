@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 EXAMPLES_MAX = 20  # of one kind; the others are counted
 
@@ -27,7 +27,11 @@ KINDS = {
     "redelivered-held": "A record was redelivered while a live consumer held its lease.",
     "key-order": "A record was delivered before an older one with its key was settled.",
     "partition-order": "A record was delivered before an older one of its partition.",
-    "rejected": "A valid SQS request received an error that SDKs do not retry.",
+    "rejected": "A valid SQS or Kafka request received an error that clients do not retry.",
+    "commit-lost": "A group's committed offset was lost or moved backwards.",
+    "removed-unsettled": "Compaction removed a record that a queue had not settled.",
+    "tombstone-early": "Compaction removed a tombstone before its retention had passed.",
+    "resurrected": "A deleted key has a value again, because only its tombstone was removed.",
     "early": "A record was delivered before it was due.",
     "dead-lettered-twice": "A record was dead-lettered more than once.",
     "dead-lettered-settled": "A settled record was dead-lettered.",
@@ -64,6 +68,13 @@ class Findings:
 
     def doubt(self, text: str) -> None:
         self.doubts.append(text)
+
+    def include(self, other: Findings, label: str = "") -> None:
+        """Adds other findings, with `label` before each text."""
+        self.examples += [replace(found, text=label + found.text) for found in other.examples]
+        self.doubts += [label + doubt for doubt in other.doubts]
+        self.counts += other.counts
+        self.operations += other.operations
 
     @property
     def verdict(self) -> str:

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
+from jepsen.checkers.compaction import CompactionChecker
 from jepsen.checkers.coverage import CoverageChecker
 from jepsen.checkers.faults import FaultLog
 from jepsen.checkers.findings import Findings
+from jepsen.checkers.growth import GrowthChecker
+from jepsen.checkers.kafka import KafkaChecker
 from jepsen.checkers.logs import LogChecker
 from jepsen.checkers.names import NameChecker
 from jepsen.checkers.queues import QueueChecker
@@ -19,6 +22,8 @@ from jepsen.history import NEMESIS, HistoryEvent
 GROUPS = "groups"  # the workload whose consumers get each partition in order
 DEAD_LETTER = "dead-letter"
 SQS = "sqs"
+COMPACTION = "compaction"
+GROWTH, GROWTH_GROUPS = "growth", "growth-groups"
 
 
 class Checker(Protocol):
@@ -34,7 +39,8 @@ def judge(
 ) -> Findings:
     """Returns everything that is wrong with a history. Raises ValueError if it is malformed.
 
-    `nemeses` are the faults that the run requested. With None, no fault is required.
+    `nemeses` are the faults that the run requested. With None, no fault is required. Events of the
+    run's other workloads are ignored.
     """
     records, findings, faults = Records(), Findings(), FaultLog()
     checkers = _checkers(workload, records, faults)
@@ -46,6 +52,8 @@ def judge(
     for event in history:
         if event["process"] == NEMESIS:
             faults.observe(event)
+            continue
+        if event.get("workload", workload) != workload:
             continue
         f = event["f"]
         operations[f, event["type"]] += 1
@@ -61,12 +69,23 @@ def judge(
 def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker]:
     if workload == SQS:  # Its clients see neither partitions nor offsets.
         return [SqsChecker(faults)]
-    return [
+    is_compacted = workload == COMPACTION
+    checkers: list[Checker] = [
         CoverageChecker(records),
-        LogChecker(records),
+        LogChecker(records, is_compacted=is_compacted),
         NameChecker(records),
         QueueChecker(
-            records, faults, in_order=workload == GROUPS, has_dead_letters=workload == DEAD_LETTER
+            records,
+            faults,
+            in_order=workload in (GROUPS, GROWTH_GROUPS),
+            by_key=workload not in (COMPACTION, GROWTH_GROUPS),
+            has_dead_letters=workload == DEAD_LETTER,
         ),
         RegisterChecker(),
+        KafkaChecker(records),
     ]
+    if is_compacted:
+        checkers.append(CompactionChecker(records, faults))
+    if workload in (GROWTH, GROWTH_GROUPS):
+        checkers.append(GrowthChecker(records, is_queue=workload == GROWTH))
+    return checkers

@@ -42,9 +42,11 @@ class Jump:
 
 
 class LogChecker:
-    """Of topics that keep their records, also when they are settled."""
+    """Of topics that keep their records, also when they are settled. With `is_compacted`, another
+    checker decides which records may be absent."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: Records, *, is_compacted: bool = False) -> None:
+        self._is_compacted = is_compacted
         self._records = records
         self._replicas: dict[int, list[ReplicaRead]] = {}  # by partition
         self._unread: dict[int, str] = {}  # by process: replicas whose reading has not ended well
@@ -60,6 +62,7 @@ class LogChecker:
             "append": self._append,
             "assign": self._assign,
             "poll": self._poll,
+            "follow": self._poll,
             "read-replica": self._read_replica,
         }
 
@@ -186,6 +189,8 @@ class LogChecker:
             partition = records.partitions[row]
             if partition not in replicas:
                 unread[partition] = None
+                continue
+            if self._is_compacted:
                 continue
             kind = "lost" if outcome == STORED else "vanished"
             where = f"offset {records.offsets[row]} of partition {partition}"

@@ -17,11 +17,19 @@ from jepsen.history import HistoryEvent
 
 
 class QueueChecker:
-    """`in_order`: consumers get each partition in order, as those of a stream subscription do."""
+    """`in_order`: consumers get each partition in order, as those of a stream subscription do.
+    `by_key`: a record waits until the one before it with the same key is done."""
 
     def __init__(
-        self, records: Records, faults: FaultLog, *, in_order: bool, has_dead_letters: bool
+        self,
+        records: Records,
+        faults: FaultLog,
+        *,
+        in_order: bool,
+        by_key: bool,
+        has_dead_letters: bool,
     ) -> None:
+        self._by_key = by_key
         self._records = records
         self._in_order = in_order
         self._faults = faults
@@ -90,7 +98,7 @@ class QueueChecker:
         value, row = event["value"], len(self._records) - 1
         while len(self._holds) <= row:
             self._holds.add_row()
-        if (key := value.get("key")) is not None:
+        if self._by_key and (key := value.get("key")) is not None:
             self._keys[row] = key
         if (due := value.get("due")) is not None:
             self._due[row] = due

@@ -7,7 +7,7 @@ from typing import Protocol
 from uuid import uuid4
 
 import quorumq
-from jepsen.clients.stubs import Stubs, records_of
+from jepsen.clients.stubs import NUMBER_HEADER, Stubs, records_of
 from quorumq.errors import LeaseLost, OutcomeUnknown
 from quorumq.v1 import messaging_pb2
 
@@ -37,6 +37,13 @@ _ACCEPTED = (
     messaging_pb2.SETTLEMENT_OUTCOME_SETTLED,
     messaging_pb2.SETTLEMENT_OUTCOME_ALREADY_SETTLED,
 )
+
+
+def number_of(record: quorumq.Record | quorumq.ConsumedRecord) -> bytes:
+    """Returns the value, or the header that identifies a tombstone."""
+    number = record.value or record.header_map[NUMBER_HEADER]
+    assert isinstance(number, bytes)
+    return number
 
 
 class SessionClient(Protocol):
@@ -72,9 +79,12 @@ class LibrarySession:
 
     async def deliver(self, *, lease_ms: int = LEASE_MS) -> list[int]:
         records = await self._consumer.getmany(DELIVERED_MAX, timeout_ms=DELIVER_TIMEOUT_MS)
-        values = [int(record.value or b"") for record in records]
+        values = [int(number_of(record)) for record in records]
         self._held |= dict(zip(values, records, strict=True))
         return values
+
+    def held(self, value: int) -> quorumq.ConsumedRecord:
+        return self._held[value]
 
     async def settle(self, how: str, values: Sequence[int]) -> list[int]:
         # A record that came twice is an anomaly, which the history tells; it is settled once.

@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Protocol
 
 import quorumq
-from jepsen.clients.stubs import Stubs
+from jepsen.clients.stubs import NUMBER_HEADER, Stubs
 from quorumq.v1 import messaging_pb2, records_pb2
 
 TIMEOUT_S = 10.0
@@ -15,7 +15,9 @@ TIMEOUT_S = 10.0
 class Enqueuer(Protocol):
     """Of one process. Errors are QuorumqError."""
 
-    async def enqueue(self, value: int, *, key: int | None, delay_ms: int) -> tuple[int, int]:
+    async def enqueue(
+        self, value: int, *, key: int | None, delay_ms: int, is_tombstone: bool = False
+    ) -> tuple[int, int]:
         """Its partition and offset. Nobody may have it before `delay_ms` are over."""
 
 
@@ -25,9 +27,12 @@ class LibraryEnqueuer:
     def __init__(self, producer: quorumq.Producer) -> None:
         self._producer = producer
 
-    async def enqueue(self, value: int, *, key: int | None, delay_ms: int) -> tuple[int, int]:
+    async def enqueue(
+        self, value: int, *, key: int | None, delay_ms: int, is_tombstone: bool = False
+    ) -> tuple[int, int]:
         stored = await self._producer.send_and_wait(
-            b"%d" % value,
+            None if is_tombstone else b"%d" % value,
+            headers=[(NUMBER_HEADER, b"%d" % value)] if is_tombstone else (),
             key=None if key is None else b"%d" % key,
             options=quorumq.RecordOptions(delay_ms=delay_ms) if delay_ms else None,
         )
@@ -41,7 +46,10 @@ class StubsEnqueuer:
         self._stubs = stubs
         self._topic = topic
 
-    async def enqueue(self, value: int, *, key: int | None, delay_ms: int) -> tuple[int, int]:
+    async def enqueue(
+        self, value: int, *, key: int | None, delay_ms: int, is_tombstone: bool = False
+    ) -> tuple[int, int]:
+        assert not is_tombstone, "the compaction workload does not use stubs"
         record = records_pb2.Record(value=b"%d" % value)
         if key is not None:
             record.key = b"%d" % key

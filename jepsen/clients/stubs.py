@@ -13,6 +13,7 @@ from jepsen.access import ClientAccess
 from quorumq.errors import OutcomeUnknown, QuorumqError, Unavailable
 from quorumq.v1 import admin_pb2_grpc, messaging_pb2, messaging_pb2_grpc, records_pb2
 
+NUMBER_HEADER = "number"  # identifies a tombstone, which has no value
 _OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -69,13 +70,18 @@ def record_batch(values: Sequence[bytes]) -> records_pb2.RecordBatch:
 
 
 def records_of(delivery: messaging_pb2.Delivery) -> list[tuple[int, bytes]]:
-    """Offsets and values. The reader accepts no compression, so none is there."""
+    """Offsets and values. The reader accepts no compression, so none is there. A tombstone has
+    its only header in place of a value."""
     batch = delivery.batch
     deltas = batch.offset_deltas or itertools.count()
     return [
-        (delivery.base_offset + delta, record.value)
+        (delivery.base_offset + delta, _number_in(record))
         for delta, record in zip(deltas, batch.records.records, strict=False)
     ]
+
+
+def _number_in(record: records_pb2.Record) -> bytes:
+    return record.value if record.HasField("value") else record.headers[0].value
 
 
 def _error_of(error: grpc.aio.AioRpcError) -> QuorumqError:

@@ -1,5 +1,6 @@
 """What clients do while the cluster is broken."""
 
+from jepsen.workloads.compaction import CompactionWorkload
 from jepsen.workloads.compare_and_append import CompareAndAppendWorkload
 from jepsen.workloads.consuming import (
     DeadLetterWorkload,
@@ -8,11 +9,13 @@ from jepsen.workloads.consuming import (
     KeysWorkload,
     QueueWorkload,
 )
+from jepsen.workloads.growth import GrowthGroupsWorkload, GrowthWorkload
+from jepsen.workloads.kafka import KafkaCompactionWorkload, KafkaGroupsWorkload, KafkaLogWorkload
 from jepsen.workloads.log import LogWorkload
 from jepsen.workloads.producer_restart import ProducerRestartWorkload
 from jepsen.workloads.registers import RegistersWorkload
 from jepsen.workloads.sqs import SqsWorkload
-from jepsen.workloads.workload import Workload
+from jepsen.workloads.workload import KAFKA, Workload
 
 WORKLOADS: dict[str, type[Workload]] = {
     "log": LogWorkload,
@@ -25,4 +28,16 @@ WORKLOADS: dict[str, type[Workload]] = {
     "compare-and-append": CompareAndAppendWorkload,
     "registers": RegistersWorkload,
     "sqs": SqsWorkload,
+    "compaction": CompactionWorkload,
+    "growth": GrowthWorkload,
+    "growth-groups": GrowthGroupsWorkload,
 }
+KAFKA_WORKLOADS: dict[str, type[Workload]] = {
+    "log": KafkaLogWorkload,
+    "groups": KafkaGroupsWorkload,
+    "compaction": KafkaCompactionWorkload,
+}
+
+
+def workload_class(name: str, client: str) -> type[Workload]:
+    return (WORKLOADS | KAFKA_WORKLOADS if client == KAFKA else WORKLOADS)[name]

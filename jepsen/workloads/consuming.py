@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from itertools import count
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import quorumq
 from jepsen.clients.consumers import (
@@ -24,8 +24,6 @@ from quorumq.v1.admin_pb2 import SubscriptionConfig
 SUBSCRIPTION = "workers"
 DEAD_LETTERS = "dead-letters"
 PROGRAMS, ENQUEUERS = 4, 25  # each program has so many processes, which share a producer
-SESSIONS = 6
-DELIVERIES_MAX = 60  # of one session
 LATE = 0.02  # of the deliveries by stubs: they take longer to process than their leases last
 CRASHES = 0.8  # in the time of the longest session; the process ends without a word
 DRAIN_S = 300.0  # records of crashed consumers may be redelivered one at a time
@@ -36,7 +34,8 @@ RETRIES = SubscriptionConfig(retry_delay_ms=100, retry_delay_ms_max=1_000)
 class QueueWorkload(Workload):
     """The others differ from it in a few things: `settings` are those of the subscription; `shares`
     tells how often consumers say what of a record; `keys` how many there are, and `delay_ms_max`
-    how long a record may have to wait."""
+    how long a record may have to wait. There are `sessions` consumers at a time, and each ends
+    after at most `deliveries_max` deliveries."""
 
     topic: ClassVar[str] = "queue"
     kind: ClassVar[Literal["queue", "stream"]] = "queue"
@@ -44,24 +43,20 @@ class QueueWorkload(Workload):
     shares: ClassVar[Mapping[str, float]] = {"settle": 0.93, "retry": 0.04, "release": 0.03}
     keys: ClassVar[int] = 0
     delay_ms_max: ClassVar[int] = 0
+    sessions: ClassVar[int] = 6
+    deliveries_max: ClassVar[int] = 60
 
     async def set_up(self) -> None:
         self._values = count()
         async with await self.cluster.connect_as_root() as client:
             for topic in self._topics():
                 await self.create_topic(client, topic)
-            config = SubscriptionConfig()
-            config.CopyFrom(self.settings)
-            if self.kind == "queue":
-                config.MergeFrom(RETRIES)
-            await client.admin.create_subscription(
-                self.topic, SUBSCRIPTION, kind=self.kind, start="earliest", config=config
-            )
+            await self._subscribe(client)
 
     async def run(self) -> None:
         await together(
             *(self.keep_going(self._enqueue) for _ in range(PROGRAMS)),
-            *(self.keep_going(self._consume) for _ in range(SESSIONS)),
+            *(self.keep_going(self._consume) for _ in range(self.sessions)),
         )
 
     async def finish(self) -> None:
@@ -76,20 +71,38 @@ class QueueWorkload(Workload):
         letters = self.settings.dead_letter_topic
         return [self.topic, letters] if letters else [self.topic]
 
+    async def _subscribe(self, client: quorumq.Client) -> None:
+        config = SubscriptionConfig()
+        config.CopyFrom(self.settings)
+        if self.kind == "queue":
+            config.MergeFrom(RETRIES)
+        await client.admin.create_subscription(
+            self.topic, SUBSCRIPTION, kind=self.kind, start="earliest", config=config
+        )
+
+    def _new_record(self, producer: int) -> dict[str, Any]:
+        """Returns the value of an `enqueue` by the producer with this number."""
+        record = {"value": next(self._values)}
+        if self.keys:
+            record["key"] = self.random.randrange(self.keys)
+        return record
+
     async def _enqueue(self) -> None:
+        producer = self.recorder.new_process()
         async with self._enqueuer() as enqueuer:
 
             async def enqueue_one(process: int) -> None:
-                record: dict[str, int] = {"value": next(self._values)}
+                record = self._new_record(producer)
                 delay_ms = self.random.randint(0, self.delay_ms_max) if self.delay_ms_max else 0
-                if self.keys:
-                    record["key"] = self.random.randrange(self.keys)
                 if delay_ms:
                     record["due"] = self.recorder.now_ns() + delay_ms * 1_000_000
 
                 async def enqueue() -> dict[str, int]:
                     partition, offset = await enqueuer.enqueue(
-                        record["value"], key=record.get("key"), delay_ms=delay_ms
+                        record["value"],
+                        key=record.get("key"),
+                        delay_ms=delay_ms,
+                        is_tombstone="tombstone_ms" in record,
                     )
                     return {**record, "partition": partition, "offset": offset}
 
@@ -118,9 +131,9 @@ class QueueWorkload(Workload):
         process = self.recorder.new_process()
         async with self._session() as session:
             try:
-                for _ in range(self.random.randint(1, DELIVERIES_MAX)):
+                for _ in range(self.random.randint(1, self.deliveries_max)):
                     values = await self._deliver(process, session)
-                    if values and self.random.random() < CRASHES / DELIVERIES_MAX:
+                    if values and self.random.random() < CRASHES / self.deliveries_max:
                         raise ProcessEnded("with its hands full")
                     await self._settle(process, session, values)
                     if self.stopping:
@@ -138,14 +151,13 @@ class QueueWorkload(Workload):
         async with await self.cluster.connect() as client:
             yield LibrarySession(client, self.topic, SUBSCRIPTION)
 
+    async def _receive(self, process: int, session: SessionClient, lease_ms: int) -> list[int]:
+        deliver = partial(session.deliver, lease_ms=lease_ms)
+        return await self.operate(process, "deliver", None, deliver)
+
     async def _deliver(self, process: int, session: SessionClient) -> list[int]:
         is_late = self.options.client == STUBS and self.random.random() < LATE
-        lease_ms = SHORT_LEASE_MS if is_late else LEASE_MS
-
-        async def deliver() -> list[int]:
-            return await session.deliver(lease_ms=lease_ms)
-
-        values = await self.operate(process, "deliver", None, deliver)
+        values = await self._receive(process, session, SHORT_LEASE_MS if is_late else LEASE_MS)
 
         async def lapse() -> list[int]:
             await asyncio.sleep(SHORT_LEASE_MS / 1000 * self.random.uniform(1.0, 2.0))
@@ -184,15 +196,17 @@ class QueueWorkload(Workload):
     async def _consume_remaining(self) -> None:
         """Records each delivery separately, so that its time and order can be checked."""
         process = self.recorder.new_process()
-        async with await self.cluster.connect() as client:
-            session = LibrarySession(client, self.topic, SUBSCRIPTION)
+        async with await self.cluster.connect() as client, self._drain_session(client) as session:
             while True:
-                if values := await self.operate(process, "deliver", None, session.deliver):
+                if values := await self._receive(process, session, LEASE_MS):
                     settle = partial(session.settle, "settle", values)
                     await self.operate(process, "settle", values, settle)
                 elif await self._is_empty(client):
                     break
             await self.operate(process, "close", None, session.close)
+
+    def _drain_session(self, client: quorumq.Client) -> AbstractAsyncContextManager[SessionClient]:
+        return nullcontext(LibrarySession(client, self.topic, SUBSCRIPTION))
 
     async def _is_empty(self, client: quorumq.Client) -> bool:
         described = await client.admin.describe_subscription(self.topic, SUBSCRIPTION)

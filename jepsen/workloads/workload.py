@@ -5,9 +5,9 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, ClassVar, TypeVar
 
@@ -21,6 +21,7 @@ from quorumq.security import AclAction
 
 LIBRARY = "library"
 STUBS = "stubs"
+KAFKA = "confluent-kafka"
 T = TypeVar("T")
 _PATIENCE_S = 60.0
 _AGAIN_S = 0.2
@@ -28,8 +29,8 @@ _AGAIN_S = 0.2
 
 @dataclass(frozen=True)
 class WorkloadOptions:
-    """`client`: library or stubs. `rate`: operations that all processes together begin in a second,
-    at most."""
+    """`client`: library, stubs or confluent-kafka. `rate`: operations that all processes together
+    begin in a second, at most."""
 
     client: str = LIBRARY
     rate: float = 1500.0
@@ -51,8 +52,11 @@ class Workload(ABC):
 
     # What the clients of a secured run may do with topics. `set_up` runs as root.
     actions: ClassVar[tuple[AclAction, ...]] = ("produce", "consume")
-    # The name of its client, if the workload ignores `--client` and uses another protocol.
+    # The name of its client, if the workload ignores `--client`.
     client: ClassVar[str] = ""
+    # Node settings that it needs, unless `--set` overrides them, and settings of its topics.
+    node_settings: ClassVar[Mapping[str, object]] = {}
+    topic_settings: ClassVar[Mapping[str, Any]] = {}
 
     def __init__(
         self,
@@ -64,8 +68,13 @@ class Workload(ABC):
         self.cluster = cluster
         self.recorder = recorder
         self.random = random
-        self.options = options
+        self.options = replace(options, client=self.client or options.client)
+        self.partitions = options.partitions
         self.stopping = False
+        for node in cluster.nodes.values():
+            node.settings = {**self.node_settings, **node.settings}
+        if self.client == KAFKA:
+            cluster.serve_kafka()
 
     @abstractmethod
     async def set_up(self) -> None:
@@ -90,8 +99,9 @@ class Workload(ABC):
     async def create_topic(self, client: quorumq.Client, name: str) -> None:
         await client.admin.create_topic(
             name,
-            partitions=self.options.partitions,
+            partitions=self.partitions,
             replication_factor=self.options.replication_factor,
+            **self.topic_settings,
         )
 
     async def operate(
@@ -159,11 +169,11 @@ class Workload(ABC):
 
         async def look_up(admin: quorumq.Admin, partition: int) -> None:
             with suppress(TimeoutError):
-                found = await _retry(lambda: admin.list_offsets(topic, {partition: "latest"}))
+                found = await retry(lambda: admin.list_offsets(topic, {partition: "latest"}))
                 ends[partition] = found[partition].offset
 
         async with await self.cluster.connect() as client:
-            await together(*(look_up(client.admin, p) for p in range(self.options.partitions)))
+            await together(*(look_up(client.admin, p) for p in range(self.partitions)))
         return ends
 
     async def read_replicas(self, topic: str, ends: dict[int, int] | None = None) -> None:
@@ -174,42 +184,42 @@ class Workload(ABC):
         """
         if ends is None:
             ends = await self.end_offsets(topic)
+        replicas = await self.replicas_of(topic)
+        await together(*(self._read_replica(topic, *replica, ends) for replica in replicas))
+
+    async def replicas_of(self, topic: str) -> list[tuple[int, int]]:
+        """Returns the partition and the node id of each replica."""
         async with await self.cluster.connect() as client:
             described = await client.admin.describe_topic(topic)
-        await together(
-            *(
-                self._read_replica(topic, partition.partition, int(replica.node_id), ends)
-                for partition in described.partitions
-                for replica in partition.replicas
+        return [(p.partition, int(r.node_id)) for p in described.partitions for r in p.replicas]
+
+    async def replica_records(
+        self, topic: str, partition: int, node_id: int, end: int
+    ) -> list[tuple[int, bytes]]:
+        """Reads one replica without recording it. Raises TimeoutError."""
+        node, access = self.cluster.nodes[node_id], self.cluster.access
+        return await retry(
+            lambda: read_local_replica(
+                node.endpoint, node.metrics_endpoint, topic, partition, end, access=access
             )
         )
 
     async def _read_replica(
         self, topic: str, partition: int, node_id: int, ends: dict[int, int]
     ) -> None:
-        node = self.cluster.nodes[node_id]
         where = {"topic": topic, "partition": partition, "node": node_id}
 
         async def read() -> object:
             if partition not in ends:
                 raise TimeoutError("no leader reported the end of the partition")
-            found = await _retry(
-                lambda: read_local_replica(
-                    node.endpoint,
-                    node.metrics_endpoint,
-                    topic,
-                    partition,
-                    ends[partition],
-                    access=self.cluster.access,
-                )
-            )
+            found = await self.replica_records(topic, partition, node_id, ends[partition])
             return {**where, "records": [[offset, int(value)] for offset, value in found]}
 
         with suppress(ProcessEnded):  # the history says so, and the others say more
             await self.operate(self.recorder.new_process(), "read-replica", where, read)
 
 
-async def _retry(read: Callable[[], Awaitable[T]]) -> T:
+async def retry(read: Callable[[], Awaitable[T]]) -> T:
     """Repeats a read while the cluster recovers. Raises TimeoutError with the last failure."""
     failure = "no response"
     with suppress(TimeoutError):
