@@ -37,7 +37,8 @@ from clients.conformance.driver import LANGUAGES, AdapterFailed, LibraryError
 from quorumq import QuorumqError
 
 _HELP = {"help_option_names": ["-h", "--help"]}
-_PROFILED = [name for name in SCENARIOS if name != "failover"]  # its leaders do not live so long
+# The leaders of these two scenarios do not live long enough.
+_PROFILED = [name for name in SCENARIOS if name not in ("failover", "kafka-failover")]
 _REPORT_LINES = 16
 _FAILURES = (
     AdapterFailed,

@@ -50,6 +50,10 @@ class MeasuredCluster(Protocol):
     def sqs_urls(self) -> dict[int, str]:
         """Where nodes serve the SQS protocol, by node id; empty unless it was asked for."""
 
+    @property
+    def kafka_endpoints(self) -> dict[int, str]:
+        """Where nodes serve the Kafka protocol, by node id; empty unless it was asked for."""
+
     async def kill(self, node_id: int) -> None: ...
     async def start(self, node_id: int) -> None:
         """Returns before the node is ready."""
@@ -79,11 +83,13 @@ class LaunchedCluster:
         secure: bool = False,
         http: bool = False,
         sqs: bool = False,
+        kafka: bool = False,
     ) -> None:
         self.access = self.root_access = BenchAccess()
         self._secure = secure
         self._http = http
         self._sqs = sqs
+        self._kafka = kafka
         self._nodes = nodes
         self._settings = dict(settings or {})
         self._process: asyncio.subprocess.Process | None = None
@@ -115,6 +121,11 @@ class LaunchedCluster:
         nodes = self._status["nodes"] if self._sqs else {}
         return {int(i): node["sqs_url"] for i, node in nodes.items()}
 
+    @property
+    def kafka_endpoints(self) -> dict[int, str]:
+        nodes = self._status["nodes"] if self._kafka else {}
+        return {int(i): node["kafka_endpoint"] for i, node in nodes.items()}
+
     async def kill(self, node_id: int) -> None:
         await self._ask(f"kill {node_id}")
 
@@ -133,6 +144,7 @@ class LaunchedCluster:
         arguments += ["--secure"] if self._secure else []
         arguments += ["--http"] if self._http else []
         arguments += ["--sqs"] if self._sqs else []
+        arguments += ["--kafka"] if self._kafka else []
         for name, value in self._settings.items():
             arguments += ["--set", f"{name}={value}"]
         self._process = await asyncio.create_subprocess_exec(
@@ -192,6 +204,7 @@ class ExternalCluster:
         self.data_dirs: dict[int, str] = {}
         self.http_urls: dict[int, str] = {}
         self.sqs_urls: dict[int, str] = {}
+        self.kafka_endpoints: dict[int, str] = {}
 
     async def kill(self, node_id: int) -> None:
         raise ClusterFailed(f"node {node_id} of an external cluster is not ours to kill")

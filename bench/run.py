@@ -35,6 +35,7 @@ class Options:
     secure: bool = False
     http: bool = False
     sqs: bool = False
+    kafka: bool = False
 
     def cluster(self) -> MeasuredCluster:
         if self.external:
@@ -45,6 +46,7 @@ class Options:
             secure=self.secure,
             http=self.http,
             sqs=self.sqs,
+            kafka=self.kafka,
         )
 
 
@@ -69,6 +71,10 @@ async def measure(
         if options.external:
             raise ClusterFailed("this scenario uses SQS, so it needs a cluster of its own")
         options = replace(options, sqs=True)
+    if SCENARIOS[scenario].kafka:
+        if options.external or options.secure or options.nodes < REPLICATION_FACTOR_MAX:
+            raise ClusterFailed("this scenario needs three or more plaintext nodes of its own")
+        options = replace(options, kafka=True)
     async with options.cluster() as cluster:
         setup = Setup(
             cluster=cluster,

@@ -41,7 +41,8 @@ class Target:
 class Scenario:
     """`sizes`: the shares of its full size that it is measured at, a line each. `settings`: node
     settings that it runs with, unless `--set` overrides them. `secure`: it implies `--secure`.
-    `http`: its nodes serve the HTTP API. `sqs`: they serve the SQS protocol."""
+    `http`: its nodes serve the HTTP API. `sqs`: they serve the SQS protocol. `kafka`: they
+    serve the Kafka protocol."""
 
     meaning: str
     targets: tuple[Target, ...]
@@ -50,6 +51,7 @@ class Scenario:
     secure: bool = False
     http: bool = False
     sqs: bool = False
+    kafka: bool = False
 
 
 SCENARIOS: Mapping[str, Scenario] = {
@@ -171,6 +173,21 @@ SCENARIOS: Mapping[str, Scenario] = {
             Target("even_s", "<=", 60),
         ),
         sizes=(0.1, 1.0),
+    ),
+    "kafka-produce": Scenario(
+        "throughput and memory with one confluent-kafka producer, 100 B records",
+        (Target("rss_mb", "<=", 400),),
+        kafka=True,
+    ),
+    "kafka-fetch": Scenario(
+        "throughput and memory with one confluent-kafka consumer, 100 B records",
+        (Target("rss_mb", "<=", 400),),
+        kafka=True,
+    ),
+    "kafka-failover": Scenario(
+        "time until a confluent-kafka producer resumes after its leader is killed",
+        (Target("max_ms", "<=", 1_500),),
+        kafka=True,
     ),
     "restart": Scenario(
         "restart time of a killed node with 1,000,000 records",

@@ -90,6 +90,16 @@ def rss_bytes(pid: int) -> int:
         return 0
 
 
+def peak_rss_mb(pid: int) -> float:
+    """Returns the kernel's high-water mark of a process's memory, or 0 if the process is gone."""
+    try:
+        status = Path(f"/proc/{pid}/status").read_text()
+    except OSError:
+        return 0.0
+    fields = status.partition("VmHWM:")[2].split()
+    return int(fields[0]) * 1024 / 1e6 if fields else 0.0
+
+
 def open_descriptors(pid: int) -> int:
     """Returns the number of files and sockets that a running process has open."""
     return len(list(Path(f"/proc/{pid}/fd").iterdir()))

@@ -14,7 +14,7 @@ import click
 import uvloop
 
 from bench.cluster import ClusterFailed
-from bench.compare.install import PEERS, install, require
+from bench.compare.install import PEERS, SAME_CLIENT, install, require
 from bench.compare.plot import svg
 from bench.compare.report import PLOT_FILE, ComparisonRow, markdown, with_results
 from bench.compare.rounds import compare_with
@@ -45,7 +45,11 @@ def compare(
     page: Path | None,
     report_only: bool,
 ) -> None:
-    """Measure quorumq in alternation with RabbitMQ, Kafka or, by default, both."""
+    """Measure quorumq in alternation with RabbitMQ and Kafka. By default, all comparisons run.
+
+    `rabbitmq` and `kafka` drive each broker with its own client. `kafka-protocol` drives quorumq
+    and Kafka with the same Kafka client.
+    """
     peers = peers or tuple(PEERS)
     if page:
         try:
@@ -80,12 +84,17 @@ def _restart_isolated() -> NoReturn:
 def _measure(
     peer: str, cache: Path, output: Path, rounds: int, seconds: float, warmup_s: float
 ) -> None:
+    client = " with the same client" if peer == SAME_CLIENT else ""
     conditions = (
-        f"{PEERS[peer]} against quorumq {measured_commit()} on {os.cpu_count()} cores:"
+        f"{PEERS[peer]} against quorumq {measured_commit()}{client} on {os.cpu_count()} cores:"
         f" `--rounds {rounds} --seconds {seconds:g} --warmup {warmup_s:g}`."
     )
     click.echo(f"Starting {PEERS[peer]}", err=True)
-    rows = uvloop.run(compare_with(peer, cache, rounds=rounds, seconds=seconds, warmup_s=warmup_s))
+    comparison = compare_with(peer, cache, rounds=rounds, seconds=seconds, warmup_s=warmup_s)
+    rows, memory_mb = uvloop.run(comparison)
+    if memory_mb:
+        peaks = " and ".join(f"{mb:,.0f} MB ({name})" for name, mb in memory_mb.items())
+        conditions += f" The peak memory of a node was {peaks}."
     saved = {"conditions": conditions, "rows": [asdict(row) for row in rows]}
     (output / f"{peer}.json").write_text(json.dumps(saved, indent=2) + "\n")
 

@@ -39,3 +39,32 @@ class WorkQueueDriver(BrokerDriver, Protocol):
     ) -> AbstractAsyncContextManager[None]:
         """Runs workers that have a connection each and acknowledge jobs individually. Without
         `prefetch`, the driver uses the usual setting of its broker."""
+
+
+class KafkaNodes(Protocol):
+    """Controls the nodes of a cluster that serves the Kafka protocol, by their broker ids."""
+
+    @property
+    def bootstrap(self) -> str: ...
+
+    @property
+    def peak_rss_mb(self) -> float:
+        """Returns the most memory that a node has used so far, including the killed ones."""
+
+    async def kill(self, broker_id: int) -> None: ...
+
+    async def restart(self, broker_id: int) -> None:
+        """Returns when the node serves again."""
+
+
+@runtime_checkable
+class KafkaProtocolDriver(BrokerDriver, Protocol):
+    """Drives a broker through a Kafka client."""
+
+    nodes: KafkaNodes
+
+    async def leader(self, topic: str) -> int:
+        """Waits until all replicas are in sync, and returns the id of the leader."""
+
+    async def fetch_rate(self, topic: str, records: int) -> float:
+        """Reads a topic once and returns records per second."""

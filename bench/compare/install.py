@@ -26,10 +26,13 @@ PEERS = {
     "rabbitmq": PeerRelease("RabbitMQ", "4.2.5", "pika", "1.3.2"),
     "kafka": PeerRelease("Kafka", "4.4.0", "confluent-kafka", "2.16.2"),
 }
+# In this comparison quorumq is driven by Kafka's client too.
+SAME_CLIENT = "kafka-protocol"
+PEERS[SAME_CLIENT] = PEERS["kafka"]
 
 
 def broker_folder(peer: str, cache: Path) -> Path:
-    return cache / f"{peer}-{PEERS[peer].version}"
+    return cache / f"{PEERS[peer].name.lower()}-{PEERS[peer].version}"
 
 
 def client_folder(peer: str, cache: Path) -> Path:

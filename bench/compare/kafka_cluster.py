@@ -8,7 +8,9 @@ from pathlib import Path
 
 from bench.compare.driver import NODES
 from bench.compare.processes import PeerProcess, spawned
+from bench.usage import peak_rss_mb
 
+_STARTED = "Kafka Server started"
 _BROKERS = [f"127.0.0.1:{5030 + index}" for index in range(NODES)]
 _CONTROLLERS = [f"127.0.0.1:{5040 + index}" for index in range(NODES)]
 # These are the heap and collector options of kafka-server-start.sh. Its JMX agent is omitted.
@@ -21,27 +23,54 @@ _JVM_OPTIONS = (
 )
 
 
-@asynccontextmanager
-async def kafka_cluster(installation: Path, folder: Path) -> AsyncIterator[str]:
-    """Yields the bootstrap servers once all brokers have started."""
-    java = ["java", *_JVM_OPTIONS, "-Djava.net.preferIPv4Stack=true", "-cp", f"{installation}/*"]
-    configs = [_configure(folder, index) for index in range(NODES)]
-    with ExitStack() as stack:
+class KafkaCluster:
+    """Implements KafkaNodes. `stack` kills the processes when it is closed."""
 
-        def run_on_each_node(*arguments: str) -> list[PeerProcess]:
-            return [
-                stack.enter_context(
-                    spawned([*java, *arguments, str(config)], config.with_suffix(".log"), {})
-                )
-                for config in configs
-            ]
+    bootstrap = ",".join(_BROKERS)
 
-        for tool in run_on_each_node("kafka.tools.StorageTool", "format", "-t", "bench", "-c"):
+    def __init__(self, installation: Path, folder: Path, stack: ExitStack) -> None:
+        self._java = ["java", *_JVM_OPTIONS, "-Djava.net.preferIPv4Stack=true"]
+        self._java += ["-cp", f"{installation}/*"]
+        self._configs = [_configure(folder, index) for index in range(NODES)]
+        self._stack = stack
+        self._nodes: list[PeerProcess] = []
+        self._killed_rss_mb = 0.0
+
+    @property
+    def peak_rss_mb(self) -> float:
+        return max(self._killed_rss_mb, *(peak_rss_mb(node.process.pid) for node in self._nodes))
+
+    async def start(self) -> None:
+        formatting = ("kafka.tools.StorageTool", "format", "-t", "bench", "-c")
+        for tool in [self._spawn(index, *formatting) for index in range(NODES)]:
             await tool.logged("Formatting ")
             tool.process.wait()
-        for node in run_on_each_node("kafka.Kafka"):
-            await node.logged("Kafka Server started")
-        yield ",".join(_BROKERS)
+        self._nodes = [self._spawn(index, "kafka.Kafka") for index in range(NODES)]
+        for node in self._nodes:
+            await node.logged(_STARTED)
+
+    async def kill(self, broker_id: int) -> None:
+        self._killed_rss_mb = self.peak_rss_mb
+        self._nodes[broker_id].process.kill()
+
+    async def restart(self, broker_id: int) -> None:
+        self._nodes[broker_id].process.wait()
+        self._nodes[broker_id] = self._spawn(broker_id, "kafka.Kafka")
+        await self._nodes[broker_id].logged(_STARTED)
+
+    def _spawn(self, index: int, *arguments: str) -> PeerProcess:
+        config = self._configs[index]
+        command = [*self._java, *arguments, str(config)]
+        return self._stack.enter_context(spawned(command, config.with_suffix(".log"), {}))
+
+
+@asynccontextmanager
+async def kafka_cluster(installation: Path, folder: Path) -> AsyncIterator[KafkaCluster]:
+    """Yields the cluster once all brokers have started."""
+    with ExitStack() as stack:
+        cluster = KafkaCluster(installation, folder, stack)
+        await cluster.start()
+        yield cluster
 
 
 def _configure(folder: Path, index: int) -> Path:

@@ -1,36 +1,104 @@
-"""Drives Kafka through confluent-kafka."""
+"""Drives Kafka, or quorumq's Kafka listener, through confluent-kafka."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from time import monotonic, perf_counter
+from typing import Any
 
-from confluent_kafka import KafkaException, Producer
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient
+from confluent_kafka.cimpl import NewTopic
 
 from bench.cluster import ClusterFailed
-from bench.compare.driver import NODES, ConfirmedPublisher
+from bench.compare.driver import NODES, ConfirmedPublisher, KafkaNodes
+
+_TIMEOUT_S = 60.0
+_POLL_S = 0.1
+_CONSUMED_MAX = 1_000
+_CONSUMER = {
+    "group.id": "bench",
+    "enable.auto.commit": False,
+    "auto.offset.reset": "error",
+    # By default the client pauses for a second whenever its queue is full, which penalizes the
+    # faster broker.
+    "fetch.queue.backoff.ms": 10,
+}
 
 
 class KafkaDriver:
-    def __init__(self, servers: str, *, fsync: bool) -> None:
-        self.name = "Kafka, fsync" if fsync else "Kafka, no fsync"
-        self._client = {"bootstrap.servers": servers, "socket.nagle.disable": True, "log_level": 3}
-        self._topic = {"min.insync.replicas": "2"} | ({"flush.messages": "1"} if fsync else {})
+    """Uses the same client settings for every broker. `fsync` is None for quorumq, which needs no
+    topic settings to be durable."""
+
+    def __init__(self, nodes: KafkaNodes, *, fsync: bool | None) -> None:
+        self.name = {None: "quorumq", True: "Kafka, fsync", False: "Kafka, no fsync"}[fsync]
+        self.nodes = nodes
+        self._fsync = fsync
+        self._client: dict[str, Any] = {
+            "bootstrap.servers": nodes.bootstrap,
+            "socket.nagle.disable": True,
+            "log_level": 2,
+        }
 
     @asynccontextmanager
     async def publisher(self, queue: str, *, linger_ms: int) -> AsyncIterator[ConfirmedPublisher]:
         admin = AdminClient(self._client)
-        # The same broker leads every topic, so that the warm-up compiles its code paths.
-        topic = NewTopic(queue, 1, replica_assignment=[list(range(NODES))], config=self._topic)
         settings = {"acks": "all", "enable.idempotence": True, "linger.ms": linger_ms}
-        try:
-            await asyncio.wrap_future(admin.create_topics([topic])[queue])
+        with self._failures():
+            await asyncio.wrap_future(admin.create_topics([self._new_topic(queue)])[queue])
+            await self.leader(queue)
             yield _Publisher(Producer(self._client | settings), queue)
             await asyncio.wrap_future(admin.delete_topics([queue])[queue])
+
+    async def leader(self, topic: str) -> int:
+        """Waits until all replicas are in sync, and returns the id of the leader."""
+        admin, deadline = AdminClient(self._client), monotonic() + _TIMEOUT_S
+        while monotonic() < deadline:
+            partitions = admin.list_topics(topic, _TIMEOUT_S).topics[topic].partitions
+            partition = partitions.get(0)
+            if partition and partition.leader >= 0 and len(partition.isrs) == NODES:
+                return int(partition.leader)
+            await asyncio.sleep(_POLL_S)
+        raise ClusterFailed(f"{self.name}: the replicas of {topic} are not in sync")
+
+    async def fetch_rate(self, topic: str, records: int) -> float:
+        """Reads a topic once and returns records per second, counted from the first record."""
+        consumer = Consumer(self._client | _CONSUMER)
+        try:
+            consumer.assign([TopicPartition(topic, 0, 0)])
+            with self._failures():
+                fetched = self._consume(consumer, 0, 1)
+                began = perf_counter()
+                while fetched < records:
+                    fetched += self._consume(consumer, fetched, records - fetched)
+                    await asyncio.sleep(0)
+            return (records - 1) / (perf_counter() - began)
+        finally:
+            consumer.close()
+
+    def _consume(self, consumer: Consumer, offset: int, missing: int) -> int:
+        """Returns the number of records received, after checking that none was skipped."""
+        messages = consumer.consume(min(missing, _CONSUMED_MAX), _TIMEOUT_S)
+        if not messages or messages[-1].offset() != offset + len(messages) - 1:
+            errors = [str(error) for message in messages if (error := message.error())]
+            raise ClusterFailed(f"{self.name}: records from {offset} on are missing: {errors}")
+        return len(messages)
+
+    def _new_topic(self, name: str) -> NewTopic:
+        if self._fsync is None:
+            return NewTopic(name, 1, NODES)
+        config = {"min.insync.replicas": "2"} | ({"flush.messages": "1"} if self._fsync else {})
+        # The same broker leads every topic, so that the warm-up compiles its code paths.
+        return NewTopic(name, 1, replica_assignment=[list(range(NODES))], config=config)
+
+    @contextmanager
+    def _failures(self) -> Iterator[None]:
+        try:
+            yield
         except KafkaException as error:
-            raise ClusterFailed(f"Kafka: {error}") from error
+            raise ClusterFailed(f"{self.name}: {error}") from error
 
 
 class _Publisher:
@@ -47,7 +115,7 @@ class _Publisher:
     async def wait(self, unconfirmed_max: int) -> None:
         while self._unconfirmed > unconfirmed_max:
             # Polling blocks the otherwise idle event loop. A thread would add to Kafka's latency.
-            if not self._producer.poll(0.1):
+            if not self._producer.poll(_POLL_S):
                 await asyncio.sleep(0)
 
     def _on_delivery(self, error: object, _message: object) -> None:

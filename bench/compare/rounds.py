@@ -11,36 +11,42 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.cluster import ClusterFailed, LaunchedCluster
-from bench.compare.driver import NODES, BrokerDriver
-from bench.compare.install import broker_folder, client_folder
+from bench.compare.driver import NODES, BrokerDriver, KafkaProtocolDriver
+from bench.compare.install import SAME_CLIENT, broker_folder, client_folder
 from bench.compare.kafka_cluster import kafka_cluster
+from bench.compare.listener_nodes import ListenerNodes
 from bench.compare.native_driver import QuorumqDriver
 from bench.compare.rabbitmq_cluster import rabbitmq_cluster
 from bench.compare.report import ComparisonRow
-from bench.compare.workloads import ComparedWorkload, workloads_for
+from bench.compare.workloads import ComparedWorkload, LeaderKill, workloads_for
 
 
 async def compare_with(
     peer: str, cache: Path, *, rounds: int, seconds: float, warmup_s: float
-) -> list[ComparisonRow]:
-    """Measures every workload that an installed peer supports."""
+) -> tuple[list[ComparisonRow], dict[str, float]]:
+    """Measures every workload that an installed peer supports. Also returns the peak memory of a
+    node in MB by driver name, for the drivers that know it."""
     task = asyncio.current_task()
     assert task is not None
     for number in (signal.SIGTERM, signal.SIGHUP):  # Cancellation stops the nodes.
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     rows = []
-    async with LaunchedCluster(nodes=NODES) as cluster, _peer_drivers(peer, cache) as peers:
-        drivers = [QuorumqDriver(cluster.servers), *peers]
-        for workload in workloads_for(peers[0]):
-            if warmup_s:
+    remark = ", same client" if peer == SAME_CLIENT else ""
+    async with _drivers(peer, cache) as drivers:
+        for workload in workloads_for(drivers):
+            if warmup_s and not isinstance(workload, LeaderKill):
                 for driver in drivers:
                     await _measure(workload, driver, warmup_s, "warm-up")
             ours, *others = await alternate(workload, drivers, rounds, seconds)
             rows += [
-                ComparisonRow(workload.title, workload.unit, driver.name, ours, theirs)
-                for driver, theirs in zip(peers, others, strict=True)
+                ComparisonRow(workload.title, workload.unit, driver.name + remark, ours, theirs)
+                for driver, theirs in zip(drivers[1:], others, strict=True)
             ]
-    return rows
+        return rows, {
+            driver.name: driver.nodes.peak_rss_mb
+            for driver in drivers
+            if peer == SAME_CLIENT and isinstance(driver, KafkaProtocolDriver)
+        }
 
 
 async def alternate(
@@ -61,7 +67,7 @@ async def _measure(
 ) -> float:
     label = f"{workload.title}: {phase}: {driver.name}"
     try:
-        async with asyncio.timeout(60 + 30 * seconds):
+        async with asyncio.timeout(120 + 30 * seconds):
             figure = await workload.measure(driver, seconds)
     except TimeoutError:
         raise ClusterFailed(f"{label}: timed out") from None
@@ -70,17 +76,25 @@ async def _measure(
 
 
 @asynccontextmanager
-async def _peer_drivers(peer: str, cache: Path) -> AsyncIterator[list[BrokerDriver]]:
-    # The drivers are imported late because their client libraries exist only in the cache.
+async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[BrokerDriver]]:
+    """Starts both clusters and yields their drivers, quorumq's first."""
+    # The drivers are imported late, so that they use the client libraries in the cache.
     sys.path.insert(0, str(client_folder(peer, cache)))
-    with TemporaryDirectory(prefix=f"bench-{peer}-") as folder:
-        if peer == "rabbitmq":
-            from bench.compare.rabbitmq_driver import RabbitmqDriver
+    installation = broker_folder(peer, cache)
+    async with LaunchedCluster(nodes=NODES, kafka=peer == SAME_CLIENT) as cluster:
+        native = QuorumqDriver(cluster.servers)
+        with TemporaryDirectory(prefix=f"bench-{peer}-") as folder:
+            if peer == "rabbitmq":
+                from bench.compare.rabbitmq_driver import RabbitmqDriver
 
-            async with rabbitmq_cluster(broker_folder(peer, cache), Path(folder)) as port:
-                yield [RabbitmqDriver(port)]
-        else:
+                async with rabbitmq_cluster(installation, Path(folder)) as port:
+                    yield [native, RabbitmqDriver(port)]
+                return
             from bench.compare.kafka_driver import KafkaDriver
 
-            async with kafka_cluster(broker_folder(peer, cache), Path(folder)) as servers:
-                yield [KafkaDriver(servers, fsync=False), KafkaDriver(servers, fsync=True)]
+            async with kafka_cluster(installation, Path(folder)) as kafka:
+                durable = KafkaDriver(kafka, fsync=True)
+                if peer == SAME_CLIENT:
+                    yield [KafkaDriver(ListenerNodes(cluster), fsync=None), durable]
+                else:
+                    yield [native, KafkaDriver(kafka, fsync=False), durable]

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from time import perf_counter
 from typing import Protocol
 from uuid import uuid4
 
-from bench.compare.driver import BrokerDriver, ConfirmedPublisher, WorkQueueDriver
+from bench.compare.driver import (
+    BrokerDriver,
+    ConfirmedPublisher,
+    KafkaProtocolDriver,
+    WorkQueueDriver,
+)
 from bench.latencies import back_to_back
 
 _BODY = os.urandom(100)
@@ -17,6 +24,8 @@ _BURST_RECORDS = 250
 _UNCONFIRMED_MAX = 10_000
 _LINGER_MS = 5
 _BACKLOG_GROWTH_MAX = 50
+_FETCHED_PER_S, _FETCHED_MAX = 250_000, 2_000_000
+_BEFORE_KILL_RECORDS = 20
 
 
 class ComparedWorkload(Protocol):
@@ -32,14 +41,22 @@ class BulkProduce:
     unit = "records/s"
 
     async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+        async with self.prepared(driver) as publisher:
+            return await self.produce_rate(publisher, seconds)
+
+    @asynccontextmanager
+    async def prepared(self, driver: BrokerDriver) -> AsyncIterator[ConfirmedPublisher]:
         async with driver.publisher(uuid4().hex, linger_ms=_LINGER_MS) as publisher:
             await _send_one(publisher)  # Finding the leader is not part of the measurement.
-            records, began = 0, perf_counter()
-            while perf_counter() - began < seconds:
-                await _send_burst(publisher, _BURST_RECORDS)
-                records += _BURST_RECORDS
-            await publisher.wait(0)
-            return records / (perf_counter() - began)
+            yield publisher
+
+    async def produce_rate(self, publisher: ConfirmedPublisher, seconds: float) -> float:
+        records, began = 0, perf_counter()
+        while perf_counter() - began < seconds:
+            await _send_burst(publisher, _BURST_RECORDS)
+            records += _BURST_RECORDS
+        await publisher.wait(0)
+        return records / (perf_counter() - began)
 
 
 class SingleProduce:
@@ -51,6 +68,41 @@ class SingleProduce:
             await _send_one(publisher)
             latencies = await back_to_back(lambda: _send_one(publisher), seconds)
             return latencies.figures()["p50_ms"]
+
+
+class BacklogFetch:
+    """Reads each record once, from a backlog that has the same size for every broker."""
+
+    title = "Fetch"
+    unit = "records/s"
+
+    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+        assert isinstance(driver, KafkaProtocolDriver)
+        records = min(round(_FETCHED_PER_S * seconds), _FETCHED_MAX)
+        async with backlog(driver, records) as topic:
+            return await driver.fetch_rate(topic, records)
+
+
+class LeaderKill:
+    """Times one record that an open producer sends right after its leader is killed."""
+
+    title = "Writes resume after a leader kill"
+    unit = "ms"
+
+    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+        assert isinstance(driver, KafkaProtocolDriver)
+        topic = uuid4().hex
+        async with driver.publisher(topic, linger_ms=0) as publisher:
+            leader = await driver.leader(topic)
+            for _ in range(_BEFORE_KILL_RECORDS):
+                await _send_one(publisher)
+            began = perf_counter()
+            await driver.nodes.kill(leader)
+            await _send_one(publisher)
+            outage_ms = 1000 * (perf_counter() - began)
+            await driver.nodes.restart(leader)
+            await driver.leader(topic)
+        return outage_ms
 
 
 class DrainTimer:
@@ -97,21 +149,34 @@ class WorkerDrain:
                 return measured
 
     async def _drain(self, driver: WorkQueueDriver, jobs: int) -> DrainTimer:
-        queue, timer = uuid4().hex, DrainTimer(jobs)
-        async with driver.publisher(queue, linger_ms=_LINGER_MS) as publisher:
-            for sent in range(0, jobs, _BURST_RECORDS):
-                await _send_burst(publisher, min(_BURST_RECORDS, jobs - sent))
-            await publisher.wait(0)
-            async with driver.workers(queue, self.workers, self.prefetch, timer.count_job):
-                await timer.drained.wait()
+        timer = DrainTimer(jobs)
+        async with (
+            backlog(driver, jobs) as queue,
+            driver.workers(queue, self.workers, self.prefetch, timer.count_job),
+        ):
+            await timer.drained.wait()
         return timer
 
 
-def workloads_for(driver: BrokerDriver) -> list[ComparedWorkload]:
-    """Returns the workloads that the driver supports."""
+@asynccontextmanager
+async def backlog(driver: BrokerDriver, records: int) -> AsyncIterator[str]:
+    """Yields the name of a new queue or topic that holds this many records."""
+    queue = uuid4().hex
+    async with driver.publisher(queue, linger_ms=_LINGER_MS) as publisher:
+        for sent in range(0, records, _BURST_RECORDS):
+            await _send_burst(publisher, min(_BURST_RECORDS, records - sent))
+        await publisher.wait(0)
+        yield queue
+
+
+def workloads_for(drivers: Sequence[BrokerDriver]) -> list[ComparedWorkload]:
+    """Returns the workloads that all of the drivers support."""
     # Latency goes first because its many requests also warm up a JVM for the bulk workload.
     workloads: list[ComparedWorkload] = [SingleProduce(), BulkProduce()]
-    if isinstance(driver, WorkQueueDriver):
+    if all(isinstance(driver, KafkaProtocolDriver) for driver in drivers):
+        # The kills come last, because a restarted JVM is cold.
+        workloads += [BacklogFetch(), LeaderKill()]
+    if all(isinstance(driver, WorkQueueDriver) for driver in drivers):
         workloads += [
             WorkerDrain("1 worker, prefetch 1", 1, 1),
             WorkerDrain("16 workers, prefetch 1", 16, 1),
