@@ -62,14 +62,14 @@ class ProducerService:
         else:
             timeout_ms = max(1, int(deadline.left_s() * 1000))
             producer_id, epoch = await self._producer_ids.next(timeout_ms=timeout_ms), 1
-        response = pb.OpenProducerResponse(producer_id=producer_id, epoch=epoch)
-        for topic in topics:
-            for partition in range(topic.partitions):
-                response.partitions.add(
-                    topic=topic.name, topic_id=topic.topic_id, partition=partition
-                )
-        if named:
+        response = _opened(producer_id, epoch, topics)
+        while named:
             await self._fence(response, topics, deadline)
+            # An older epoch that has heard of a growth must not get to its partitions first.
+            topics = await self._router.settled(topics, deadline)
+            if sum(topic.partitions for topic in topics) == len(response.partitions):
+                break
+            response = _opened(producer_id, epoch, topics)
         self._counters.producers_opened += 1
         return response
 
@@ -103,6 +103,14 @@ class ProducerService:
         async with TaskGroup("open producer") as tasks:
             for row in response.partitions:
                 tasks.start(fence(row), name=f"fence {row.topic}/{row.partition}")
+
+
+def _opened(producer_id: int, epoch: int, topics: list[Topic]) -> pb.OpenProducerResponse:
+    response = pb.OpenProducerResponse(producer_id=producer_id, epoch=epoch)
+    for topic in topics:
+        for partition in range(topic.partitions):
+            response.partitions.add(topic=topic.name, topic_id=topic.topic_id, partition=partition)
+    return response
 
 
 async def _open_in_partition(
