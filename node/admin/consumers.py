@@ -37,7 +37,7 @@ class AdminConsumers:
         access: CatalogAccess,
         router: PartitionRouter,
         views: ConsumerViews,
-        groups: CoordinatorLocator | None = None,
+        groups: CoordinatorLocator,
     ) -> None:
         self._access = access
         self._router = router
@@ -127,6 +127,7 @@ class AdminConsumers:
             member.member_id: pb.SessionInfo(
                 session_id=member.member_id,
                 consumer_name=member.instance_id or member.client_id,
+                node_id=self._groups.known_node,
                 partitions=partitions,
                 session_timeout_ms=member.session_timeout_ms,
             )

@@ -59,6 +59,10 @@ class SubscriptionViews:
         if machine.positions.get(subscription_id) or machine.queues.get(subscription_id):
             return progress_of(local, subscription_id)
         position = _start_offset(local, request.start)
+        catalog = self._router.catalog
+        topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
+        if topic is not None and row is not None and topic.was_added_after(local.partition, row):
+            position = machine.first_offset
         if request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
             await self._router.ensure_machine_version(local, 2)
             open_queue = commands.OpenQueue(local.store.stamp(), subscription_id, position)

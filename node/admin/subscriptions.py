@@ -78,6 +78,7 @@ class AdminSubscriptions:
 
     async def begin(self, topic: Topic, row: Subscription, deadline: Deadline) -> None:
         """Sets a subscription's first position in every partition that has none yet."""
+        topic = self._access.catalog.topic(topic.number) or topic  # It may have grown meanwhile.
         # As the catalog has it: a repeat does not begin elsewhere.
         start = StartPosition.FromString(row.start)
         kind = pb.SubscriptionConfig(kind=pb.SubscriptionKind.Name(row.kind))
@@ -238,7 +239,14 @@ class AdminSubscriptions:
             group_id = topic.group_ids[result.partition]
             return await self._router.ask(group_id, self._views.seek, seek, deadline)
 
-        positions = _moved(row, await ask_all(results, ask))
+        # Added partitions wait for the older ones, which must therefore have moved back first.
+        answers: dict[int, PartitionPosition | RequestRefused] = {}
+        ends = [topic.initial_partitions, *(growth.partitions for growth in topic.growths)]
+        for end in ends:
+            stage = [one for one in results if one.partition < end and one.partition not in answers]
+            moved = await ask_all(stage, ask)
+            answers.update(zip((one.partition for one in stage), moved, strict=True))
+        positions = _moved(row, [answers[result.partition] for result in results])
         return pb.SeekResponse(positions=positions)
 
     async def purge(self, request: pb.PurgeRequest, call: Call) -> pb.PurgeResponse:

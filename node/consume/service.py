@@ -87,7 +87,7 @@ class ConsumeService:
         self._pools = DemandPools(router, self._open_link, tasks)
         self._heartbeats = HeartbeatRelay(router, self.leading, tasks)
         self._pulling = PullService(router, self.leading, self._pools, tasks)
-        self.owners = PartitionOwners(router, tasks)
+        self.owners = PartitionOwners(router, tasks, self.leading.growth_order)
         IdleSubscriptions(router, access, self.leading, tasks)
         self._reading = reading
         self.positions = PositionService(router=router, access=access)
@@ -192,6 +192,7 @@ class ConsumeService:
             asked,
             caller=sessions_of(session_id) if request.session_timeout_ms else "",
             is_single_attempt=request.single_attempt,
+            follows_growth=not request.partitions,
             wait_s=request.wait_ms / 1000,
             deadline=Deadline.of(call, wait_ms=request.wait_ms),
         )
@@ -207,6 +208,8 @@ class ConsumeService:
         topic_id = request.topic_id if request.HasField("topic_id") else None
         wanted = request.subscription_id if request.HasField("subscription_id") else None
         topic = await self._router.topic(request.topic, topic_id, deadline)
+        if not isinstance(request, pb.AckRequest):
+            topic = await self._router.with_partition(topic, _highest_partition(request), deadline)
         return topic, await self._access.known_subscription(
             topic, request.subscription, wanted, deadline
         )
@@ -279,6 +282,15 @@ def _hold_ms(consumer: own.OpenConsumer, subscription: Subscription) -> int:
     settings = queue_settings(subscription.settings)
     lease_ms = consumer.lease_ms if consumer.HasField("lease_ms") else settings.lease_ms
     return min(timeout_ms, lease_ms or timeout_ms)
+
+
+def _highest_partition(request: pb.OpenSession | pb.PullRequest) -> int:
+    """Returns the highest partition that the request names, which may have been added just now."""
+    named = list(request.partitions)
+    if isinstance(request, pb.OpenSession):
+        named += (last.partition for last in request.last_lease_ids)
+        named += (last.partition for last in request.last_offsets)
+    return max(named, default=0)
 
 
 def _partitions(asked: Iterable[int], topic: Topic) -> list[int]:

@@ -33,6 +33,12 @@ class CoordinatorLocator:
     def is_enabled(self) -> bool:
         return self._router.catalog.counters.machine_version >= GROUPS_VERSION
 
+    @property
+    def known_node(self) -> int:
+        """Returns the coordinator's node id, or 0 during an election."""
+        leadership = self._router.leadership(CONTROLLER_GROUP_ID)
+        return 0 if leadership is None else leadership[0]
+
     async def find(self) -> int:
         """Returns the coordinator's node id. It waits for an election, which is usually shorter
         than a client's pause before it asks again."""
@@ -42,9 +48,7 @@ class CoordinatorLocator:
                 why = "has no leader" if self.is_enabled else "has nodes of an older version"
                 raise GroupRefused(GroupError.COORDINATOR_NOT_AVAILABLE, f"the cluster {why}")
             await asyncio.sleep(_FIND_RETRY_S)
-        leadership = self._router.leadership(CONTROLLER_GROUP_ID)
-        assert leadership is not None, "the leader was reached"
-        return leadership[0]
+        return self.known_node
 
     async def remove_member(self, key: str, member_id: str) -> None:
         """Removes a member, which may join again. Raises RequestRefused OUTCOME_UNKNOWN."""

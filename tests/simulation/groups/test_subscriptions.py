@@ -1,0 +1,139 @@
+"""Checks that a group's offsets and members are those of ordinary stream subscriptions."""
+
+import asyncio
+
+from node.api.groups import GroupState
+from node.consume.groups import coordinator
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import messaging_pb2 as pb
+from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.api.secured import refused
+from tests.simulation.groups.harness import TOPIC, SimulatedMember, fails, filled_topic
+
+NAMED = {"topic": TOPIC, "subscription": "billing"}
+OTHER = "shop/refunds"
+
+
+async def subscriptions(cluster):
+    listed = await api_of(cluster).admin.list_subscriptions(
+        admin.ListSubscriptionsRequest(), ANYONE
+    )
+    return [(row.topic, row.name) for row in listed.subscriptions]
+
+
+@simulated
+async def test_lag_and_members_appear_in_the_subscription_of_each_topic(cluster):
+    api = api_of(cluster, 2)
+    for name in (TOPIC, OTHER):
+        await filled_topic(cluster, name)
+    members = [SimulatedMember(cluster, "billing", TOPIC, OTHER) for _ in range(2)]
+    await asyncio.gather(*(member.enter() for member in members))
+    ids = [member.claim.member_id for member in members]
+    assert await members[0].committed() == {}
+    await members[0].commit(3)
+    await members[1].commit(99, 1, OTHER)
+    assert await members[0].committed() == {(TOPIC, 0): 3, (OTHER, 1): 99}
+    for topic, lags in ((TOPIC, [2, 5]), (OTHER, [5, 0])):
+        request = admin.DescribeSubscriptionRequest(topic=topic, name="billing")
+        rows = (await api.admin.describe_subscription(request, ANYONE)).partitions
+        assert [row.backlog_records for row in rows] == lags
+        assert [row.session_id for row in rows] == ids
+    sessions = (await api.admin.list_sessions(admin.ListSessionsRequest(**NAMED), ANYONE)).sessions
+    assert {one.session_id: one.partitions for one in sessions} == {ids[0]: [0], ids[1]: [1]}
+    await api.admin.kick_session(admin.KickSessionRequest(**NAMED, session_id=ids[1]), ANYONE)
+    with fails("UNKNOWN_MEMBER_ID"):
+        await members[1].heartbeat()
+
+
+@simulated
+async def test_native_consumers_and_members_take_turns_on_the_same_positions(cluster):
+    api, member = api_of(cluster), SimulatedMember(cluster)
+    await filled_topic(cluster, partitions=1)
+    await member.enter()
+    await member.commit(2)
+    seek = admin.SeekRequest(**NAMED, start={"offset": 4})
+    with refused("OPERATION_CONFLICT", "Kafka"):
+        await api.admin.seek(seek, ANYONE)
+    with refused("OPERATION_CONFLICT", "Kafka"):
+        await api.commit(pb.CommitRequest(**NAMED, positions=[{"position": 1}]), ANYONE)
+    with refused("OPERATION_CONFLICT", "Kafka"):
+        async with api.subscribe(pb.OpenSession(**NAMED, window_records=10), ANYONE):
+            pass
+    await member.leave()
+    await asyncio.sleep(0.5)
+    member = SimulatedMember(cluster)
+    async with api.subscribe(pb.OpenSession(**NAMED, window_records=10), ANYONE):
+        await asyncio.sleep(3)
+        with fails("INCONSISTENT_GROUP_PROTOCOL"):
+            await member.join()
+        with fails("UNKNOWN_MEMBER_ID"):
+            await member.commit(0)
+        with fails("NON_EMPTY_GROUP"):
+            await member.api.delete("billing", ANYONE)
+        positions = (await api.get_positions(pb.GetPositionsRequest(**NAMED), ANYONE)).positions
+        assert positions[0].position == 2
+    await api.admin.seek(seek, ANYONE)
+    await member.enter()
+    assert await member.committed() == {(TOPIC, 0): 4}
+
+
+@simulated
+async def test_a_queue_of_the_groups_name_is_left_alone(cluster):
+    await filled_topic(cluster)
+    config = {"kind": admin.SUBSCRIPTION_KIND_QUEUE}
+    request = admin.CreateSubscriptionRequest(topic=TOPIC, name="billing", config=config)
+    await api_of(cluster).admin.create_subscription(request, ANYONE)
+    member = SimulatedMember(cluster)
+    for request in (member.join(), member.commit(1)):
+        with fails("INCONSISTENT_GROUP_PROTOCOL"):
+            await request
+    await member.api.delete("billing", ANYONE)
+    assert await subscriptions(cluster) == [(TOPIC, "billing")]
+
+
+@simulated
+async def test_offsets_follow_added_partitions_and_end_with_their_topic(cluster):
+    api, member = api_of(cluster).admin, SimulatedMember(cluster, "ü/" * 300)
+    await filled_topic(cluster, partitions=1)
+    await member.commit(4)
+    with fails("UNKNOWN_TOPIC_OR_PARTITION"):
+        await member.commit(1, partition=1)
+    mask = {"paths": ["partitions"]}
+    grow = admin.AlterTopicRequest(name=TOPIC, config={"partitions": 2}, update_mask=mask)
+    await api.alter_topic(grow, ANYONE)
+    await member.commit(1, partition=1)
+    assert await member.committed() == {(TOPIC, 0): 4, (TOPIC, 1): 1}
+    assert await member.listed() == [member.group]
+    await api.delete_topic(admin.DeleteTopicRequest(name=TOPIC), ANYONE)
+    await filled_topic(cluster, partitions=1)
+    assert await member.committed((TOPIC, 0)) == {}
+
+
+@simulated
+async def test_deleting_the_last_offset_of_a_topic_deletes_its_subscription(cluster):
+    await filled_topic(cluster)
+    member = SimulatedMember(cluster)
+    for partition in (0, 1):
+        await member.commit(3, partition)
+    assert await member.api.delete_offsets("billing", [(TOPIC, 0)], ANYONE) == {}
+    assert await member.committed() == {(TOPIC, 1): 3}
+    assert await member.api.delete_offsets("billing", [(TOPIC, 1)], ANYONE) == {}
+    assert await subscriptions(cluster) == []
+
+
+def test_an_abandoned_group_is_deleted_unless_it_has_offsets(monkeypatch):
+    monkeypatch.setattr(coordinator, "EMPTY_GROUP_MS", 5_000)
+    monkeypatch.setattr(coordinator, "_SWEEP_S", 3.0)
+
+    async def scenario(cluster):
+        await filled_topic(cluster)
+        members = [SimulatedMember(cluster, name) for name in ("console", "kept", "live")]
+        await asyncio.gather(*(member.enter() for member in members))
+        await members[1].commit(1)
+        await members[2].stay(26)
+        assert await members[0].listed() == ["kept", "live"]
+        assert await subscriptions(cluster) == [(TOPIC, "kept"), (TOPIC, "live")]
+        assert (await members[1].describe()).state is GroupState.EMPTY
+        assert list(members[0].api._coordinator.term()._groups) == ["live"]
+
+    simulate(scenario)

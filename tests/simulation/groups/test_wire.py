@@ -1,0 +1,117 @@
+"""Runs a group through every version of the Kafka requests."""
+
+import struct
+
+from kafka.protocol.admin.groups import (
+    DeleteGroupsRequest,
+    DescribeGroupsRequest,
+    ListGroupsRequest,
+)
+from kafka.protocol.consumer import group as api
+from kafka.protocol.metadata.find_coordinator import FindCoordinatorRequest
+
+from node.protocols.kafka.errors import KafkaCode
+from tests.simulation.groups.harness import coordinator_of
+from tests.simulation.kafka.harness import simulate
+
+METADATA = struct.pack(">hih6si", 0, 1, 6, b"orders", -1)
+
+
+def join_request(**fields):
+    kind = api.JoinGroupRequest
+    defaults = {
+        "group_id": "g",
+        "session_timeout_ms": 10_000,
+        "rebalance_timeout_ms": 10_000,
+        "member_id": "",
+        "protocol_type": "consumer",
+        "protocols": [kind.JoinGroupRequestProtocol(name="range", metadata=METADATA)],
+    }
+    return kind(**defaults | fields)
+
+
+async def enter(client, version, **fields):
+    joined = await client.call(join_request(**fields), version)
+    if joined.error_code == KafkaCode.MEMBER_ID_REQUIRED:
+        joined = await client.call(join_request(member_id=joined.member_id, **fields), version)
+    member = {"group_id": "g", "member_id": joined.member_id, "generation_id": joined.generation_id}
+    share = api.SyncGroupRequest.SyncGroupRequestAssignment(
+        member_id=joined.member_id, assignment=b"all"
+    )
+    synced = await client.call(api.SyncGroupRequest(assignments=[share], **member), min(version, 5))
+    assert (joined.error_code, synced.error_code, synced.assignment) == (0, 0, b"all")
+    return joined, member
+
+
+async def commit_and_fetch(client, member, version):
+    topic = api.OffsetCommitRequest.OffsetCommitRequestTopic
+    offset = topic.OffsetCommitRequestPartition(
+        partition_index=0, committed_offset=version, committed_metadata="é"
+    )
+    request = api.OffsetCommitRequest(
+        group_id="g",
+        member_id=member["member_id"],
+        generation_id_or_member_epoch=member["generation_id"],
+        topics=[topic(name=name, partitions=[offset]) for name in ("orders", "none", "b a d")],
+    )
+    response = await client.call(request, min(max(version, 2), 8))
+    assert [one.partitions[0].error_code for one in response.topics] == [0, 3, 3]
+    named = api.OffsetFetchRequest.OffsetFetchRequestTopic(name="orders", partition_indexes=[0, 1])
+    request = api.OffsetFetchRequest(group_id="g", topics=[named])
+    (found,) = (await client.call(request, min(max(version, 1), 7))).topics
+    offsets = [(one.committed_offset, one.metadata) for one in found.partitions]
+    assert offsets == [(version, "é"), (-1, "")]
+
+
+def test_a_member_lives_through_every_version():
+    async def scenario(cluster):
+        client = cluster.connect(node_id := coordinator_of(cluster))
+        await client.create_topic("orders", 2)
+        for version in range(10):
+            find = FindCoordinatorRequest(key="g", key_type=0, coordinator_keys=["g"])
+            found = await cluster.connect(node_id % 3 + 1).call(find, min(version, 6))
+            assert (found.coordinators[0] if version >= 4 else found).host == f"node-{node_id}"
+            joined, member = await enter(client, version)
+            assert [one.metadata for one in joined.members] == [METADATA]
+            beat = await client.call(api.HeartbeatRequest(**member), min(version, 4))
+            assert beat.error_code == 0
+            await commit_and_fetch(client, member, version)
+            describe = DescribeGroupsRequest(groups=["g"], include_authorized_operations=True)
+            (group,) = (await client.call(describe, min(version, 6))).groups
+            assert (group.group_state, group.members[0].client_host) == ("Stable", "/10.0.0.1")
+            listed = await client.call(ListGroupsRequest(states_filter=["stable"]), min(version, 5))
+            assert [one.group_id for one in listed.groups] == ["g"]
+            identity = api.LeaveGroupRequest.MemberIdentity(member_id=joined.member_id)
+            leave = api.LeaveGroupRequest(
+                group_id="g", member_id=joined.member_id, members=[identity]
+            )
+            await client.call(leave, min(version, 5))
+            deleted = await client.call(DeleteGroupsRequest(groups_names=["g", "h"]), version % 3)
+            assert [one.error_code for one in deleted.results] == [0, KafkaCode.GROUP_ID_NOT_FOUND]
+
+    simulate(scenario)
+
+
+def test_a_restarted_static_leader_does_not_assign_again():
+    async def scenario(cluster):
+        client = cluster.connect(coordinator_of(cluster))
+        await enter(client, 5, group_instance_id="one")
+        old, _ = await enter(client, 8, group_instance_id="one")
+        assert (old.generation_id, old.leader == old.member_id, old.members) == (1, False, [])
+        new, _ = await enter(client, 9, group_instance_id="one")
+        assert (new.generation_id, new.leader, new.skip_assignment) == (1, new.member_id, True)
+
+    simulate(scenario)
+
+
+def test_other_nodes_and_other_coordinators_are_refused():
+    async def scenario(cluster):
+        client = cluster.connect(coordinator_of(cluster) % 3 + 1)
+        for version in (0, 9):
+            assert (await client.call(join_request(), version)).error_code == 16
+        assert (await client.call(ListGroupsRequest(), 4)).groups == []
+        for key_type, code in ((1, 53), (2, 42)):
+            find = FindCoordinatorRequest(key_type=key_type, coordinator_keys=["x"])
+            assert (await client.call(find, 6)).coordinators[0].error_code == code
+
+    simulate(scenario)
