@@ -2,6 +2,7 @@ package quorumq
 
 import (
 	"context"
+	"iter"
 	"time"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -47,11 +48,8 @@ func (r Result) Wait(ctx context.Context) (Receipt, error) {
 	if err := b.wait(ctx); err != nil {
 		return Receipt{}, err
 	}
-	for _, piece := range b.pieces {
-		if r.index < piece.count {
-			return Result{piece, r.index}.Wait(ctx)
-		}
-		r.index -= piece.count
+	if b.places != nil {
+		return b.places[r.index].Wait(ctx)
 	}
 	if b.err != nil {
 		return Receipt{}, b.err
@@ -70,33 +68,38 @@ func (r Result) Wait(ctx context.Context) (Receipt, error) {
 
 // A batch holds serialized records of one partition, which are stored together or not at all.
 type batch struct {
-	list           []byte   // A serialized RecordList.
-	keyHashes      []uint32 // They spare the leader of an ordered queue from parsing the records.
-	count          int
-	countMax       int
-	charged        int // The bytes that count against the producer's buffer.
-	createdAt      time.Time
-	partitionEpoch uint64
-	isSealed       bool
+	list      []byte   // A serialized RecordList.
+	keyHashes []uint32 // They spare the leader of an ordered queue from parsing the records.
+	count     int
+	countMax  int
+	charged   int // The bytes that count against the producer's buffer.
+	createdAt time.Time
+	pinned    map[int]bool // The indexes of the records whose partition overrides their hash.
+	isSealed  bool
 
 	sequence   uint64
 	isInFlight bool
 	isInDoubt  bool   // An earlier attempt may have stored it, or may still do so.
+	isStale    bool   // The last attempt ended with STALE_PARTITIONS.
 	wasFirst   bool   // All earlier batches were acknowledged when it was last sent.
 	hasFailed  bool   // An attempt has failed since it was numbered.
 	rejection  *Error // The reason why it will never be accepted as it is.
 
-	// Exactly one of the last three fields is set before done is closed.
+	// Either reply, err, or pieces and places are set before done is closed.
 	done       chan struct{}
 	isResolved bool
 	reply      *pb.ProduceResponse
 	err        *Error
 	pieces     []*batch
+	places     []Result // The piece and index of each record.
 }
 
-func newBatch(createdAt time.Time, partitionEpoch uint64) *batch {
-	return &batch{countMax: recordsMax, createdAt: createdAt, partitionEpoch: partitionEpoch, done: make(chan struct{})}
+func newBatch(createdAt time.Time) *batch {
+	return &batch{countMax: recordsMax, createdAt: createdAt, done: make(chan struct{})}
 }
+
+// isUnsettled reports whether it is unknown which records earlier attempts have stored.
+func (b *batch) isUnsettled() bool { return b.isInDoubt && !b.isStale }
 
 func (b *batch) wait(ctx context.Context) error {
 	select {
@@ -138,29 +141,66 @@ func (b *batch) add(r *encodedRecord, capacity int) {
 	if r.key != nil {
 		b.keyHashes = append(b.keyHashes, r.keyHash)
 	}
+	b.countRecord(r.isPinned)
+}
+
+func (b *batch) countRecord(isPinned bool) {
+	if isPinned {
+		b.pin(b.count)
+	}
 	b.count++
+}
+
+func (b *batch) pin(index int) {
+	if b.pinned == nil {
+		b.pinned = map[int]bool{}
+	}
+	b.pinned[index] = true
+}
+
+// records yields each serialized record, with and without its frame.
+func (b *batch) records() iter.Seq2[[]byte, []byte] {
+	return func(yield func(framed, record []byte) bool) {
+		for rest := b.list; len(rest) > 0; {
+			record, n := protowire.ConsumeBytes(rest[1:]) // The tag takes one byte.
+			if !yield(rest[:1+n], record) {
+				return
+			}
+			rest = rest[1+n:]
+		}
+	}
+}
+
+// newPiece returns an empty sealed batch that takes the place of some records.
+func (b *batch) newPiece() *batch {
+	piece := newBatch(b.createdAt)
+	piece.isSealed = true
+	b.pieces = append(b.pieces, piece)
+	return piece
+}
+
+// moveNext copies the first record that has no place yet into a piece.
+func (b *batch) moveNext(framed []byte, piece *batch) {
+	isPinned := b.pinned[len(b.places)]
+	b.places = append(b.places, Result{piece, piece.count})
+	piece.list = append(piece.list, framed...)
+	piece.countRecord(isPinned)
 }
 
 // split distributes the records over sealed batches of at most bytesMax. A record above recordBytesMax gets a batch of
 // its own, which inherits the rejection.
-func (b *batch) split(bytesMax, recordBytesMax int) (pieces []*batch) {
+func (b *batch) split(bytesMax, recordBytesMax int) {
 	var piece *batch
-	for rest := b.list; len(rest) > 0; {
-		record, n := protowire.ConsumeBytes(rest[1:]) // The tag takes one byte.
-		framed, isOversized := rest[:1+n], len(record) > recordBytesMax
+	for framed, record := range b.records() {
+		isOversized := len(record) > recordBytesMax
 		if piece == nil || isOversized || piece.rejection != nil || len(piece.list)+len(framed) > bytesMax {
-			piece = newBatch(b.createdAt, b.partitionEpoch)
-			piece.isSealed = true
-			pieces = append(pieces, piece)
+			piece = b.newPiece()
 		}
 		if isOversized {
 			piece.rejection = errRecordTooLarge(len(record), recordBytesMax)
 		}
-		piece.list = append(piece.list, framed...)
-		piece.count++
-		rest = rest[len(framed):]
+		b.moveNext(framed, piece)
 	}
-	return pieces
 }
 
 func errRecordTooLarge(size, limit int) *Error {

@@ -63,10 +63,12 @@ type encodedRecord struct {
 	size        int    // The size of the serialized record.
 	keyHash     uint32
 	isScheduled bool // It has a priority, a delay or an expiry.
+	isPinned    bool // Its partition overrides the hash of its key or dedup id.
 }
 
 func (m *Message) encode() (r encodedRecord, err error) {
 	r = encodedRecord{key: m.Key, value: m.Value, keyHash: crc32.ChecksumIEEE(m.Key)}
+	r.isPinned = m.Partition != nil && (m.Key != nil || m.DedupID != "")
 	r.isScheduled = m.Priority != 0 || m.Delay != 0 || m.TTL != 0 || !m.DeliverAt.IsZero() || !m.ExpiresAt.IsZero()
 	if r.isScheduled || len(m.Headers) > 0 || !m.Timestamp.IsZero() || m.DedupID != "" || m.Subject != "" {
 		r.rest, err = m.encodeRest()

@@ -120,6 +120,7 @@ func (s *produceStream) answered(reply *pb.ProduceResponse) {
 	delete(s.pending, reply.RequestId)
 	p.learnLeader(sent.queue.partition, cmp.Or(reply.Leader, reply.Error.GetLeader()))
 	err := sent.queue.answered(sent.batch, reply, time.Now())
+	p.maySwitch = p.maySwitch || sent.batch.isStale
 	if err != nil && err.blamesNode() {
 		p.client.cluster.failed(s.node, err, time.Second)
 	}

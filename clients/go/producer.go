@@ -75,7 +75,8 @@ type Producer struct {
 	background    sync.WaitGroup
 
 	mu          sync.Mutex
-	topic       *pb.TopicMetadata
+	topic       *pb.TopicMetadata // The latest that is known.
+	routing     *pb.TopicMetadata // Its slot map has chosen the partitions of all batches.
 	leaders     []*pb.Leader
 	identity    *producerID // The newest one. Queues that have not expired may still use an older one.
 	buffer      sendBuffer
@@ -89,7 +90,7 @@ type Producer struct {
 	refusal     *Error    // The reason why no more records are accepted.
 	failure     *Error    // The reason why the producer stopped on its own.
 
-	isRefreshing, isRenewing bool
+	isRefreshing, isRenewing, maySwitch bool
 }
 
 // NewProducer opens a producer for an existing topic.
@@ -106,7 +107,6 @@ func (c *Client) NewProducer(ctx context.Context, topic string, options *Produce
 	}
 	p := &Producer{
 		client: c, name: topic, options: o, lastSequences: map[int]int64{},
-		leaders:     make([]*pb.Leader, metadata.PartitionCount),
 		dedupQueues: map[int]*sendQueue{}, streams: map[*node]*produceStream{},
 	}
 	opened, err := p.openIdentity(ctx)
@@ -136,18 +136,16 @@ func (p *Producer) initialize(metadata *pb.TopicMetadata, opened *pb.OpenProduce
 			p.lastSequences[int(known.Partition)] = int64(*known.LastSequence)
 		}
 	}
-	for partition := range int(metadata.PartitionCount) {
-		q := &sendQueue{buffer: &p.buffer, partition: partition, identity: p.identity}
-		if last, ok := p.lastSequences[partition]; ok {
-			q.nextSequence = uint64(last) + 1
-		}
-		p.queues = append(p.queues, q)
-	}
+	p.adoptPartitions()
 	p.sticky = p.queues[rand.N(len(p.queues))]
 }
 
-// Partitions returns the number of partitions of the topic.
-func (p *Producer) Partitions() int { return len(p.queues) }
+// Partitions returns the number of partitions that the producer uses. It rises when the producer learns of new ones.
+func (p *Producer) Partitions() int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return len(p.queues)
+}
 
 // LastSequences returns, by partition, the sequence of the last record that was stored under the producer's name
 // before it was opened. Sequences count records from zero. A partition without such records has no entry.
@@ -242,22 +240,34 @@ func (p *Producer) route(m *Message, r *encodedRecord) (*sendQueue, *Error) {
 	case m.Partition != nil:
 		partition = *m.Partition
 	case m.Key != nil:
-		partition = partitionForHash(r.keyHash, p.topic)
+		partition = partitionForHash(r.keyHash, p.routing)
 	case m.DedupID != "":
-		partition = partitionForHash(crc32.ChecksumIEEE([]byte(m.DedupID)), p.topic)
+		partition = partitionForHash(crc32.ChecksumIEEE([]byte(m.DedupID)), p.routing)
 	default:
 		return p.stickyQueue(), nil
 	}
 	if partition < 0 || partition >= len(p.queues) {
+		p.refresh() // It may have been added.
 		return nil, newError("PARTITION_NOT_FOUND", "topic %s has no partition %d", p.name, partition)
 	}
-	if m.DedupID == "" {
-		return p.queues[partition], nil
+	return p.queue(partition, m.DedupID != ""), nil
+}
+
+func (p *Producer) queue(partition int, hasDedupID bool) *sendQueue {
+	if !hasDedupID {
+		return p.queues[partition]
 	}
 	if p.dedupQueues[partition] == nil {
 		p.dedupQueues[partition] = &sendQueue{buffer: &p.buffer, partition: partition}
 	}
-	return p.dedupQueues[partition], nil
+	return p.dedupQueues[partition]
+}
+
+func (p *Producer) enqueue(q *sendQueue, b *batch) {
+	q.batches = append(q.batches, b)
+	if !q.isActive {
+		q.isActive, p.active = true, append(p.active, q)
+	}
 }
 
 // stickyQueue fills one batch at a time, and then moves to the next partition among those with the fewest batches.
@@ -295,11 +305,8 @@ func (p *Producer) add(q *sendQueue, r *encodedRecord, countMax, bytesMax int) (
 		return Result{}, newError("BUFFER_FULL", "%d bytes await their acknowledgement", p.buffer.used)
 	}
 	if b == nil {
-		b = newBatch(time.Now(), p.topic.PartitionEpoch)
-		q.batches = append(q.batches, b)
-		if !q.isActive {
-			q.isActive, p.active = true, append(p.active, q)
-		}
+		b = newBatch(time.Now())
+		p.enqueue(q, b)
 		defer p.pump()
 	}
 	b.countMax = min(b.countMax, countMax)

@@ -23,6 +23,7 @@ const (
 
 // pump sends whatever can be sent, and sets the timer for the rest.
 func (p *Producer) pump() {
+	p.reroute()
 	now := time.Now()
 	room := p.options.MaxInFlight
 	for _, q := range p.active {
@@ -74,7 +75,7 @@ func (p *Producer) update(change func()) {
 func (p *Producer) sendNext(q *sendQueue, now time.Time) (sent bool, retryAt time.Time) {
 	share := min(p.options.MaxInFlight, max(2, 2*p.options.MaxInFlight/len(p.queues)))
 	b := q.next()
-	if b == nil || q.inFlight >= share || q.isExpired {
+	if b == nil || q.inFlight >= share || q.isExpired || p.isOutdated() && !q.hasDoubt() {
 		return false, time.Time{}
 	}
 	if due := p.dueAt(q, b); due.After(now) {
@@ -102,8 +103,9 @@ func (p *Producer) dueAt(q *sendQueue, b *batch) time.Time {
 
 func (p *Producer) request(q *sendQueue, b *batch) *pb.ProduceRequest {
 	request := &pb.ProduceRequest{
-		Topic: p.name, TopicId: &p.topic.TopicId, Partition: new(uint32(q.partition)), PartitionEpoch: new(b.partitionEpoch),
-		Batch: &pb.RecordBatch{RecordCount: uint32(b.count)},
+		Topic: p.name, TopicId: &p.topic.TopicId, Partition: new(uint32(q.partition)),
+		PartitionEpoch: &p.routing.PartitionEpoch,
+		Batch:          &pb.RecordBatch{RecordCount: uint32(b.count)},
 	}
 	if len(b.keyHashes) == b.count {
 		request.Batch.KeyHashes = b.keyHashes
@@ -212,6 +214,7 @@ func (p *Producer) refresh() {
 func (p *Producer) adopt(topic *pb.TopicMetadata) {
 	if topic.PartitionEpoch >= p.topic.GetPartitionEpoch() {
 		p.topic = topic
+		p.leaders = append(p.leaders, make([]*pb.Leader, int(topic.PartitionCount)-len(p.leaders))...)
 	}
 	for _, partition := range topic.Partitions {
 		p.learnLeader(int(partition.Partition), partition.Leader)

@@ -18,7 +18,7 @@ type ReaderOptions struct {
 	Start Start
 	// Starts overrides Start for individual partitions.
 	Starts map[int]Start
-	// Partitions lists the partitions to read. The default is all.
+	// Partitions lists the partitions to read. The default is all, including those that are added later.
 	Partitions []int
 	// StopAtEnd ends the reader after the records that were stored when it was opened.
 	StopAtEnd bool
@@ -58,6 +58,10 @@ func (c *Client) NewReader(ctx context.Context, topic string, options *ReaderOpt
 	f := &fetcher{topic: topic, topicID: metadata.TopicId, maxMessageBytes: maxMessageBytes, events: make(chan fetched, 2)}
 	if f.next, f.until, err = c.readRange(ctx, metadata, &o); err != nil {
 		return nil, err
+	}
+	if len(o.Partitions) == 0 {
+		f.layout = &pb.PartitionsAdded{PartitionEpoch: metadata.PartitionEpoch, Growths: metadata.Growths}
+		f.partitions, f.passed = int(metadata.PartitionCount), map[int]int64{}
 	}
 	r := &Reader{client: c, topic: topic, fetcher: f, positions: maps.Clone(f.next), done: make(chan struct{})}
 	err = c.register(r, func(context.Context) error { return r.Close() }, func() {
@@ -196,7 +200,7 @@ func (r *Reader) begin(event fetched) *Error {
 	for r.index < len(batch.records) && batch.offset(r.index) < event.first {
 		r.index++
 	}
-	if !r.hasRecord() && event.next > r.positions[event.partition] {
+	if event.isAdded || !r.hasRecord() && event.next > r.positions[event.partition] {
 		r.positions[event.partition] = event.next
 	}
 	return err

@@ -41,6 +41,15 @@ func (s *sendBuffer) resolve(b *batch, reply *pb.ProduceResponse, err *Error) {
 	close(b.done)
 }
 
+// replace resolves a batch whose records have moved into its pieces.
+func (s *sendBuffer) replace(b *batch) {
+	for _, piece := range b.pieces {
+		s.charge(piece, cap(piece.list)+batchOverhead)
+	}
+	s.resolve(b, nil, nil)
+	b.list, b.keyHashes = nil, nil
+}
+
 func (s *sendBuffer) noteFailure(err *Error, records int) {
 	if err == nil {
 		return
@@ -96,6 +105,10 @@ func (q *sendQueue) next() *batch {
 		if q.inFlight > 0 {
 			return nil
 		}
+		// Without sequences, the reply to a stale batch settles no doubt about those behind it.
+		if i := slices.IndexFunc(q.batches[:q.numbered], (*batch).isUnsettled); i > 0 && q.batches[0].isStale {
+			return q.batches[i]
+		}
 		return q.batches[0]
 	}
 	if q.numbered < len(q.batches) && q.batches[q.numbered].rejection == nil {
@@ -114,7 +127,7 @@ func (q *sendQueue) markSent(b *batch, now time.Time) {
 	if q.inFlight == 0 {
 		q.waitingSince = now
 	}
-	b.isInFlight, b.wasFirst = true, b == q.batches[0]
+	b.isInFlight, b.isStale, b.wasFirst = true, false, b == q.batches[0]
 	q.inFlight++
 	q.sentAt = now
 }
@@ -127,7 +140,12 @@ func (q *sendQueue) answered(b *batch, reply *pb.ProduceResponse, now time.Time)
 		if e := fromProto(result.Error); e != nil && e.transient() && e.Reason != "DEDUP_FULL" {
 			err = e.inDoubt(true)
 			break
+		} else if e != nil && e.Reason == "STALE_PARTITIONS" {
+			err = e
 		}
+	}
+	if err != nil && err.Reason == "STALE_PARTITIONS" {
+		q.noteStale(b, reply.Results)
 	}
 	if err != nil {
 		q.failed(b, err, now)
@@ -149,9 +167,9 @@ func (q *sendQueue) failed(b *batch, err *Error, now time.Time) {
 	switch {
 	case err.Reason == "SEQUENCE_GAP" && !b.wasFirst && err.Detail.GetExpectedSequence() <= b.sequence:
 		// It only followed a batch that failed. Any other gap contradicts an acknowledgement.
-	case !err.transient():
+	case !err.transient() && !b.isStale:
 		b.rejection = err
-	case b == q.batches[0] || err.RetryAfter > 0: // One failure of a pipeline counts once.
+	case b == q.batches[0] || q.batches[0].isStale && !b.isStale || err.RetryAfter > 0: // One failure of a pipeline counts once.
 		q.failures++
 		q.cause = likelierCause(q.cause, err)
 		delay := retryDelay(err, q.failures)
@@ -172,6 +190,26 @@ func (q *sendQueue) finish(b *batch, reply *pb.ProduceResponse, err *Error) {
 	}
 	q.batches = slices.Delete(q.batches, i, i+1)
 }
+
+// noteStale handles STALE_PARTITIONS. A partition looks for repeats first, so the error proves that no copy of the batch
+// or of a later sequence is stored, or ever will be. Dedup ids have results of their own. Those that are stored must
+// stay in the partition that knows them.
+func (q *sendQueue) noteStale(b *batch, results []*pb.ProduceResult) {
+	if q.identity != nil {
+		for _, later := range q.batches[slices.Index(q.batches, b):] {
+			later.isInDoubt = false
+		}
+	}
+	b.isInDoubt, b.isStale = false, true
+	for i, result := range results {
+		if result.Error == nil {
+			b.isInDoubt = true
+			b.pin(i)
+		}
+	}
+}
+
+func (q *sendQueue) hasDoubt() bool { return slices.ContainsFunc(q.batches, (*batch).isUnsettled) }
 
 // takeBack makes the numbered batches unsent ones again, unless a copy of one may still be stored under its sequence.
 func (q *sendQueue) takeBack() bool {
@@ -219,12 +257,9 @@ func rejectedInDoubt(err *Error, doubt bool) *Error {
 func (q *sendQueue) splitHead(topic *pb.TopicMetadata) {
 	// The known limits may be outdated, so the pieces are smaller than the batch in any case.
 	b := q.batches[0]
-	b.pieces = b.split(min(int(topic.BatchBytesMax), len(b.list)/2), int(topic.RecordBytesMax))
-	for _, piece := range b.pieces {
-		q.buffer.charge(piece, cap(piece.list)+batchOverhead)
-	}
-	q.finish(b, nil, nil)
-	q.batches = slices.Insert(q.batches, 0, b.pieces...)
+	b.split(min(int(topic.BatchBytesMax), len(b.list)/2), int(topic.RecordBytesMax))
+	q.buffer.replace(b)
+	q.batches = slices.Replace(q.batches, 0, 1, b.pieces...)
 }
 
 // renew continues under a new identity, whose sequences start at zero.

@@ -24,7 +24,7 @@ func pipeline(batches int) (*sendQueue, []*batch) {
 }
 
 func addBatch(q *sendQueue, valueSizes ...int) *batch {
-	b := newBatch(epoch, 0)
+	b := newBatch(epoch)
 	for _, size := range valueSizes {
 		r, _ := (&Message{Value: make([]byte, size)}).encode()
 		b.add(&r, capacityFor(b.list, r.framedSize(), 1<<20))

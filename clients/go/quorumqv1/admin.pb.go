@@ -655,21 +655,24 @@ func (WaitReason) EnumDescriptor() ([]byte, []int) {
 }
 
 type TopicConfig struct {
-	state             protoimpl.MessageState `protogen:"open.v1"`
-	Partitions        *uint32                `protobuf:"varint,1,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
-	ReplicationFactor *uint32                `protobuf:"varint,2,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
-	RetentionBytes    *uint64                `protobuf:"varint,3,opt,name=retention_bytes,json=retentionBytes,proto3,oneof" json:"retention_bytes,omitempty"`
-	RetentionMs       *int64                 `protobuf:"varint,4,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
-	RecordBytesMax    *uint32                `protobuf:"varint,5,opt,name=record_bytes_max,json=recordBytesMax,proto3,oneof" json:"record_bytes_max,omitempty"`
-	BatchBytesMax     *uint32                `protobuf:"varint,6,opt,name=batch_bytes_max,json=batchBytesMax,proto3,oneof" json:"batch_bytes_max,omitempty"`
-	DedupWindowCount  *uint32                `protobuf:"varint,7,opt,name=dedup_window_count,json=dedupWindowCount,proto3,oneof" json:"dedup_window_count,omitempty"`
-	DedupOverflow     *DedupOverflow         `protobuf:"varint,8,opt,name=dedup_overflow,json=dedupOverflow,proto3,enum=quorumq.v1.DedupOverflow,oneof" json:"dedup_overflow,omitempty"`
-	DedupWindowMs     *int64                 `protobuf:"varint,9,opt,name=dedup_window_ms,json=dedupWindowMs,proto3,oneof" json:"dedup_window_ms,omitempty"`
-	ProducerExpiryMs  *int64                 `protobuf:"varint,10,opt,name=producer_expiry_ms,json=producerExpiryMs,proto3,oneof" json:"producer_expiry_ms,omitempty"`
-	FeatureLevel      *uint32                `protobuf:"varint,11,opt,name=feature_level,json=featureLevel,proto3,oneof" json:"feature_level,omitempty"`
-	RetentionConsumed *bool                  `protobuf:"varint,12,opt,name=retention_consumed,json=retentionConsumed,proto3,oneof" json:"retention_consumed,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	state                protoimpl.MessageState `protogen:"open.v1"`
+	Partitions           *uint32                `protobuf:"varint,1,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
+	ReplicationFactor    *uint32                `protobuf:"varint,2,opt,name=replication_factor,json=replicationFactor,proto3,oneof" json:"replication_factor,omitempty"`
+	RetentionBytes       *uint64                `protobuf:"varint,3,opt,name=retention_bytes,json=retentionBytes,proto3,oneof" json:"retention_bytes,omitempty"`
+	RetentionMs          *int64                 `protobuf:"varint,4,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
+	RecordBytesMax       *uint32                `protobuf:"varint,5,opt,name=record_bytes_max,json=recordBytesMax,proto3,oneof" json:"record_bytes_max,omitempty"`
+	BatchBytesMax        *uint32                `protobuf:"varint,6,opt,name=batch_bytes_max,json=batchBytesMax,proto3,oneof" json:"batch_bytes_max,omitempty"`
+	DedupWindowCount     *uint32                `protobuf:"varint,7,opt,name=dedup_window_count,json=dedupWindowCount,proto3,oneof" json:"dedup_window_count,omitempty"`
+	DedupOverflow        *DedupOverflow         `protobuf:"varint,8,opt,name=dedup_overflow,json=dedupOverflow,proto3,enum=quorumq.v1.DedupOverflow,oneof" json:"dedup_overflow,omitempty"`
+	DedupWindowMs        *int64                 `protobuf:"varint,9,opt,name=dedup_window_ms,json=dedupWindowMs,proto3,oneof" json:"dedup_window_ms,omitempty"`
+	ProducerExpiryMs     *int64                 `protobuf:"varint,10,opt,name=producer_expiry_ms,json=producerExpiryMs,proto3,oneof" json:"producer_expiry_ms,omitempty"`
+	FeatureLevel         *uint32                `protobuf:"varint,11,opt,name=feature_level,json=featureLevel,proto3,oneof" json:"feature_level,omitempty"`
+	RetentionConsumed    *bool                  `protobuf:"varint,12,opt,name=retention_consumed,json=retentionConsumed,proto3,oneof" json:"retention_consumed,omitempty"`
+	Compaction           *bool                  `protobuf:"varint,13,opt,name=compaction,proto3,oneof" json:"compaction,omitempty"`
+	CompactionLagMs      *int64                 `protobuf:"varint,14,opt,name=compaction_lag_ms,json=compactionLagMs,proto3,oneof" json:"compaction_lag_ms,omitempty"`
+	TombstoneRetentionMs *int64                 `protobuf:"varint,15,opt,name=tombstone_retention_ms,json=tombstoneRetentionMs,proto3,oneof" json:"tombstone_retention_ms,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *TopicConfig) Reset() {
@@ -784,6 +787,27 @@ func (x *TopicConfig) GetRetentionConsumed() bool {
 		return *x.RetentionConsumed
 	}
 	return false
+}
+
+func (x *TopicConfig) GetCompaction() bool {
+	if x != nil && x.Compaction != nil {
+		return *x.Compaction
+	}
+	return false
+}
+
+func (x *TopicConfig) GetCompactionLagMs() int64 {
+	if x != nil && x.CompactionLagMs != nil {
+		return *x.CompactionLagMs
+	}
+	return 0
+}
+
+func (x *TopicConfig) GetTombstoneRetentionMs() int64 {
+	if x != nil && x.TombstoneRetentionMs != nil {
+		return *x.TombstoneRetentionMs
+	}
+	return 0
 }
 
 type TopicInfo struct {
@@ -2685,6 +2709,7 @@ func (x *ListSubscriptionsResponse) GetNextPageToken() string {
 type GetMetadataRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Topics        []string               `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	AcceptGrowth  bool                   `protobuf:"varint,2,opt,name=accept_growth,json=acceptGrowth,proto3" json:"accept_growth,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2724,6 +2749,13 @@ func (x *GetMetadataRequest) GetTopics() []string {
 		return x.Topics
 	}
 	return nil
+}
+
+func (x *GetMetadataRequest) GetAcceptGrowth() bool {
+	if x != nil {
+		return x.AcceptGrowth
+	}
+	return false
 }
 
 type NodeEndpoint struct {
@@ -2859,6 +2891,7 @@ type TopicMetadata struct {
 	BatchBytesMax  uint32                 `protobuf:"varint,9,opt,name=batch_bytes_max,json=batchBytesMax,proto3" json:"batch_bytes_max,omitempty"`
 	FeatureLevel   uint32                 `protobuf:"varint,10,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	Error          *Error                 `protobuf:"bytes,11,opt,name=error,proto3,oneof" json:"error,omitempty"`
+	Growths        []*PartitionGrowth     `protobuf:"bytes,12,rep,name=growths,proto3" json:"growths,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -2966,6 +2999,13 @@ func (x *TopicMetadata) GetFeatureLevel() uint32 {
 func (x *TopicMetadata) GetError() *Error {
 	if x != nil {
 		return x.Error
+	}
+	return nil
+}
+
+func (x *TopicMetadata) GetGrowths() []*PartitionGrowth {
+	if x != nil {
+		return x.Growths
 	}
 	return nil
 }
@@ -9257,7 +9297,7 @@ var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
 const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorumq/v1/admin.proto\x12\n" +
-	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x18quorumq/v1/records.proto\"\xc2\x06\n" +
+	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x18quorumq/v1/records.proto\"\x93\b\n" +
 	"\vTopicConfig\x12#\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rH\x00R\n" +
@@ -9274,7 +9314,12 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	" \x01(\x03H\tR\x10producerExpiryMs\x88\x01\x01\x12(\n" +
 	"\rfeature_level\x18\v \x01(\rH\n" +
 	"R\ffeatureLevel\x88\x01\x01\x122\n" +
-	"\x12retention_consumed\x18\f \x01(\bH\vR\x11retentionConsumed\x88\x01\x01B\r\n" +
+	"\x12retention_consumed\x18\f \x01(\bH\vR\x11retentionConsumed\x88\x01\x01\x12#\n" +
+	"\n" +
+	"compaction\x18\r \x01(\bH\fR\n" +
+	"compaction\x88\x01\x01\x12/\n" +
+	"\x11compaction_lag_ms\x18\x0e \x01(\x03H\rR\x0fcompactionLagMs\x88\x01\x01\x129\n" +
+	"\x16tombstone_retention_ms\x18\x0f \x01(\x03H\x0eR\x14tombstoneRetentionMs\x88\x01\x01B\r\n" +
 	"\v_partitionsB\x15\n" +
 	"\x13_replication_factorB\x12\n" +
 	"\x10_retention_bytesB\x0f\n" +
@@ -9286,7 +9331,10 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x10_dedup_window_msB\x15\n" +
 	"\x13_producer_expiry_msB\x10\n" +
 	"\x0e_feature_levelB\x15\n" +
-	"\x13_retention_consumed\"\xd7\x01\n" +
+	"\x13_retention_consumedB\r\n" +
+	"\v_compactionB\x14\n" +
+	"\x12_compaction_lag_msB\x19\n" +
+	"\x17_tombstone_retention_ms\"\xd7\x01\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +
@@ -9489,9 +9537,10 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"\x87\x01\n" +
 	"\x19ListSubscriptionsResponse\x12B\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1c.quorumq.v1.SubscriptionInfoR\rsubscriptions\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\",\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"Q\n" +
 	"\x12GetMetadataRequest\x12\x16\n" +
-	"\x06topics\x18\x01 \x03(\tR\x06topics\"d\n" +
+	"\x06topics\x18\x01 \x03(\tR\x06topics\x12#\n" +
+	"\raccept_growth\x18\x02 \x01(\bR\facceptGrowth\"d\n" +
 	"\fNodeEndpoint\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12'\n" +
 	"\x0fclient_endpoint\x18\x02 \x01(\tR\x0eclientEndpoint\x12\x12\n" +
@@ -9500,7 +9549,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12/\n" +
 	"\x06leader\x18\x02 \x01(\v2\x12.quorumq.v1.LeaderH\x00R\x06leader\x88\x01\x01\x12(\n" +
 	"\x10replica_node_ids\x18\x03 \x03(\x04R\x0ereplicaNodeIdsB\t\n" +
-	"\a_leader\"\xb8\x03\n" +
+	"\a_leader\"\xef\x03\n" +
 	"\rTopicMetadata\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12'\n" +
@@ -9516,7 +9565,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fbatch_bytes_max\x18\t \x01(\rR\rbatchBytesMax\x12#\n" +
 	"\rfeature_level\x18\n" +
 	" \x01(\rR\ffeatureLevel\x12,\n" +
-	"\x05error\x18\v \x01(\v2\x11.quorumq.v1.ErrorH\x00R\x05error\x88\x01\x01B\b\n" +
+	"\x05error\x18\v \x01(\v2\x11.quorumq.v1.ErrorH\x00R\x05error\x88\x01\x01\x125\n" +
+	"\agrowths\x18\f \x03(\v2\x1b.quorumq.v1.PartitionGrowthR\agrowthsB\b\n" +
 	"\x06_error\"\xdf\x01\n" +
 	"\x13GetMetadataResponse\x12\x1d\n" +
 	"\n" +
@@ -10420,14 +10470,15 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*Leader)(nil),                       // 135: quorumq.v1.Leader
 	(*Error)(nil),                        // 136: quorumq.v1.Error
 	(*StartPosition)(nil),                // 137: quorumq.v1.StartPosition
-	(TimeBy)(0),                          // 138: quorumq.v1.TimeBy
-	(*Record)(nil),                       // 139: quorumq.v1.Record
-	(*DeliveryRange)(nil),                // 140: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),            // 141: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),               // 142: quorumq.v1.SettlementOutcome
-	(Feature)(0),                         // 143: quorumq.v1.Feature
-	(Codec)(0),                           // 144: quorumq.v1.Codec
-	(*Limit)(nil),                        // 145: quorumq.v1.Limit
+	(*PartitionGrowth)(nil),              // 138: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                          // 139: quorumq.v1.TimeBy
+	(*Record)(nil),                       // 140: quorumq.v1.Record
+	(*DeliveryRange)(nil),                // 141: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),            // 142: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),               // 143: quorumq.v1.SettlementOutcome
+	(Feature)(0),                         // 144: quorumq.v1.Feature
+	(Codec)(0),                           // 145: quorumq.v1.Codec
+	(*Limit)(nil),                        // 146: quorumq.v1.Limit
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -10459,172 +10510,173 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	135, // 26: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
 	40,  // 27: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
 	136, // 28: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	39,  // 29: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	41,  // 30: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	135, // 31: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	137, // 32: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	43,  // 33: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	138, // 34: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	136, // 35: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	45,  // 36: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	139, // 37: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	49,  // 38: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	49,  // 39: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	53,  // 40: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	140, // 41: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	56,  // 42: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	58,  // 43: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	62,  // 44: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	137, // 45: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	137, // 46: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	66,  // 47: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	141, // 48: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	3,   // 49: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	3,   // 50: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	139, // 51: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	72,  // 52: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	74,  // 53: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	142, // 54: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	76,  // 55: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	79,  // 56: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	49,  // 57: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	98,  // 58: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	4,   // 59: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	129, // 60: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	143, // 61: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	135, // 62: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	82,  // 63: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	84,  // 64: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	83,  // 65: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	144, // 66: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	145, // 67: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	98,  // 68: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 69: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 70: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 71: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	135, // 72: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	135, // 73: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	5,   // 74: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	6,   // 75: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	136, // 76: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	98,  // 77: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 78: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 79: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	136, // 80: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	49,  // 81: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	107, // 82: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	105, // 83: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	111, // 84: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	111, // 85: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	105, // 86: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	7,   // 87: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	139, // 88: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	112, // 89: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	113, // 90: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	114, // 91: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	8,   // 92: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	2,   // 93: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	119, // 94: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	10,  // 95: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	49,  // 96: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	9,   // 97: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	115, // 98: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	117, // 99: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	116, // 100: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	118, // 101: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	130, // 102: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	131, // 103: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	121, // 104: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	121, // 105: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	121, // 106: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	123, // 107: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	132, // 108: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	133, // 109: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	2,   // 110: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	122, // 111: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	124, // 112: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	125, // 113: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	126, // 114: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	127, // 115: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	13,  // 116: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	15,  // 117: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	17,  // 118: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	19,  // 119: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	23,  // 120: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	27,  // 121: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	29,  // 122: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	31,  // 123: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	33,  // 124: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	36,  // 125: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	38,  // 126: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	44,  // 127: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	47,  // 128: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	50,  // 129: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	52,  // 130: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	55,  // 131: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	59,  // 132: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	61,  // 133: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	64,  // 134: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	67,  // 135: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	69,  // 136: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	71,  // 137: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	75,  // 138: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	78,  // 139: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	106, // 140: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	109, // 141: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	120, // 142: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	81,  // 143: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	86,  // 144: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	88,  // 145: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	90,  // 146: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	92,  // 147: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	94,  // 148: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	96,  // 149: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	99,  // 150: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	101, // 151: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	103, // 152: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	14,  // 153: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	16,  // 154: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	18,  // 155: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	22,  // 156: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	24,  // 157: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	28,  // 158: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	30,  // 159: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	32,  // 160: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	35,  // 161: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	37,  // 162: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	42,  // 163: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	46,  // 164: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	48,  // 165: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	51,  // 166: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	54,  // 167: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	57,  // 168: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	60,  // 169: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	63,  // 170: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	65,  // 171: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	68,  // 172: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	70,  // 173: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	73,  // 174: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	77,  // 175: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	80,  // 176: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	108, // 177: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	110, // 178: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	128, // 179: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	85,  // 180: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	87,  // 181: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	89,  // 182: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	91,  // 183: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	93,  // 184: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	95,  // 185: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	97,  // 186: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	100, // 187: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	102, // 188: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	104, // 189: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	153, // [153:190] is the sub-list for method output_type
-	116, // [116:153] is the sub-list for method input_type
-	116, // [116:116] is the sub-list for extension type_name
-	116, // [116:116] is the sub-list for extension extendee
-	0,   // [0:116] is the sub-list for field type_name
+	138, // 29: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	39,  // 30: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	41,  // 31: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	135, // 32: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	137, // 33: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	43,  // 34: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	139, // 35: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	136, // 36: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	45,  // 37: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	140, // 38: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	49,  // 39: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	49,  // 40: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	53,  // 41: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	141, // 42: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	56,  // 43: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	58,  // 44: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	62,  // 45: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	137, // 46: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	137, // 47: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	66,  // 48: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	142, // 49: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	3,   // 50: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
+	3,   // 51: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
+	140, // 52: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	72,  // 53: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	74,  // 54: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	143, // 55: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	76,  // 56: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	79,  // 57: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	49,  // 58: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	98,  // 59: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	4,   // 60: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	129, // 61: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	144, // 62: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	135, // 63: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	82,  // 64: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	84,  // 65: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	83,  // 66: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	145, // 67: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	146, // 68: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	98,  // 69: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	98,  // 70: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	98,  // 71: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	98,  // 72: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	135, // 73: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	135, // 74: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	5,   // 75: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	6,   // 76: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	136, // 77: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	98,  // 78: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	98,  // 79: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	98,  // 80: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	136, // 81: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	49,  // 82: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	107, // 83: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	105, // 84: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	111, // 85: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	111, // 86: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	105, // 87: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	7,   // 88: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	140, // 89: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	112, // 90: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	113, // 91: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	114, // 92: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	8,   // 93: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	2,   // 94: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	119, // 95: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	10,  // 96: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	49,  // 97: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	9,   // 98: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	115, // 99: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	117, // 100: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	116, // 101: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	118, // 102: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	130, // 103: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	131, // 104: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	121, // 105: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	121, // 106: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	121, // 107: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	123, // 108: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	132, // 109: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	133, // 110: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	2,   // 111: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	122, // 112: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	124, // 113: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	125, // 114: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	126, // 115: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	127, // 116: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	13,  // 117: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	15,  // 118: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	17,  // 119: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	19,  // 120: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	23,  // 121: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	27,  // 122: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	29,  // 123: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	31,  // 124: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	33,  // 125: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	36,  // 126: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	38,  // 127: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	44,  // 128: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	47,  // 129: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	50,  // 130: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	52,  // 131: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	55,  // 132: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	59,  // 133: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	61,  // 134: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	64,  // 135: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	67,  // 136: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	69,  // 137: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	71,  // 138: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	75,  // 139: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	78,  // 140: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	106, // 141: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	109, // 142: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	120, // 143: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	81,  // 144: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	86,  // 145: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	88,  // 146: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	90,  // 147: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	92,  // 148: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	94,  // 149: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	96,  // 150: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	99,  // 151: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	101, // 152: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	103, // 153: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	14,  // 154: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	16,  // 155: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	18,  // 156: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	22,  // 157: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	24,  // 158: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	28,  // 159: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	30,  // 160: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	32,  // 161: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	35,  // 162: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	37,  // 163: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	42,  // 164: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	46,  // 165: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	48,  // 166: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	51,  // 167: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	54,  // 168: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	57,  // 169: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	60,  // 170: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	63,  // 171: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	65,  // 172: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	68,  // 173: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	70,  // 174: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	73,  // 175: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	77,  // 176: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	80,  // 177: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	108, // 178: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	110, // 179: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	128, // 180: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	85,  // 181: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	87,  // 182: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	89,  // 183: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	91,  // 184: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	93,  // 185: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	95,  // 186: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	97,  // 187: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	100, // 188: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	102, // 189: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	104, // 190: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	154, // [154:191] is the sub-list for method output_type
+	117, // [117:154] is the sub-list for method input_type
+	117, // [117:117] is the sub-list for extension type_name
+	117, // [117:117] is the sub-list for extension extendee
+	0,   // [0:117] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }

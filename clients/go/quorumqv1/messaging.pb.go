@@ -1482,6 +1482,7 @@ type ReadRequest struct {
 	Follow          bool                   `protobuf:"varint,8,opt,name=follow,proto3" json:"follow,omitempty"`
 	AcceptCodecs    []Codec                `protobuf:"varint,9,rep,packed,name=accept_codecs,json=acceptCodecs,proto3,enum=quorumq.v1.Codec" json:"accept_codecs,omitempty"`
 	By              TimeBy                 `protobuf:"varint,10,opt,name=by,proto3,enum=quorumq.v1.TimeBy" json:"by,omitempty"`
+	PartitionEpoch  uint64                 `protobuf:"varint,11,opt,name=partition_epoch,json=partitionEpoch,proto3" json:"partition_epoch,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1586,6 +1587,117 @@ func (x *ReadRequest) GetBy() TimeBy {
 	return TimeBy_TIME_BY_UNSPECIFIED
 }
 
+func (x *ReadRequest) GetPartitionEpoch() uint64 {
+	if x != nil {
+		return x.PartitionEpoch
+	}
+	return 0
+}
+
+type PartitionGrowth struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	PartitionCount  uint32                 `protobuf:"varint,1,opt,name=partition_count,json=partitionCount,proto3" json:"partition_count,omitempty"`
+	BoundaryOffsets []uint64               `protobuf:"varint,2,rep,packed,name=boundary_offsets,json=boundaryOffsets,proto3" json:"boundary_offsets,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *PartitionGrowth) Reset() {
+	*x = PartitionGrowth{}
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PartitionGrowth) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PartitionGrowth) ProtoMessage() {}
+
+func (x *PartitionGrowth) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PartitionGrowth.ProtoReflect.Descriptor instead.
+func (*PartitionGrowth) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *PartitionGrowth) GetPartitionCount() uint32 {
+	if x != nil {
+		return x.PartitionCount
+	}
+	return 0
+}
+
+func (x *PartitionGrowth) GetBoundaryOffsets() []uint64 {
+	if x != nil {
+		return x.BoundaryOffsets
+	}
+	return nil
+}
+
+type PartitionsAdded struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	PartitionEpoch uint64                 `protobuf:"varint,1,opt,name=partition_epoch,json=partitionEpoch,proto3" json:"partition_epoch,omitempty"`
+	Growths        []*PartitionGrowth     `protobuf:"bytes,2,rep,name=growths,proto3" json:"growths,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *PartitionsAdded) Reset() {
+	*x = PartitionsAdded{}
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PartitionsAdded) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PartitionsAdded) ProtoMessage() {}
+
+func (x *PartitionsAdded) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PartitionsAdded.ProtoReflect.Descriptor instead.
+func (*PartitionsAdded) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *PartitionsAdded) GetPartitionEpoch() uint64 {
+	if x != nil {
+		return x.PartitionEpoch
+	}
+	return 0
+}
+
+func (x *PartitionsAdded) GetGrowths() []*PartitionGrowth {
+	if x != nil {
+		return x.Growths
+	}
+	return nil
+}
+
 type EndOfPartition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Partition     uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
@@ -1597,7 +1709,7 @@ type EndOfPartition struct {
 
 func (x *EndOfPartition) Reset() {
 	*x = EndOfPartition{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[21]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1609,7 +1721,7 @@ func (x *EndOfPartition) String() string {
 func (*EndOfPartition) ProtoMessage() {}
 
 func (x *EndOfPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[21]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1622,7 +1734,7 @@ func (x *EndOfPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndOfPartition.ProtoReflect.Descriptor instead.
 func (*EndOfPartition) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{21}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *EndOfPartition) GetPartition() uint32 {
@@ -1656,6 +1768,7 @@ type ReadResponse struct {
 	//	*ReadResponse_EndOfPartition
 	//	*ReadResponse_GoAway
 	//	*ReadResponse_RecordSkipped
+	//	*ReadResponse_PartitionsAdded
 	Event         isReadResponse_Event `protobuf_oneof:"event"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1663,7 +1776,7 @@ type ReadResponse struct {
 
 func (x *ReadResponse) Reset() {
 	*x = ReadResponse{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[22]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1675,7 +1788,7 @@ func (x *ReadResponse) String() string {
 func (*ReadResponse) ProtoMessage() {}
 
 func (x *ReadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[22]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1688,7 +1801,7 @@ func (x *ReadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResponse.ProtoReflect.Descriptor instead.
 func (*ReadResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{22}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReadResponse) GetEvent() isReadResponse_Event {
@@ -1752,6 +1865,15 @@ func (x *ReadResponse) GetRecordSkipped() *RecordSkipped {
 	return nil
 }
 
+func (x *ReadResponse) GetPartitionsAdded() *PartitionsAdded {
+	if x != nil {
+		if x, ok := x.Event.(*ReadResponse_PartitionsAdded); ok {
+			return x.PartitionsAdded
+		}
+	}
+	return nil
+}
+
 type isReadResponse_Event interface {
 	isReadResponse_Event()
 }
@@ -1780,6 +1902,10 @@ type ReadResponse_RecordSkipped struct {
 	RecordSkipped *RecordSkipped `protobuf:"bytes,6,opt,name=record_skipped,json=recordSkipped,proto3,oneof"`
 }
 
+type ReadResponse_PartitionsAdded struct {
+	PartitionsAdded *PartitionsAdded `protobuf:"bytes,7,opt,name=partitions_added,json=partitionsAdded,proto3,oneof"`
+}
+
 func (*ReadResponse_Delivery) isReadResponse_Event() {}
 
 func (*ReadResponse_Status) isReadResponse_Event() {}
@@ -1791,6 +1917,8 @@ func (*ReadResponse_EndOfPartition) isReadResponse_Event() {}
 func (*ReadResponse_GoAway) isReadResponse_Event() {}
 
 func (*ReadResponse_RecordSkipped) isReadResponse_Event() {}
+
+func (*ReadResponse_PartitionsAdded) isReadResponse_Event() {}
 
 type CommitPosition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1804,7 +1932,7 @@ type CommitPosition struct {
 
 func (x *CommitPosition) Reset() {
 	*x = CommitPosition{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[23]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1816,7 +1944,7 @@ func (x *CommitPosition) String() string {
 func (*CommitPosition) ProtoMessage() {}
 
 func (x *CommitPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[23]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1829,7 +1957,7 @@ func (x *CommitPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitPosition.ProtoReflect.Descriptor instead.
 func (*CommitPosition) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{23}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CommitPosition) GetPartition() uint32 {
@@ -1873,7 +2001,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[24]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1885,7 +2013,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[24]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1898,7 +2026,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{24}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CommitRequest) GetTopic() string {
@@ -1947,7 +2075,7 @@ type CommitResult struct {
 
 func (x *CommitResult) Reset() {
 	*x = CommitResult{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[25]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1959,7 +2087,7 @@ func (x *CommitResult) String() string {
 func (*CommitResult) ProtoMessage() {}
 
 func (x *CommitResult) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[25]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1972,7 +2100,7 @@ func (x *CommitResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResult.ProtoReflect.Descriptor instead.
 func (*CommitResult) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{25}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CommitResult) GetPartition() uint32 {
@@ -2005,7 +2133,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[26]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2017,7 +2145,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[26]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2030,7 +2158,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{26}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CommitResponse) GetResults() []*CommitResult {
@@ -2053,7 +2181,7 @@ type GetPositionsRequest struct {
 
 func (x *GetPositionsRequest) Reset() {
 	*x = GetPositionsRequest{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[27]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2065,7 +2193,7 @@ func (x *GetPositionsRequest) String() string {
 func (*GetPositionsRequest) ProtoMessage() {}
 
 func (x *GetPositionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[27]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2078,7 +2206,7 @@ func (x *GetPositionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPositionsRequest.ProtoReflect.Descriptor instead.
 func (*GetPositionsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{27}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetPositionsRequest) GetTopic() string {
@@ -2130,7 +2258,7 @@ type PartitionPosition struct {
 
 func (x *PartitionPosition) Reset() {
 	*x = PartitionPosition{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[28]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2142,7 +2270,7 @@ func (x *PartitionPosition) String() string {
 func (*PartitionPosition) ProtoMessage() {}
 
 func (x *PartitionPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[28]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2155,7 +2283,7 @@ func (x *PartitionPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionPosition.ProtoReflect.Descriptor instead.
 func (*PartitionPosition) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{28}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *PartitionPosition) GetPartition() uint32 {
@@ -2209,7 +2337,7 @@ type GetPositionsResponse struct {
 
 func (x *GetPositionsResponse) Reset() {
 	*x = GetPositionsResponse{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[29]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2221,7 +2349,7 @@ func (x *GetPositionsResponse) String() string {
 func (*GetPositionsResponse) ProtoMessage() {}
 
 func (x *GetPositionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[29]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2234,7 +2362,7 @@ func (x *GetPositionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPositionsResponse.ProtoReflect.Descriptor instead.
 func (*GetPositionsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{29}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetPositionsResponse) GetPositions() []*PartitionPosition {
@@ -2252,7 +2380,7 @@ type Acknowledge struct {
 
 func (x *Acknowledge) Reset() {
 	*x = Acknowledge{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[30]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2264,7 +2392,7 @@ func (x *Acknowledge) String() string {
 func (*Acknowledge) ProtoMessage() {}
 
 func (x *Acknowledge) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[30]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2277,7 +2405,7 @@ func (x *Acknowledge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Acknowledge.ProtoReflect.Descriptor instead.
 func (*Acknowledge) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{30}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{32}
 }
 
 type Release struct {
@@ -2289,7 +2417,7 @@ type Release struct {
 
 func (x *Release) Reset() {
 	*x = Release{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[31]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2301,7 +2429,7 @@ func (x *Release) String() string {
 func (*Release) ProtoMessage() {}
 
 func (x *Release) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[31]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2314,7 +2442,7 @@ func (x *Release) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Release.ProtoReflect.Descriptor instead.
 func (*Release) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{31}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Release) GetUndelivered() bool {
@@ -2334,7 +2462,7 @@ type Retry struct {
 
 func (x *Retry) Reset() {
 	*x = Retry{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[32]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2346,7 +2474,7 @@ func (x *Retry) String() string {
 func (*Retry) ProtoMessage() {}
 
 func (x *Retry) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[32]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2359,7 +2487,7 @@ func (x *Retry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Retry.ProtoReflect.Descriptor instead.
 func (*Retry) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{32}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Retry) GetDelayMs() int64 {
@@ -2386,7 +2514,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[33]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2398,7 +2526,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[33]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2411,7 +2539,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{33}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DeadLetter) GetReason() string {
@@ -2437,7 +2565,7 @@ type Extend struct {
 
 func (x *Extend) Reset() {
 	*x = Extend{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[34]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2449,7 +2577,7 @@ func (x *Extend) String() string {
 func (*Extend) ProtoMessage() {}
 
 func (x *Extend) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[34]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2462,7 +2590,7 @@ func (x *Extend) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Extend.ProtoReflect.Descriptor instead.
 func (*Extend) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{34}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Extend) GetLeaseMs() int64 {
@@ -2492,7 +2620,7 @@ type Settlement struct {
 
 func (x *Settlement) Reset() {
 	*x = Settlement{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[35]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2504,7 +2632,7 @@ func (x *Settlement) String() string {
 func (*Settlement) ProtoMessage() {}
 
 func (x *Settlement) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[35]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2517,7 +2645,7 @@ func (x *Settlement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settlement.ProtoReflect.Descriptor instead.
 func (*Settlement) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{35}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Settlement) GetPartition() uint32 {
@@ -2647,7 +2775,7 @@ type SettlementResult struct {
 
 func (x *SettlementResult) Reset() {
 	*x = SettlementResult{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[36]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2659,7 +2787,7 @@ func (x *SettlementResult) String() string {
 func (*SettlementResult) ProtoMessage() {}
 
 func (x *SettlementResult) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[36]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2672,7 +2800,7 @@ func (x *SettlementResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettlementResult.ProtoReflect.Descriptor instead.
 func (*SettlementResult) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{36}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SettlementResult) GetPartition() uint32 {
@@ -2724,7 +2852,7 @@ type AckRequest struct {
 
 func (x *AckRequest) Reset() {
 	*x = AckRequest{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[37]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2736,7 +2864,7 @@ func (x *AckRequest) String() string {
 func (*AckRequest) ProtoMessage() {}
 
 func (x *AckRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[37]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2749,7 +2877,7 @@ func (x *AckRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckRequest.ProtoReflect.Descriptor instead.
 func (*AckRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{37}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *AckRequest) GetTopic() string {
@@ -2803,7 +2931,7 @@ type AckResponse struct {
 
 func (x *AckResponse) Reset() {
 	*x = AckResponse{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[38]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2815,7 +2943,7 @@ func (x *AckResponse) String() string {
 func (*AckResponse) ProtoMessage() {}
 
 func (x *AckResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[38]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2828,7 +2956,7 @@ func (x *AckResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AckResponse.ProtoReflect.Descriptor instead.
 func (*AckResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{38}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *AckResponse) GetResults() []*SettlementResult {
@@ -2863,7 +2991,7 @@ type PullRequest struct {
 
 func (x *PullRequest) Reset() {
 	*x = PullRequest{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[39]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2875,7 +3003,7 @@ func (x *PullRequest) String() string {
 func (*PullRequest) ProtoMessage() {}
 
 func (x *PullRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[39]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2888,7 +3016,7 @@ func (x *PullRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullRequest.ProtoReflect.Descriptor instead.
 func (*PullRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{39}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PullRequest) GetTopic() string {
@@ -3022,7 +3150,7 @@ type PullResponse struct {
 
 func (x *PullResponse) Reset() {
 	*x = PullResponse{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[40]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3034,7 +3162,7 @@ func (x *PullResponse) String() string {
 func (*PullResponse) ProtoMessage() {}
 
 func (x *PullResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[40]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3047,7 +3175,7 @@ func (x *PullResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PullResponse.ProtoReflect.Descriptor instead.
 func (*PullResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{40}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PullResponse) GetSessionId() string {
@@ -3088,7 +3216,7 @@ type LastLease struct {
 
 func (x *LastLease) Reset() {
 	*x = LastLease{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[41]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3100,7 +3228,7 @@ func (x *LastLease) String() string {
 func (*LastLease) ProtoMessage() {}
 
 func (x *LastLease) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[41]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3113,7 +3241,7 @@ func (x *LastLease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LastLease.ProtoReflect.Descriptor instead.
 func (*LastLease) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{41}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LastLease) GetPartition() uint32 {
@@ -3141,7 +3269,7 @@ type LastOffset struct {
 
 func (x *LastOffset) Reset() {
 	*x = LastOffset{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[42]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3153,7 +3281,7 @@ func (x *LastOffset) String() string {
 func (*LastOffset) ProtoMessage() {}
 
 func (x *LastOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[42]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3166,7 +3294,7 @@ func (x *LastOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LastOffset.ProtoReflect.Descriptor instead.
 func (*LastOffset) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{42}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LastOffset) GetPartition() uint32 {
@@ -3215,7 +3343,7 @@ type OpenSession struct {
 
 func (x *OpenSession) Reset() {
 	*x = OpenSession{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[43]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3227,7 +3355,7 @@ func (x *OpenSession) String() string {
 func (*OpenSession) ProtoMessage() {}
 
 func (x *OpenSession) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[43]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3240,7 +3368,7 @@ func (x *OpenSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSession.ProtoReflect.Descriptor instead.
 func (*OpenSession) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{43}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *OpenSession) GetTopic() string {
@@ -3372,7 +3500,7 @@ type SetWindow struct {
 
 func (x *SetWindow) Reset() {
 	*x = SetWindow{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[44]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3384,7 +3512,7 @@ func (x *SetWindow) String() string {
 func (*SetWindow) ProtoMessage() {}
 
 func (x *SetWindow) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[44]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3397,7 +3525,7 @@ func (x *SetWindow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetWindow.ProtoReflect.Descriptor instead.
 func (*SetWindow) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{44}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SetWindow) GetWindowRecords() uint32 {
@@ -3424,7 +3552,7 @@ type Settle struct {
 
 func (x *Settle) Reset() {
 	*x = Settle{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[45]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3436,7 +3564,7 @@ func (x *Settle) String() string {
 func (*Settle) ProtoMessage() {}
 
 func (x *Settle) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[45]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3449,7 +3577,7 @@ func (x *Settle) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settle.ProtoReflect.Descriptor instead.
 func (*Settle) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{45}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Settle) GetSettleId() uint64 {
@@ -3475,7 +3603,7 @@ type PausePartitions struct {
 
 func (x *PausePartitions) Reset() {
 	*x = PausePartitions{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[46]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3487,7 +3615,7 @@ func (x *PausePartitions) String() string {
 func (*PausePartitions) ProtoMessage() {}
 
 func (x *PausePartitions) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[46]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3500,7 +3628,7 @@ func (x *PausePartitions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PausePartitions.ProtoReflect.Descriptor instead.
 func (*PausePartitions) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{46}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *PausePartitions) GetPartitions() []uint32 {
@@ -3519,7 +3647,7 @@ type ResumePartitions struct {
 
 func (x *ResumePartitions) Reset() {
 	*x = ResumePartitions{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[47]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3531,7 +3659,7 @@ func (x *ResumePartitions) String() string {
 func (*ResumePartitions) ProtoMessage() {}
 
 func (x *ResumePartitions) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[47]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3544,7 +3672,7 @@ func (x *ResumePartitions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumePartitions.ProtoReflect.Descriptor instead.
 func (*ResumePartitions) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{47}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ResumePartitions) GetPartitions() []uint32 {
@@ -3562,7 +3690,7 @@ type CloseSession struct {
 
 func (x *CloseSession) Reset() {
 	*x = CloseSession{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[48]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3574,7 +3702,7 @@ func (x *CloseSession) String() string {
 func (*CloseSession) ProtoMessage() {}
 
 func (x *CloseSession) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[48]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3587,7 +3715,7 @@ func (x *CloseSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CloseSession.ProtoReflect.Descriptor instead.
 func (*CloseSession) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{48}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{50}
 }
 
 type ConsumeRequest struct {
@@ -3609,7 +3737,7 @@ type ConsumeRequest struct {
 
 func (x *ConsumeRequest) Reset() {
 	*x = ConsumeRequest{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[49]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3621,7 +3749,7 @@ func (x *ConsumeRequest) String() string {
 func (*ConsumeRequest) ProtoMessage() {}
 
 func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[49]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3634,7 +3762,7 @@ func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRequest.ProtoReflect.Descriptor instead.
 func (*ConsumeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{49}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ConsumeRequest) GetCommand() isConsumeRequest_Command {
@@ -3783,7 +3911,7 @@ type Opened struct {
 
 func (x *Opened) Reset() {
 	*x = Opened{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[50]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3795,7 +3923,7 @@ func (x *Opened) String() string {
 func (*Opened) ProtoMessage() {}
 
 func (x *Opened) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[50]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3808,7 +3936,7 @@ func (x *Opened) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Opened.ProtoReflect.Descriptor instead.
 func (*Opened) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{50}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *Opened) GetSessionId() string {
@@ -3871,7 +3999,7 @@ type Assigned struct {
 
 func (x *Assigned) Reset() {
 	*x = Assigned{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[51]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3883,7 +4011,7 @@ func (x *Assigned) String() string {
 func (*Assigned) ProtoMessage() {}
 
 func (x *Assigned) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[51]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3896,7 +4024,7 @@ func (x *Assigned) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Assigned.ProtoReflect.Descriptor instead.
 func (*Assigned) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{51}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *Assigned) GetPartition() uint32 {
@@ -3931,7 +4059,7 @@ type Revoking struct {
 
 func (x *Revoking) Reset() {
 	*x = Revoking{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[52]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3943,7 +4071,7 @@ func (x *Revoking) String() string {
 func (*Revoking) ProtoMessage() {}
 
 func (x *Revoking) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[52]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3956,7 +4084,7 @@ func (x *Revoking) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoking.ProtoReflect.Descriptor instead.
 func (*Revoking) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{52}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *Revoking) GetPartition() uint32 {
@@ -3990,7 +4118,7 @@ type Revoked struct {
 
 func (x *Revoked) Reset() {
 	*x = Revoked{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4002,7 +4130,7 @@ func (x *Revoked) String() string {
 func (*Revoked) ProtoMessage() {}
 
 func (x *Revoked) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[53]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4015,7 +4143,7 @@ func (x *Revoked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoked.ProtoReflect.Descriptor instead.
 func (*Revoked) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{53}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *Revoked) GetPartition() uint32 {
@@ -4042,7 +4170,7 @@ type Settled struct {
 
 func (x *Settled) Reset() {
 	*x = Settled{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4054,7 +4182,7 @@ func (x *Settled) String() string {
 func (*Settled) ProtoMessage() {}
 
 func (x *Settled) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[54]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4067,7 +4195,7 @@ func (x *Settled) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settled.ProtoReflect.Descriptor instead.
 func (*Settled) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{54}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *Settled) GetSettleId() uint64 {
@@ -4093,7 +4221,7 @@ type Committed struct {
 
 func (x *Committed) Reset() {
 	*x = Committed{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4105,7 +4233,7 @@ func (x *Committed) String() string {
 func (*Committed) ProtoMessage() {}
 
 func (x *Committed) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[55]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4118,7 +4246,7 @@ func (x *Committed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Committed.ProtoReflect.Descriptor instead.
 func (*Committed) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{55}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Committed) GetResult() *CommitResult {
@@ -4151,7 +4279,7 @@ type ConsumeResponse struct {
 
 func (x *ConsumeResponse) Reset() {
 	*x = ConsumeResponse{}
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4163,7 +4291,7 @@ func (x *ConsumeResponse) String() string {
 func (*ConsumeResponse) ProtoMessage() {}
 
 func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_messaging_proto_msgTypes[56]
+	mi := &file_quorumq_v1_messaging_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4176,7 +4304,7 @@ func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
 func (*ConsumeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{56}
+	return file_quorumq_v1_messaging_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ConsumeResponse) GetEvent() isConsumeResponse_Event {
@@ -4492,7 +4620,7 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x05start\x18\x02 \x01(\v2\x19.quorumq.v1.StartPositionH\x00R\x05start\x88\x01\x01\x12&\n" +
 	"\funtil_offset\x18\x03 \x01(\x04H\x01R\vuntilOffset\x88\x01\x01B\b\n" +
 	"\x06_startB\x0f\n" +
-	"\r_until_offset\"\xa9\x03\n" +
+	"\r_until_offset\"\xd2\x03\n" +
 	"\vReadRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\btopic_id\x18\x02 \x01(\tH\x00R\atopicId\x88\x01\x01\x124\n" +
@@ -4507,22 +4635,30 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x06follow\x18\b \x01(\bR\x06follow\x126\n" +
 	"\raccept_codecs\x18\t \x03(\x0e2\x11.quorumq.v1.CodecR\facceptCodecs\x12\"\n" +
 	"\x02by\x18\n" +
-	" \x01(\x0e2\x12.quorumq.v1.TimeByR\x02byB\v\n" +
+	" \x01(\x0e2\x12.quorumq.v1.TimeByR\x02by\x12'\n" +
+	"\x0fpartition_epoch\x18\v \x01(\x04R\x0epartitionEpochB\v\n" +
 	"\t_topic_idB\b\n" +
-	"\x06_start\"\x87\x01\n" +
+	"\x06_start\"e\n" +
+	"\x0fPartitionGrowth\x12'\n" +
+	"\x0fpartition_count\x18\x01 \x01(\rR\x0epartitionCount\x12)\n" +
+	"\x10boundary_offsets\x18\x02 \x03(\x04R\x0fboundaryOffsets\"q\n" +
+	"\x0fPartitionsAdded\x12'\n" +
+	"\x0fpartition_epoch\x18\x01 \x01(\x04R\x0epartitionEpoch\x125\n" +
+	"\agrowths\x18\x02 \x03(\v2\x1b.quorumq.v1.PartitionGrowthR\agrowths\"\x87\x01\n" +
 	"\x0eEndOfPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1f\n" +
 	"\vnext_offset\x18\x02 \x01(\x04R\n" +
 	"nextOffset\x12,\n" +
 	"\x05error\x18\x03 \x01(\v2\x11.quorumq.v1.ErrorH\x00R\x05error\x88\x01\x01B\b\n" +
-	"\x06_error\"\xf4\x02\n" +
+	"\x06_error\"\xbe\x03\n" +
 	"\fReadResponse\x122\n" +
 	"\bdelivery\x18\x01 \x01(\v2\x14.quorumq.v1.DeliveryH\x00R\bdelivery\x125\n" +
 	"\x06status\x18\x02 \x01(\v2\x1b.quorumq.v1.PartitionStatusH\x00R\x06status\x125\n" +
 	"\theartbeat\x18\x03 \x01(\v2\x15.quorumq.v1.HeartbeatH\x00R\theartbeat\x12F\n" +
 	"\x10end_of_partition\x18\x04 \x01(\v2\x1a.quorumq.v1.EndOfPartitionH\x00R\x0eendOfPartition\x12-\n" +
 	"\ago_away\x18\x05 \x01(\v2\x12.quorumq.v1.GoAwayH\x00R\x06goAway\x12B\n" +
-	"\x0erecord_skipped\x18\x06 \x01(\v2\x19.quorumq.v1.RecordSkippedH\x00R\rrecordSkippedB\a\n" +
+	"\x0erecord_skipped\x18\x06 \x01(\v2\x19.quorumq.v1.RecordSkippedH\x00R\rrecordSkipped\x12H\n" +
+	"\x10partitions_added\x18\a \x01(\v2\x1b.quorumq.v1.PartitionsAddedH\x00R\x0fpartitionsAddedB\a\n" +
 	"\x05event\"\x9a\x01\n" +
 	"\x0eCommitPosition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12#\n" +
@@ -4802,7 +4938,7 @@ func file_quorumq_v1_messaging_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_messaging_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_quorumq_v1_messaging_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
+var file_quorumq_v1_messaging_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_quorumq_v1_messaging_proto_goTypes = []any{
 	(TimeBy)(0),                   // 0: quorumq.v1.TimeBy
 	(SettlementOutcome)(0),        // 1: quorumq.v1.SettlementOutcome
@@ -4827,146 +4963,150 @@ var file_quorumq_v1_messaging_proto_goTypes = []any{
 	(*StartPosition)(nil),         // 20: quorumq.v1.StartPosition
 	(*ReadPartition)(nil),         // 21: quorumq.v1.ReadPartition
 	(*ReadRequest)(nil),           // 22: quorumq.v1.ReadRequest
-	(*EndOfPartition)(nil),        // 23: quorumq.v1.EndOfPartition
-	(*ReadResponse)(nil),          // 24: quorumq.v1.ReadResponse
-	(*CommitPosition)(nil),        // 25: quorumq.v1.CommitPosition
-	(*CommitRequest)(nil),         // 26: quorumq.v1.CommitRequest
-	(*CommitResult)(nil),          // 27: quorumq.v1.CommitResult
-	(*CommitResponse)(nil),        // 28: quorumq.v1.CommitResponse
-	(*GetPositionsRequest)(nil),   // 29: quorumq.v1.GetPositionsRequest
-	(*PartitionPosition)(nil),     // 30: quorumq.v1.PartitionPosition
-	(*GetPositionsResponse)(nil),  // 31: quorumq.v1.GetPositionsResponse
-	(*Acknowledge)(nil),           // 32: quorumq.v1.Acknowledge
-	(*Release)(nil),               // 33: quorumq.v1.Release
-	(*Retry)(nil),                 // 34: quorumq.v1.Retry
-	(*DeadLetter)(nil),            // 35: quorumq.v1.DeadLetter
-	(*Extend)(nil),                // 36: quorumq.v1.Extend
-	(*Settlement)(nil),            // 37: quorumq.v1.Settlement
-	(*SettlementResult)(nil),      // 38: quorumq.v1.SettlementResult
-	(*AckRequest)(nil),            // 39: quorumq.v1.AckRequest
-	(*AckResponse)(nil),           // 40: quorumq.v1.AckResponse
-	(*PullRequest)(nil),           // 41: quorumq.v1.PullRequest
-	(*PullResponse)(nil),          // 42: quorumq.v1.PullResponse
-	(*LastLease)(nil),             // 43: quorumq.v1.LastLease
-	(*LastOffset)(nil),            // 44: quorumq.v1.LastOffset
-	(*OpenSession)(nil),           // 45: quorumq.v1.OpenSession
-	(*SetWindow)(nil),             // 46: quorumq.v1.SetWindow
-	(*Settle)(nil),                // 47: quorumq.v1.Settle
-	(*PausePartitions)(nil),       // 48: quorumq.v1.PausePartitions
-	(*ResumePartitions)(nil),      // 49: quorumq.v1.ResumePartitions
-	(*CloseSession)(nil),          // 50: quorumq.v1.CloseSession
-	(*ConsumeRequest)(nil),        // 51: quorumq.v1.ConsumeRequest
-	(*Opened)(nil),                // 52: quorumq.v1.Opened
-	(*Assigned)(nil),              // 53: quorumq.v1.Assigned
-	(*Revoking)(nil),              // 54: quorumq.v1.Revoking
-	(*Revoked)(nil),               // 55: quorumq.v1.Revoked
-	(*Settled)(nil),               // 56: quorumq.v1.Settled
-	(*Committed)(nil),             // 57: quorumq.v1.Committed
-	(*ConsumeResponse)(nil),       // 58: quorumq.v1.ConsumeResponse
-	(*RecordBatch)(nil),           // 59: quorumq.v1.RecordBatch
-	(*Error)(nil),                 // 60: quorumq.v1.Error
-	(*Leader)(nil),                // 61: quorumq.v1.Leader
-	(Codec)(0),                    // 62: quorumq.v1.Codec
-	(*Header)(nil),                // 63: quorumq.v1.Header
+	(*PartitionGrowth)(nil),       // 23: quorumq.v1.PartitionGrowth
+	(*PartitionsAdded)(nil),       // 24: quorumq.v1.PartitionsAdded
+	(*EndOfPartition)(nil),        // 25: quorumq.v1.EndOfPartition
+	(*ReadResponse)(nil),          // 26: quorumq.v1.ReadResponse
+	(*CommitPosition)(nil),        // 27: quorumq.v1.CommitPosition
+	(*CommitRequest)(nil),         // 28: quorumq.v1.CommitRequest
+	(*CommitResult)(nil),          // 29: quorumq.v1.CommitResult
+	(*CommitResponse)(nil),        // 30: quorumq.v1.CommitResponse
+	(*GetPositionsRequest)(nil),   // 31: quorumq.v1.GetPositionsRequest
+	(*PartitionPosition)(nil),     // 32: quorumq.v1.PartitionPosition
+	(*GetPositionsResponse)(nil),  // 33: quorumq.v1.GetPositionsResponse
+	(*Acknowledge)(nil),           // 34: quorumq.v1.Acknowledge
+	(*Release)(nil),               // 35: quorumq.v1.Release
+	(*Retry)(nil),                 // 36: quorumq.v1.Retry
+	(*DeadLetter)(nil),            // 37: quorumq.v1.DeadLetter
+	(*Extend)(nil),                // 38: quorumq.v1.Extend
+	(*Settlement)(nil),            // 39: quorumq.v1.Settlement
+	(*SettlementResult)(nil),      // 40: quorumq.v1.SettlementResult
+	(*AckRequest)(nil),            // 41: quorumq.v1.AckRequest
+	(*AckResponse)(nil),           // 42: quorumq.v1.AckResponse
+	(*PullRequest)(nil),           // 43: quorumq.v1.PullRequest
+	(*PullResponse)(nil),          // 44: quorumq.v1.PullResponse
+	(*LastLease)(nil),             // 45: quorumq.v1.LastLease
+	(*LastOffset)(nil),            // 46: quorumq.v1.LastOffset
+	(*OpenSession)(nil),           // 47: quorumq.v1.OpenSession
+	(*SetWindow)(nil),             // 48: quorumq.v1.SetWindow
+	(*Settle)(nil),                // 49: quorumq.v1.Settle
+	(*PausePartitions)(nil),       // 50: quorumq.v1.PausePartitions
+	(*ResumePartitions)(nil),      // 51: quorumq.v1.ResumePartitions
+	(*CloseSession)(nil),          // 52: quorumq.v1.CloseSession
+	(*ConsumeRequest)(nil),        // 53: quorumq.v1.ConsumeRequest
+	(*Opened)(nil),                // 54: quorumq.v1.Opened
+	(*Assigned)(nil),              // 55: quorumq.v1.Assigned
+	(*Revoking)(nil),              // 56: quorumq.v1.Revoking
+	(*Revoked)(nil),               // 57: quorumq.v1.Revoked
+	(*Settled)(nil),               // 58: quorumq.v1.Settled
+	(*Committed)(nil),             // 59: quorumq.v1.Committed
+	(*ConsumeResponse)(nil),       // 60: quorumq.v1.ConsumeResponse
+	(*RecordBatch)(nil),           // 61: quorumq.v1.RecordBatch
+	(*Error)(nil),                 // 62: quorumq.v1.Error
+	(*Leader)(nil),                // 63: quorumq.v1.Leader
+	(Codec)(0),                    // 64: quorumq.v1.Codec
+	(*Header)(nil),                // 65: quorumq.v1.Header
 }
 var file_quorumq_v1_messaging_proto_depIdxs = []int32{
 	3,  // 0: quorumq.v1.OpenProducerResponse.partitions:type_name -> quorumq.v1.ProducerPartition
-	59, // 1: quorumq.v1.ProduceRequest.batch:type_name -> quorumq.v1.RecordBatch
+	61, // 1: quorumq.v1.ProduceRequest.batch:type_name -> quorumq.v1.RecordBatch
 	5,  // 2: quorumq.v1.ProduceRequest.producer:type_name -> quorumq.v1.ProducerIdentity
-	60, // 3: quorumq.v1.ProduceResult.error:type_name -> quorumq.v1.Error
+	62, // 3: quorumq.v1.ProduceResult.error:type_name -> quorumq.v1.Error
 	7,  // 4: quorumq.v1.ProduceResponse.results:type_name -> quorumq.v1.ProduceResult
-	60, // 5: quorumq.v1.ProduceResponse.error:type_name -> quorumq.v1.Error
-	61, // 6: quorumq.v1.ProduceResponse.leader:type_name -> quorumq.v1.Leader
+	62, // 5: quorumq.v1.ProduceResponse.error:type_name -> quorumq.v1.Error
+	63, // 6: quorumq.v1.ProduceResponse.leader:type_name -> quorumq.v1.Leader
 	6,  // 7: quorumq.v1.ProduceStreamRequest.produce:type_name -> quorumq.v1.ProduceRequest
 	8,  // 8: quorumq.v1.ProduceStreamResponse.produced:type_name -> quorumq.v1.ProduceResponse
-	59, // 9: quorumq.v1.Delivery.batch:type_name -> quorumq.v1.RecordBatch
+	61, // 9: quorumq.v1.Delivery.batch:type_name -> quorumq.v1.RecordBatch
 	12, // 10: quorumq.v1.Delivery.ranges:type_name -> quorumq.v1.DeliveryRange
-	60, // 11: quorumq.v1.PartitionStatus.error:type_name -> quorumq.v1.Error
-	60, // 12: quorumq.v1.RecordSkipped.error:type_name -> quorumq.v1.Error
+	62, // 11: quorumq.v1.PartitionStatus.error:type_name -> quorumq.v1.Error
+	62, // 12: quorumq.v1.RecordSkipped.error:type_name -> quorumq.v1.Error
 	18, // 13: quorumq.v1.StartPosition.earliest:type_name -> quorumq.v1.Earliest
 	19, // 14: quorumq.v1.StartPosition.latest:type_name -> quorumq.v1.Latest
 	20, // 15: quorumq.v1.ReadPartition.start:type_name -> quorumq.v1.StartPosition
 	20, // 16: quorumq.v1.ReadRequest.start:type_name -> quorumq.v1.StartPosition
 	21, // 17: quorumq.v1.ReadRequest.partitions:type_name -> quorumq.v1.ReadPartition
-	62, // 18: quorumq.v1.ReadRequest.accept_codecs:type_name -> quorumq.v1.Codec
+	64, // 18: quorumq.v1.ReadRequest.accept_codecs:type_name -> quorumq.v1.Codec
 	0,  // 19: quorumq.v1.ReadRequest.by:type_name -> quorumq.v1.TimeBy
-	60, // 20: quorumq.v1.EndOfPartition.error:type_name -> quorumq.v1.Error
-	13, // 21: quorumq.v1.ReadResponse.delivery:type_name -> quorumq.v1.Delivery
-	14, // 22: quorumq.v1.ReadResponse.status:type_name -> quorumq.v1.PartitionStatus
-	16, // 23: quorumq.v1.ReadResponse.heartbeat:type_name -> quorumq.v1.Heartbeat
-	23, // 24: quorumq.v1.ReadResponse.end_of_partition:type_name -> quorumq.v1.EndOfPartition
-	17, // 25: quorumq.v1.ReadResponse.go_away:type_name -> quorumq.v1.GoAway
-	15, // 26: quorumq.v1.ReadResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
-	25, // 27: quorumq.v1.CommitRequest.positions:type_name -> quorumq.v1.CommitPosition
-	60, // 28: quorumq.v1.CommitResult.error:type_name -> quorumq.v1.Error
-	27, // 29: quorumq.v1.CommitResponse.results:type_name -> quorumq.v1.CommitResult
-	60, // 30: quorumq.v1.PartitionPosition.error:type_name -> quorumq.v1.Error
-	30, // 31: quorumq.v1.GetPositionsResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	63, // 32: quorumq.v1.DeadLetter.headers:type_name -> quorumq.v1.Header
-	11, // 33: quorumq.v1.Settlement.ranges:type_name -> quorumq.v1.OffsetRange
-	32, // 34: quorumq.v1.Settlement.ack:type_name -> quorumq.v1.Acknowledge
-	33, // 35: quorumq.v1.Settlement.release:type_name -> quorumq.v1.Release
-	34, // 36: quorumq.v1.Settlement.retry:type_name -> quorumq.v1.Retry
-	35, // 37: quorumq.v1.Settlement.dead_letter:type_name -> quorumq.v1.DeadLetter
-	36, // 38: quorumq.v1.Settlement.extend:type_name -> quorumq.v1.Extend
-	11, // 39: quorumq.v1.SettlementResult.range:type_name -> quorumq.v1.OffsetRange
-	1,  // 40: quorumq.v1.SettlementResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	60, // 41: quorumq.v1.SettlementResult.error:type_name -> quorumq.v1.Error
-	37, // 42: quorumq.v1.AckRequest.settlements:type_name -> quorumq.v1.Settlement
-	38, // 43: quorumq.v1.AckResponse.results:type_name -> quorumq.v1.SettlementResult
-	62, // 44: quorumq.v1.PullRequest.accept_codecs:type_name -> quorumq.v1.Codec
-	13, // 45: quorumq.v1.PullResponse.deliveries:type_name -> quorumq.v1.Delivery
-	14, // 46: quorumq.v1.PullResponse.statuses:type_name -> quorumq.v1.PartitionStatus
-	15, // 47: quorumq.v1.PullResponse.records_skipped:type_name -> quorumq.v1.RecordSkipped
-	62, // 48: quorumq.v1.OpenSession.accept_codecs:type_name -> quorumq.v1.Codec
-	43, // 49: quorumq.v1.OpenSession.last_lease_ids:type_name -> quorumq.v1.LastLease
-	44, // 50: quorumq.v1.OpenSession.last_offsets:type_name -> quorumq.v1.LastOffset
-	37, // 51: quorumq.v1.Settle.settlements:type_name -> quorumq.v1.Settlement
-	45, // 52: quorumq.v1.ConsumeRequest.open:type_name -> quorumq.v1.OpenSession
-	46, // 53: quorumq.v1.ConsumeRequest.set_window:type_name -> quorumq.v1.SetWindow
-	47, // 54: quorumq.v1.ConsumeRequest.settle:type_name -> quorumq.v1.Settle
-	25, // 55: quorumq.v1.ConsumeRequest.commit:type_name -> quorumq.v1.CommitPosition
-	48, // 56: quorumq.v1.ConsumeRequest.pause:type_name -> quorumq.v1.PausePartitions
-	49, // 57: quorumq.v1.ConsumeRequest.resume:type_name -> quorumq.v1.ResumePartitions
-	50, // 58: quorumq.v1.ConsumeRequest.close:type_name -> quorumq.v1.CloseSession
-	16, // 59: quorumq.v1.ConsumeRequest.heartbeat:type_name -> quorumq.v1.Heartbeat
-	38, // 60: quorumq.v1.Settled.results:type_name -> quorumq.v1.SettlementResult
-	27, // 61: quorumq.v1.Committed.result:type_name -> quorumq.v1.CommitResult
-	52, // 62: quorumq.v1.ConsumeResponse.opened:type_name -> quorumq.v1.Opened
-	53, // 63: quorumq.v1.ConsumeResponse.assigned:type_name -> quorumq.v1.Assigned
-	54, // 64: quorumq.v1.ConsumeResponse.revoking:type_name -> quorumq.v1.Revoking
-	55, // 65: quorumq.v1.ConsumeResponse.revoked:type_name -> quorumq.v1.Revoked
-	13, // 66: quorumq.v1.ConsumeResponse.delivery:type_name -> quorumq.v1.Delivery
-	56, // 67: quorumq.v1.ConsumeResponse.settled:type_name -> quorumq.v1.Settled
-	57, // 68: quorumq.v1.ConsumeResponse.committed:type_name -> quorumq.v1.Committed
-	16, // 69: quorumq.v1.ConsumeResponse.heartbeat:type_name -> quorumq.v1.Heartbeat
-	14, // 70: quorumq.v1.ConsumeResponse.status:type_name -> quorumq.v1.PartitionStatus
-	17, // 71: quorumq.v1.ConsumeResponse.go_away:type_name -> quorumq.v1.GoAway
-	15, // 72: quorumq.v1.ConsumeResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
-	56, // 73: quorumq.v1.ConsumeResponse.attached_settled:type_name -> quorumq.v1.Settled
-	2,  // 74: quorumq.v1.MessagingService.OpenProducer:input_type -> quorumq.v1.OpenProducerRequest
-	6,  // 75: quorumq.v1.MessagingService.Produce:input_type -> quorumq.v1.ProduceRequest
-	9,  // 76: quorumq.v1.MessagingService.ProduceStream:input_type -> quorumq.v1.ProduceStreamRequest
-	22, // 77: quorumq.v1.MessagingService.Read:input_type -> quorumq.v1.ReadRequest
-	26, // 78: quorumq.v1.MessagingService.Commit:input_type -> quorumq.v1.CommitRequest
-	29, // 79: quorumq.v1.MessagingService.GetPositions:input_type -> quorumq.v1.GetPositionsRequest
-	51, // 80: quorumq.v1.MessagingService.Consume:input_type -> quorumq.v1.ConsumeRequest
-	41, // 81: quorumq.v1.MessagingService.Pull:input_type -> quorumq.v1.PullRequest
-	39, // 82: quorumq.v1.MessagingService.Ack:input_type -> quorumq.v1.AckRequest
-	4,  // 83: quorumq.v1.MessagingService.OpenProducer:output_type -> quorumq.v1.OpenProducerResponse
-	8,  // 84: quorumq.v1.MessagingService.Produce:output_type -> quorumq.v1.ProduceResponse
-	10, // 85: quorumq.v1.MessagingService.ProduceStream:output_type -> quorumq.v1.ProduceStreamResponse
-	24, // 86: quorumq.v1.MessagingService.Read:output_type -> quorumq.v1.ReadResponse
-	28, // 87: quorumq.v1.MessagingService.Commit:output_type -> quorumq.v1.CommitResponse
-	31, // 88: quorumq.v1.MessagingService.GetPositions:output_type -> quorumq.v1.GetPositionsResponse
-	58, // 89: quorumq.v1.MessagingService.Consume:output_type -> quorumq.v1.ConsumeResponse
-	42, // 90: quorumq.v1.MessagingService.Pull:output_type -> quorumq.v1.PullResponse
-	40, // 91: quorumq.v1.MessagingService.Ack:output_type -> quorumq.v1.AckResponse
-	83, // [83:92] is the sub-list for method output_type
-	74, // [74:83] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	23, // 20: quorumq.v1.PartitionsAdded.growths:type_name -> quorumq.v1.PartitionGrowth
+	62, // 21: quorumq.v1.EndOfPartition.error:type_name -> quorumq.v1.Error
+	13, // 22: quorumq.v1.ReadResponse.delivery:type_name -> quorumq.v1.Delivery
+	14, // 23: quorumq.v1.ReadResponse.status:type_name -> quorumq.v1.PartitionStatus
+	16, // 24: quorumq.v1.ReadResponse.heartbeat:type_name -> quorumq.v1.Heartbeat
+	25, // 25: quorumq.v1.ReadResponse.end_of_partition:type_name -> quorumq.v1.EndOfPartition
+	17, // 26: quorumq.v1.ReadResponse.go_away:type_name -> quorumq.v1.GoAway
+	15, // 27: quorumq.v1.ReadResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
+	24, // 28: quorumq.v1.ReadResponse.partitions_added:type_name -> quorumq.v1.PartitionsAdded
+	27, // 29: quorumq.v1.CommitRequest.positions:type_name -> quorumq.v1.CommitPosition
+	62, // 30: quorumq.v1.CommitResult.error:type_name -> quorumq.v1.Error
+	29, // 31: quorumq.v1.CommitResponse.results:type_name -> quorumq.v1.CommitResult
+	62, // 32: quorumq.v1.PartitionPosition.error:type_name -> quorumq.v1.Error
+	32, // 33: quorumq.v1.GetPositionsResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	65, // 34: quorumq.v1.DeadLetter.headers:type_name -> quorumq.v1.Header
+	11, // 35: quorumq.v1.Settlement.ranges:type_name -> quorumq.v1.OffsetRange
+	34, // 36: quorumq.v1.Settlement.ack:type_name -> quorumq.v1.Acknowledge
+	35, // 37: quorumq.v1.Settlement.release:type_name -> quorumq.v1.Release
+	36, // 38: quorumq.v1.Settlement.retry:type_name -> quorumq.v1.Retry
+	37, // 39: quorumq.v1.Settlement.dead_letter:type_name -> quorumq.v1.DeadLetter
+	38, // 40: quorumq.v1.Settlement.extend:type_name -> quorumq.v1.Extend
+	11, // 41: quorumq.v1.SettlementResult.range:type_name -> quorumq.v1.OffsetRange
+	1,  // 42: quorumq.v1.SettlementResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	62, // 43: quorumq.v1.SettlementResult.error:type_name -> quorumq.v1.Error
+	39, // 44: quorumq.v1.AckRequest.settlements:type_name -> quorumq.v1.Settlement
+	40, // 45: quorumq.v1.AckResponse.results:type_name -> quorumq.v1.SettlementResult
+	64, // 46: quorumq.v1.PullRequest.accept_codecs:type_name -> quorumq.v1.Codec
+	13, // 47: quorumq.v1.PullResponse.deliveries:type_name -> quorumq.v1.Delivery
+	14, // 48: quorumq.v1.PullResponse.statuses:type_name -> quorumq.v1.PartitionStatus
+	15, // 49: quorumq.v1.PullResponse.records_skipped:type_name -> quorumq.v1.RecordSkipped
+	64, // 50: quorumq.v1.OpenSession.accept_codecs:type_name -> quorumq.v1.Codec
+	45, // 51: quorumq.v1.OpenSession.last_lease_ids:type_name -> quorumq.v1.LastLease
+	46, // 52: quorumq.v1.OpenSession.last_offsets:type_name -> quorumq.v1.LastOffset
+	39, // 53: quorumq.v1.Settle.settlements:type_name -> quorumq.v1.Settlement
+	47, // 54: quorumq.v1.ConsumeRequest.open:type_name -> quorumq.v1.OpenSession
+	48, // 55: quorumq.v1.ConsumeRequest.set_window:type_name -> quorumq.v1.SetWindow
+	49, // 56: quorumq.v1.ConsumeRequest.settle:type_name -> quorumq.v1.Settle
+	27, // 57: quorumq.v1.ConsumeRequest.commit:type_name -> quorumq.v1.CommitPosition
+	50, // 58: quorumq.v1.ConsumeRequest.pause:type_name -> quorumq.v1.PausePartitions
+	51, // 59: quorumq.v1.ConsumeRequest.resume:type_name -> quorumq.v1.ResumePartitions
+	52, // 60: quorumq.v1.ConsumeRequest.close:type_name -> quorumq.v1.CloseSession
+	16, // 61: quorumq.v1.ConsumeRequest.heartbeat:type_name -> quorumq.v1.Heartbeat
+	40, // 62: quorumq.v1.Settled.results:type_name -> quorumq.v1.SettlementResult
+	29, // 63: quorumq.v1.Committed.result:type_name -> quorumq.v1.CommitResult
+	54, // 64: quorumq.v1.ConsumeResponse.opened:type_name -> quorumq.v1.Opened
+	55, // 65: quorumq.v1.ConsumeResponse.assigned:type_name -> quorumq.v1.Assigned
+	56, // 66: quorumq.v1.ConsumeResponse.revoking:type_name -> quorumq.v1.Revoking
+	57, // 67: quorumq.v1.ConsumeResponse.revoked:type_name -> quorumq.v1.Revoked
+	13, // 68: quorumq.v1.ConsumeResponse.delivery:type_name -> quorumq.v1.Delivery
+	58, // 69: quorumq.v1.ConsumeResponse.settled:type_name -> quorumq.v1.Settled
+	59, // 70: quorumq.v1.ConsumeResponse.committed:type_name -> quorumq.v1.Committed
+	16, // 71: quorumq.v1.ConsumeResponse.heartbeat:type_name -> quorumq.v1.Heartbeat
+	14, // 72: quorumq.v1.ConsumeResponse.status:type_name -> quorumq.v1.PartitionStatus
+	17, // 73: quorumq.v1.ConsumeResponse.go_away:type_name -> quorumq.v1.GoAway
+	15, // 74: quorumq.v1.ConsumeResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
+	58, // 75: quorumq.v1.ConsumeResponse.attached_settled:type_name -> quorumq.v1.Settled
+	2,  // 76: quorumq.v1.MessagingService.OpenProducer:input_type -> quorumq.v1.OpenProducerRequest
+	6,  // 77: quorumq.v1.MessagingService.Produce:input_type -> quorumq.v1.ProduceRequest
+	9,  // 78: quorumq.v1.MessagingService.ProduceStream:input_type -> quorumq.v1.ProduceStreamRequest
+	22, // 79: quorumq.v1.MessagingService.Read:input_type -> quorumq.v1.ReadRequest
+	28, // 80: quorumq.v1.MessagingService.Commit:input_type -> quorumq.v1.CommitRequest
+	31, // 81: quorumq.v1.MessagingService.GetPositions:input_type -> quorumq.v1.GetPositionsRequest
+	53, // 82: quorumq.v1.MessagingService.Consume:input_type -> quorumq.v1.ConsumeRequest
+	43, // 83: quorumq.v1.MessagingService.Pull:input_type -> quorumq.v1.PullRequest
+	41, // 84: quorumq.v1.MessagingService.Ack:input_type -> quorumq.v1.AckRequest
+	4,  // 85: quorumq.v1.MessagingService.OpenProducer:output_type -> quorumq.v1.OpenProducerResponse
+	8,  // 86: quorumq.v1.MessagingService.Produce:output_type -> quorumq.v1.ProduceResponse
+	10, // 87: quorumq.v1.MessagingService.ProduceStream:output_type -> quorumq.v1.ProduceStreamResponse
+	26, // 88: quorumq.v1.MessagingService.Read:output_type -> quorumq.v1.ReadResponse
+	30, // 89: quorumq.v1.MessagingService.Commit:output_type -> quorumq.v1.CommitResponse
+	33, // 90: quorumq.v1.MessagingService.GetPositions:output_type -> quorumq.v1.GetPositionsResponse
+	60, // 91: quorumq.v1.MessagingService.Consume:output_type -> quorumq.v1.ConsumeResponse
+	44, // 92: quorumq.v1.MessagingService.Pull:output_type -> quorumq.v1.PullResponse
+	42, // 93: quorumq.v1.MessagingService.Ack:output_type -> quorumq.v1.AckResponse
+	85, // [85:94] is the sub-list for method output_type
+	76, // [76:85] is the sub-list for method input_type
+	76, // [76:76] is the sub-list for extension type_name
+	76, // [76:76] is the sub-list for extension extendee
+	0,  // [0:76] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_messaging_proto_init() }
@@ -4991,33 +5131,34 @@ func file_quorumq_v1_messaging_proto_init() {
 	}
 	file_quorumq_v1_messaging_proto_msgTypes[19].OneofWrappers = []any{}
 	file_quorumq_v1_messaging_proto_msgTypes[20].OneofWrappers = []any{}
-	file_quorumq_v1_messaging_proto_msgTypes[21].OneofWrappers = []any{}
-	file_quorumq_v1_messaging_proto_msgTypes[22].OneofWrappers = []any{
+	file_quorumq_v1_messaging_proto_msgTypes[23].OneofWrappers = []any{}
+	file_quorumq_v1_messaging_proto_msgTypes[24].OneofWrappers = []any{
 		(*ReadResponse_Delivery)(nil),
 		(*ReadResponse_Status)(nil),
 		(*ReadResponse_Heartbeat)(nil),
 		(*ReadResponse_EndOfPartition)(nil),
 		(*ReadResponse_GoAway)(nil),
 		(*ReadResponse_RecordSkipped)(nil),
+		(*ReadResponse_PartitionsAdded)(nil),
 	}
-	file_quorumq_v1_messaging_proto_msgTypes[23].OneofWrappers = []any{}
-	file_quorumq_v1_messaging_proto_msgTypes[24].OneofWrappers = []any{}
 	file_quorumq_v1_messaging_proto_msgTypes[25].OneofWrappers = []any{}
+	file_quorumq_v1_messaging_proto_msgTypes[26].OneofWrappers = []any{}
 	file_quorumq_v1_messaging_proto_msgTypes[27].OneofWrappers = []any{}
-	file_quorumq_v1_messaging_proto_msgTypes[28].OneofWrappers = []any{}
-	file_quorumq_v1_messaging_proto_msgTypes[32].OneofWrappers = []any{}
-	file_quorumq_v1_messaging_proto_msgTypes[35].OneofWrappers = []any{
+	file_quorumq_v1_messaging_proto_msgTypes[29].OneofWrappers = []any{}
+	file_quorumq_v1_messaging_proto_msgTypes[30].OneofWrappers = []any{}
+	file_quorumq_v1_messaging_proto_msgTypes[34].OneofWrappers = []any{}
+	file_quorumq_v1_messaging_proto_msgTypes[37].OneofWrappers = []any{
 		(*Settlement_Ack)(nil),
 		(*Settlement_Release)(nil),
 		(*Settlement_Retry)(nil),
 		(*Settlement_DeadLetter)(nil),
 		(*Settlement_Extend)(nil),
 	}
-	file_quorumq_v1_messaging_proto_msgTypes[36].OneofWrappers = []any{}
-	file_quorumq_v1_messaging_proto_msgTypes[37].OneofWrappers = []any{}
+	file_quorumq_v1_messaging_proto_msgTypes[38].OneofWrappers = []any{}
 	file_quorumq_v1_messaging_proto_msgTypes[39].OneofWrappers = []any{}
-	file_quorumq_v1_messaging_proto_msgTypes[43].OneofWrappers = []any{}
-	file_quorumq_v1_messaging_proto_msgTypes[49].OneofWrappers = []any{
+	file_quorumq_v1_messaging_proto_msgTypes[41].OneofWrappers = []any{}
+	file_quorumq_v1_messaging_proto_msgTypes[45].OneofWrappers = []any{}
+	file_quorumq_v1_messaging_proto_msgTypes[51].OneofWrappers = []any{
 		(*ConsumeRequest_Open)(nil),
 		(*ConsumeRequest_SetWindow)(nil),
 		(*ConsumeRequest_Settle)(nil),
@@ -5027,7 +5168,7 @@ func file_quorumq_v1_messaging_proto_init() {
 		(*ConsumeRequest_Close)(nil),
 		(*ConsumeRequest_Heartbeat)(nil),
 	}
-	file_quorumq_v1_messaging_proto_msgTypes[56].OneofWrappers = []any{
+	file_quorumq_v1_messaging_proto_msgTypes[58].OneofWrappers = []any{
 		(*ConsumeResponse_Opened)(nil),
 		(*ConsumeResponse_Assigned)(nil),
 		(*ConsumeResponse_Revoking)(nil),
@@ -5046,7 +5187,7 @@ func file_quorumq_v1_messaging_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_messaging_proto_rawDesc), len(file_quorumq_v1_messaging_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   57,
+			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -17,6 +17,7 @@ from quorumq.batching import DEDUP_RECORDS_MAX, Batch, PartitionQueue
 from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
 from quorumq.errors import FeatureNotEnabled, PartitionNotFound, RecordTooLarge
+from quorumq.opening import OpenedProducer
 from quorumq.partitioner import partition_of
 from quorumq.records import RecordOptions
 from quorumq.wire import record_size
@@ -35,7 +36,7 @@ class Accumulator:
         connection: Connection,
         route: TopicRoute,
         delivery: Delivery,
-        queues: list[PartitionQueue],
+        opened: OpenedProducer,
         *,
         linger_s: float,
         batch_bytes_max: int,
@@ -43,7 +44,7 @@ class Accumulator:
         compress: bool,
         on_resolved: Callable[[Batch], None],
     ) -> None:
-        self.queues = queues
+        self.queues: list[PartitionQueue] = []
         self.slot_map = route.slot_map
         self.sticky: Batch | None = None  # takes the records without key
         self.room = buffer_bytes_max  # bytes left in the buffer
@@ -51,17 +52,43 @@ class Accumulator:
         self._connection = connection
         self._route = route
         self._delivery = delivery
+        self._opened = opened
         self._bytes_max = batch_bytes_max
         self._on_resolved = on_resolved
         self._learn_limits()
         self._linger_s = linger_s
         self._compress = compress
         self._by_id: dict[int, PartitionQueue] = {}  # queues of records with dedup ids
-        self._sticky_turn = connection.rng.randrange(len(queues))
+        self._sticky_turn = connection.rng.randrange(route.partition_count)
         self._lingering: list[PartitionQueue] = []
         self._linger: asyncio.TimerHandle | None = None
-        for queue in queues:
-            delivery.add_queue(queue)
+        self._add_queues()
+
+    def reroute(self) -> None:
+        """Adopts the topic's latest slot map, and redistributes all batches by it. None of them may
+        be in flight or in doubt."""
+        queues = [*self.queues, *self._by_id.values()]
+        batches = [batch for queue in queues for batch in queue.take_all(compress=self._compress)]
+        self.slot_map = self._route.slot_map
+        self._add_queues()
+        # Queues expire their batches from the front. A stable sort keeps the order of each key.
+        for batch in sorted(batches, key=lambda batch: batch.created_at):
+            if batch.gave_up:
+                continue
+            queue_of = partial(self._queue_by_hash, batch.queue in self._by_id.values())
+            for piece in batch.reroute(queue_of, compress=self._compress):
+                piece.queue.sealed.append(piece)
+                self._delivery.offer(piece.queue)
+
+    def _queue_by_hash(self, has_id: bool, hashed: bytes) -> PartitionQueue:
+        if has_id:
+            return self.queue_by_id(None, hashed, "")
+        return self.queues[partition_of(hashed, self.slot_map)]
+
+    def _add_queues(self) -> None:
+        for partition in range(len(self.queues), self._route.partition_count):
+            self.queues.append(self._opened.queue(self._route, partition))
+            self._delivery.add_queue(self.queues[partition])
 
     def check_options(self, options: RecordOptions) -> None:
         """Raises FeatureNotEnabled: nodes would refuse the whole batch."""
@@ -79,6 +106,7 @@ class Accumulator:
                 return self.queues[partition]
         except TypeError:
             raise wrong_type("partition", "int or None", partition) from None
+        self._connection.refresh_soon(self._route)  # It may have been added by now.
         raise PartitionNotFound(f"topic {self._route.name} has no partition {partition}")
 
     def queue_by_id(

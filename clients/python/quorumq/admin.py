@@ -108,7 +108,8 @@ class Admin(ServiceCalls):
     async def alter_topic(
         self, /, name: str, *, reset: Sequence[str] = (), **settings: int | timedelta
     ) -> pb.AlterTopicResponse:
-        """Change the settings given; those named in `reset` go back to their defaults."""
+        """Change the settings given; those named in `reset` go back to their defaults. A higher
+        `partitions` adds partitions."""
         check_not_text("reset", reset)
         request = pb.AlterTopicRequest(
             name=name,
@@ -136,7 +137,8 @@ class Admin(ServiceCalls):
 
     async def metadata(self, *topics: str) -> pb.GetMetadataResponse:
         """Nodes, leaders, slot maps; a topic that is not there has an `error`."""
-        return await self._call(methods.GET_METADATA, pb.GetMetadataRequest(topics=topics))
+        request = pb.GetMetadataRequest(topics=topics, accept_growth=True)
+        return await self._call(methods.GET_METADATA, request)
 
     # ---------------------------------------------------------------------------- offsets, records
 

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from enum import Enum
 from typing import Any
+from zlib import crc32
 
 from quorumq import wire
 from quorumq.connection import Link
@@ -32,7 +33,8 @@ DEDUP_RECORDS_MAX = 1_000  # in a batch with dedup ids, by the contract
 
 class BatchState(Enum):
     """OPEN -> SEALED -> SENT <-> WAITING; each of them -> DONE. WAITING -> SEALED when it is
-    certain that it is not stored; SEALED -> CUT -> DONE when it became too large for its topic."""
+    certain that it is not stored; SEALED -> CUT -> DONE when it became too large for its topic, or
+    the topic got more partitions."""
 
     OPEN = "open"  # takes records
     SEALED = "sealed"  # full, never sent
@@ -60,9 +62,12 @@ class Batch:
         "gave_up",
         "in_doubt",
         "is_open",
+        "is_stale",
         "key_hashes",
         "parts",
         "pieces",
+        "pinned",
+        "places",
         "queue",
         "refusal",
         "refusals",
@@ -89,10 +94,13 @@ class Batch:
         self.attempt = 0  # of sending; tells late answers from the awaited one
         self.sent_at = 0.0
         self.in_doubt = False  # some attempt may have stored it, or may yet
+        self.is_stale = False  # the last attempt ended with STALE_PARTITIONS
         self.was_first = False  # when it was sent last, all before it was acknowledged
         self.refusals = 0  # for backoff
         self.refusal: QuorumqError | None = None  # why no node will ever take it as it is
         self.pieces: list[Batch] = []  # in order, once it is CUT
+        self.places: list[tuple[Batch, int]] = []  # then the piece and index of each record
+        self.pinned: set[int] = set()  # indexes of records whose partition overrides their hash
         self.gave_up = False  # its records were told DeliveryTimeout, but it must still be stored
         self.base_offset = -1
         self.append_time_ms = 0
@@ -144,20 +152,50 @@ class Batch:
     def cut(self, *, bytes_max: int, compress: bool) -> list[Batch]:
         """Sealed batches of its records, in order, of at most `bytes_max` unless a record is larger
         by itself. Whoever has a future of it is told when all of them are resolved."""
-        assert self.state is BatchState.SEALED, f"cut a batch in {self.state}"
-        body = records_pb2.RecordBatch.FromString(self.body)
-        records = body.records
-        if body.compressed:
-            text = decompressed(body.compressed, uncompressed_bytes=body.uncompressed_bytes)
-            records = records_pb2.RecordList.FromString(text)
-        for record in records.records:
+        for record in self._records():
             framed = wire.framed_record(record.SerializeToString())
             if not self.pieces or self.pieces[-1].size + len(framed) > bytes_max:
                 self.pieces.append(Batch(self.queue, self.created_at))
-            piece = self.pieces[-1]
-            piece.parts.append(framed)
-            piece.size += len(framed)
-            piece.count += 1
+            self._move_next(framed, self.pieces[-1])
+        return self._seal_pieces(compress=compress)
+
+    def reroute(
+        self, queue_of: Callable[[bytes], PartitionQueue], *, compress: bool
+    ) -> list[Batch]:
+        """Like `cut`, but with one piece for each queue that the records' keys or dedup ids now
+        select. Records with neither, or with an explicit partition, stay in this batch's queue."""
+        pieces: dict[PartitionQueue, Batch] = {}
+        for index, record in enumerate(self._records()):
+            has_key, queue = record.HasField("key"), self.queue
+            if (has_key or record.dedup_id) and index not in self.pinned:
+                queue = queue_of(record.key if has_key else record.dedup_id.encode())
+            if queue not in pieces:
+                pieces[queue] = Batch(queue, self.created_at)
+            self._move_next(wire.framed_record(record.SerializeToString()), pieces[queue])
+            if has_key:
+                pieces[queue].key_hashes.append(crc32(record.key))
+        if self.queue in pieces:
+            pieces[self.queue].in_doubt = self.in_doubt
+        self.pieces = list(pieces.values())
+        return self._seal_pieces(compress=compress)
+
+    def _records(self) -> Sequence[records_pb2.Record]:
+        assert self.state is BatchState.SEALED, f"cut a batch in {self.state}"
+        body = records_pb2.RecordBatch.FromString(self.body)
+        if not body.compressed:
+            return body.records.records
+        text = decompressed(body.compressed, uncompressed_bytes=body.uncompressed_bytes)
+        return records_pb2.RecordList.FromString(text).records
+
+    def _move_next(self, framed: bytes, piece: Batch) -> None:
+        if len(self.places) in self.pinned:
+            piece.pinned.add(piece.count)
+        self.places.append((piece, piece.count))
+        piece.parts.append(framed)
+        piece.size += len(framed)
+        piece.count += 1
+
+    def _seal_pieces(self, *, compress: bool) -> list[Batch]:
         self.state = BatchState.CUT
         self.body = b""
         for piece in self.pieces:
@@ -206,13 +244,12 @@ class Batch:
             self.error_read = True
             raise self.error.with_traceback(None)
         assert self.state is BatchState.DONE
-        for piece in self.pieces:
-            if index < piece.count:
-                try:
-                    return piece.outcome(index)
-                finally:
-                    self.error_read |= piece.error_read
-            index -= piece.count
+        if self.places:
+            piece, index = self.places[index]
+            try:
+                return piece.outcome(index)
+            finally:
+                self.error_read |= piece.error_read
         queue = self.queue
         if self.results:
             result = self.results[index]
@@ -329,6 +366,29 @@ class PartitionQueue:
             waits |= batch.state is BatchState.WAITING
         return in_doubt and waits
 
+    def has_doubt(self) -> bool:
+        """Returns whether it is unknown which records earlier attempts have stored."""
+        return any(b.in_doubt and not b.is_stale for b in (*self.outstanding, *self.sealed))
+
+    def note_stale(self, stale: Batch, results: Sequence[messaging_pb2.ProduceResult]) -> None:
+        """Handles STALE_PARTITIONS. A partition looks for repeats first, so the error proves that
+        no copy of the batch or of a later sequence is stored, or ever will be. Dedup ids have
+        results of their own. Those that are stored must stay in the partition that knows them."""
+        if self.identity is not None:
+            for batch in self.outstanding:
+                batch.in_doubt &= batch.base_sequence < stale.base_sequence
+        stored = {index for index, result in enumerate(results) if not result.HasField("error")}
+        stale.pinned |= stored
+        stale.in_doubt, stale.is_stale = bool(stored), True
+
+    def take_all(self, *, compress: bool) -> list[Batch]:
+        """Empties a queue that has nothing in flight or in doubt, and frees its sequences."""
+        self.take_back()
+        if self.open is not None:
+            self.seal_open(compress=compress)
+        batches, self.sealed = list(self.sealed), deque()
+        return batches
+
     def seal_open(self, *, compress: bool) -> None:
         assert self.open is not None
         self.open.seal(compress=compress)
@@ -351,14 +411,15 @@ class PartitionQueue:
         self.outstanding.append(batch)
         return batch
 
-    def request(self, batch: Batch) -> bytes:
+    def request(self, batch: Batch, partition_epoch: int) -> bytes:
         """The ProduceRequest, without request_id."""
         producer = None if self.identity is None else (*self.identity, batch.base_sequence)
-        return wire.produce_request(self._head, batch.body, producer)
+        return wire.produce_request(self._head, batch.body, producer, partition_epoch)
 
     def mark_sent(self, batch: Batch, now: float) -> int:
         """Returns the attempt's number."""
         batch.state = BatchState.SENT
+        batch.is_stale = False
         batch.was_first = self.outstanding[0] is batch
         batch.sent_at = now
         batch.attempt += 1
@@ -469,10 +530,8 @@ class RecordFuture:
     def _peek(self) -> RecordMetadata | QuorumqError:
         """Returns the outcome without marking an error as read, so that `flush` still raises it."""
         batch, index = self.batch, self._index
-        while batch.error is None and batch.pieces:
-            pieces = iter(batch.pieces)
-            while index >= (batch := next(pieces)).count:
-                index -= batch.count
+        while batch.error is None and batch.places:
+            batch, index = batch.places[index]
         was_read = batch.error_read
         try:
             return batch.outcome(index)

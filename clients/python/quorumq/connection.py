@@ -181,7 +181,7 @@ class NodeConnection:
 
 
 class TopicRoute:
-    """What is known of a topic: fixed facts, its limits and who leads its partitions, which change.
+    """What is known of a topic: its id, and its limits, partitions and leaders, which change.
     Shared by all who use the topic; `listeners` are called with a partition whose leader changed.
     """
 
@@ -206,6 +206,9 @@ class TopicRoute:
         self.batch_bytes_max = topic.batch_bytes_max
         if not self.slot_map or topic.partition_epoch > self.partition_epoch:
             self.partition_epoch = topic.partition_epoch
+            self.partition_count = topic.partition_count
+            self.growths = list(topic.growths)
+            self.leaders += [None] * (topic.partition_count - len(self.leaders))
             self.slot_map = full_slot_map(
                 topic.slot_map, hash_slots=topic.hash_slots, partitions=topic.partition_count
             )
@@ -293,7 +296,7 @@ class Connection:
 
     def leader_node(self, route: TopicRoute, partition: int) -> NodeConnection | None:
         """The leader's node, if it is known and did not fail lately."""
-        leader = route.leaders[partition]
+        leader = route.leaders[partition] if partition < route.partition_count else None
         if leader is None:
             return None
         node = self.node(leader.client_endpoint)
@@ -468,7 +471,7 @@ class Connection:
     ) -> admin_pb2.GetMetadataResponse:
         response = await self.call(
             methods.GET_METADATA,
-            admin_pb2.GetMetadataRequest(topics=topics),
+            admin_pb2.GetMetadataRequest(topics=topics, accept_growth=True),
             timeout_s=timeout_s,
             attempt_s=METADATA_TIMEOUT_S,
         )

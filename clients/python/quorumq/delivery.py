@@ -12,6 +12,9 @@ linger is over, when an answer came or a link broke, and by timers. Rules:
 - A batch that no node will ever take, and that is certainly not stored, fails alone, or is cut if
   it is too large. Those behind it are numbered anew once all of them were answered, and those
   before it that may be stored have been sent again.
+- All batches are routed by one slot map and carry its epoch. When the topic has a newer one, only
+  queues with batches in doubt go on sending. Once nothing is in flight or in doubt, all batches are
+  routed anew, so a key's records in its new partition follow all those in its old one.
 - A partition that answers nothing does not count for the window, so the others go on.
 - A batch that still has room waits for the answer to the one before it, but not for long (Nagle's
   algorithm, RFC 896). At a low rate each record goes out at once. At a high one the nodes get
@@ -43,6 +46,7 @@ from quorumq.errors import (
     unfinished,
 )
 from quorumq.opening import Renewal
+from quorumq.v1.errors_pb2 import REASON_STALE_PARTITIONS, Error
 from quorumq.v1.messaging_pb2 import ProduceResponse, ProduceStreamResponse
 from quorumq.wire import record_size
 
@@ -59,7 +63,8 @@ _TOO_LARGE = ("RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
 
 class Delivery:
     """Sends what is in its queues. `on_fatal` is told once, why the producer cannot go on.
-    `renewal`: None = a producer that a partition forgot can not go on."""
+    `renewal`: None = a producer that a partition forgot can not go on. `reroute` redistributes the
+    queues' batches by the route's slot map."""
 
     def __init__(
         self,
@@ -69,15 +74,17 @@ class Delivery:
         in_flight_max: int,
         delivery_timeout_s: float,
         compress: bool,
+        is_named: bool,
         renewal: Renewal | None,
         on_fatal: Callable[[QuorumqError], None],
+        reroute: Callable[[], None],
     ) -> None:
         self._connection = connection
         self._route = route
         self._in_flight_max = in_flight_max
-        # One partition without a leader must not keep the others from sending.
-        share = max(2, 2 * in_flight_max // route.partition_count)
-        self._partition_in_flight_max = min(in_flight_max, share)
+        self._is_named = is_named
+        self._adopt_partitions()
+        self._reroute = reroute
         self._delivery_timeout_s = delivery_timeout_s
         self._compress = compress
         self._renewal = renewal
@@ -104,9 +111,7 @@ class Delivery:
         if not queue.listed and queue.has_work():
             queue.listed = True
             self._listed.append(queue)
-        if not self._pump_asked and self._listed:
-            self._pump_asked = True
-            self._loop.call_soon(self._pump)
+        self._relist()
         if self._watch is None and not self._closed:
             self._watch = self._loop.call_later(WATCH_EVERY_S, self._watch_over)
 
@@ -128,6 +133,9 @@ class Delivery:
         self._pump_asked = False
         if self._closed or self._is_checking_credentials:
             return
+        if self._is_outdated() and not any(q.sent or q.has_doubt() for q in self._queues):
+            self._adopt_partitions()
+            self._reroute()
         listed = self._listed
         while listed and self._in_flight < self._in_flight_max and not self._closed:
             queue = listed.popleft()
@@ -136,10 +144,24 @@ class Delivery:
                 queue.listed = True
                 listed.append(queue)  # the others first
 
+    def _is_outdated(self) -> bool:
+        return self._may_switch and self._route.partition_epoch > self._partition_epoch
+
+    def _adopt_partitions(self) -> None:
+        self._partition_epoch: int = self._route.partition_epoch
+        # A new partition cannot tell that a name was taken over, but an old one says so before it
+        # reports STALE_PARTITIONS. A named producer therefore waits for that error.
+        self._may_switch = not self._is_named
+        # One partition without a leader must not keep the others from sending.
+        share = max(2, 2 * self._in_flight_max // self._route.partition_count)
+        self._partition_in_flight_max = min(self._in_flight_max, share)
+
     def _send_one(self, queue: PartitionQueue) -> bool:
         """False: it cannot now, and will be offered again when that changes."""
         now = self._loop.time()
         if queue.retry_at > now or queue.sent >= self._partition_in_flight_max:
+            return False
+        if self._is_outdated() and not queue.has_doubt():
             return False
         do_without = queue.has_refused and not queue.has_doubt_first()
         if do_without and (queue.sent or not self._sort_out(queue)):
@@ -152,7 +174,8 @@ class Delivery:
         attempt = queue.mark_sent(batch, now)
         self._in_flight += not queue.is_stuck
         try:
-            link.send(queue.request(batch), partial(self._answered, batch, attempt))
+            request = queue.request(batch, self._partition_epoch)
+            link.send(request, partial(self._answered, batch, attempt))
         except QuorumqError as error:  # the link is full of others' requests, or just ended
             self._retry(batch, error)
             return False
@@ -225,6 +248,10 @@ class Delivery:
             if missing is not None and queue.repeatable:
                 batch.in_doubt = True
                 self._retry(batch, missing)
+            elif awaited and (stale := _stale_error(answer)) is not None:
+                queue.note_stale(batch, answer.results)
+                self._may_switch = True
+                self._retry(batch, from_message(stale))  # This also fetches the new slot map.
             elif not answer.HasField("error"):
                 # A reply to an older attempt counts only if every record succeeded, because the
                 # current attempt may store the others.
@@ -392,8 +419,8 @@ class Delivery:
         self.abort(error)
 
     def _relist(self) -> None:
-        """The window has room again."""
-        if self._listed and not self._pump_asked:
+        """The window has room again, or the batches may be ready to be routed anew."""
+        if not self._pump_asked and (self._listed or self._is_outdated()):
             self._pump_asked = True
             self._loop.call_soon(self._pump)
 
@@ -402,6 +429,7 @@ class Delivery:
     def _leader_changed(self, partition: int) -> None:
         for queue in self._queues_of(partition):
             self.offer(queue)
+        self._relist()  # The partition may be a new one.
 
     def _queues_of(self, partition: int) -> Iterable[PartitionQueue]:
         return [queue for queue in self._queues if queue.partition == partition]
@@ -455,6 +483,11 @@ class Delivery:
             queue.link = None
         else:
             self._connection.refresh_soon(self._route)
+
+
+def _stale_error(answer: ProduceResponse) -> Error | None:
+    errors = (answer.error, *(result.error for result in answer.results))
+    return next((error for error in errors if error.reason == REASON_STALE_PARTITIONS), None)
 
 
 def _gap_will_close(batch: Batch, error: QuorumqError) -> bool:

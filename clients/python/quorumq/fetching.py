@@ -3,13 +3,16 @@ stood whenever one breaks, and a bounded buffer of what came.
 
 Where reading goes on is kept as an offset for each partition from the beginning (the reader asks
 for offsets before it starts), so a broken stream can neither skip nor repeat a record.
+
+When a topic grows, keys move to the added partitions. A reader of the whole topic keeps their order
+by reading the older partitions up to the growth's boundaries before anything else.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Generic, NamedTuple
@@ -46,11 +49,16 @@ _LOOKS = 8  # at a silent stream, until it counts as lost
 @dataclass(slots=True)
 class FetchPosition:
     """`next_offset`: what to ask for next; all below is in the buffer or was taken from it.
-    `until`: the first offset that is not wanted; None = go on for ever."""
+    `until`: the first offset that is not wanted; None = go on for ever. `passed`: the last boundary
+    that was read up to, which lies beyond the partition's end if a forced recovery lost records."""
 
     next_offset: int
     until: int | None
     ended: bool = False
+    passed: int = 0
+
+    def is_before(self, boundary: float) -> bool:
+        return not self.ended and max(self.next_offset, self.passed) < boundary
 
 
 class Patience:
@@ -90,20 +98,28 @@ class Fetched(NamedTuple):
     next_offset: int
 
 
-Event = Fetched | QuorumqError | int  # a partition's number: it has ended
+class PartitionFound(NamedTuple):
+    """A partition was added to the topic, and is read from offset 0."""
+
+    partition: int
+
+
+Event = Fetched | PartitionFound | QuorumqError | int  # a partition's number: it has ended
 
 # Batches travel as bytes, see read_batch.py.
 _READ = method(methods.READ.path, methods.READ.kind, messaging_pb2.ReadRequest, OpaqueReadResponse)
 
 
 class Fetcher:
-    """Streams of one reader. `positions` by partition."""
+    """Streams of one reader. `positions` by partition. `layout` describes the topic if all its
+    partitions are read, and is empty otherwise."""
 
     def __init__(
         self,
         connection: Connection,
         route: TopicRoute,
         positions: dict[int, FetchPosition],
+        layout: messaging_pb2.PartitionsAdded,
         *,
         follow: bool,
         max_message_bytes: int,
@@ -112,6 +128,8 @@ class Fetcher:
         self._connection = connection
         self._route = route
         self._positions = positions
+        self._layout = layout
+        self._streamed: set[int] = set()  # partitions that have a stream
         self._follow = follow
         self._max_message_bytes = max_message_bytes
         self._timeout_s = timeout_s
@@ -125,7 +143,7 @@ class Fetcher:
         self._tasks = Tasks(self._task_failed)
 
     def start(self) -> None:
-        self._assign([number for number, at in self._positions.items() if not at.ended])
+        self._assign()
 
     async def next_event(self) -> Event | None:
         """None: all partitions have ended and nothing is left. Raises Closed after `close`."""
@@ -150,32 +168,51 @@ class Fetcher:
 
     # ------------------------------------------------------------------------------------- streams
 
-    def _assign(self, partitions: Sequence[int]) -> None:
-        """One stream to each node that leads some of them."""
+    def _boundaries(self) -> dict[int, int]:
+        """Returns the offsets still to be reached of the oldest growth that has any."""
+        for growth in self._layout.growths:
+            ahead = {
+                partition: boundary
+                for partition, boundary in enumerate(growth.boundary_offsets)
+                if self._positions[partition].is_before(boundary)
+            }
+            if ahead:
+                return ahead
+        return {}
+
+    def _assign(self) -> None:
+        """One stream to each node that leads some of the partitions that are due and have none."""
+        boundaries = self._boundaries()
         by_node: dict[str, list[int]] = {}
-        for partition in partitions:
+        for partition in boundaries or self._positions:
+            if self._positions[partition].ended or partition in self._streamed:
+                continue
             node = self._connection.leader_node(self._route, partition)
             if node is None or node.failures:
                 node = self._connection.pick()
             by_node.setdefault(node.endpoint, []).append(partition)
+            self._streamed.add(partition)
         for endpoint, numbers in by_node.items():
-            stream = self._stream_to(self._connection.node(endpoint), numbers)
+            stream = self._stream_to(self._connection.node(endpoint), numbers, boundaries)
             self._tasks.start(stream, name=f"read of {self._route.name} at {endpoint}")
 
-    async def _stream_to(self, node: NodeConnection, partitions: Sequence[int]) -> None:
-        """Read these until they have ended, or the stream has; then hand over what is left."""
+    async def _stream_to(
+        self, node: NodeConnection, partitions: Sequence[int], boundaries: Mapping[int, int]
+    ) -> None:
+        """Read these until they have ended or reached their boundaries, or the stream has ended;
+        then hand over what is left."""
         left = list(partitions)
         try:
             await node.channel.ready(CONNECT_TIMEOUT_S)
-            responses = Responses(
-                node.channel.server_stream(_READ, self._request(partitions)), node
-            )
+            request = self._request(partitions, boundaries)
+            responses = Responses(node.channel.server_stream(_READ, request), node)
             try:
-                await self._take_all(node, responses)
+                has_grown = await self._take_all(node, responses, boundaries)
             finally:
                 responses.close()
             left = self._unfinished(partitions)
-            if left:
+            is_cut_short = any(self._positions[p].is_before(boundaries.get(p, inf)) for p in left)
+            if is_cut_short and not has_grown:
                 raise ConnectionLost(f"{node.endpoint} ended the stream")
         except CallFailed as failure:
             error = from_status(failure.code, failure.details, failure.trailers)
@@ -183,8 +220,9 @@ class Fetcher:
             await self._stream_failed(node, _refused_of(partitions, error) or left, error)
         except QuorumqError as error:
             await self._stream_failed(node, left, error)
-        if left := self._unfinished(left):
-            self._assign(left)
+        self._unfinished(left)
+        self._streamed.difference_update(partitions)
+        self._assign()
 
     async def _stream_failed(
         self, node: NodeConnection, left: Sequence[int], error: QuorumqError
@@ -215,21 +253,28 @@ class Fetcher:
         await asyncio.sleep(wait_s)
 
     async def _take_all(
-        self, node: NodeConnection, responses: Responses[OpaqueReadResponse]
-    ) -> None:
+        self,
+        node: NodeConnection,
+        responses: Responses[OpaqueReadResponse],
+        boundaries: Mapping[int, int],
+    ) -> bool:
+        """Returns True if the stream must be replaced because the topic has grown."""
         leaderless: dict[int, None] = {}
         while True:
             while self._buffered_bytes > BUFFERED_BYTES_MAX:
                 await self._changed.wait()  # the transport's flow control holds the node back
             if (response := await responses.next()) is None:
-                return
+                return False
             self._failures = 0
             self._failing_since = None
             node.succeeded()
             if response.WhichOneof("event") == "go_away":
                 node.avoid(LEFT_NODE_AVOIDED_S)
                 raise ConnectionLost(f"{node.endpoint} is shutting down")
-            self._take(response)
+            if response.WhichOneof("event") == "partitions_added":
+                self._add_partitions(response.partitions_added)
+                return True
+            self._take(response, boundaries)
             if response.WhichOneof("event") == "status":
                 note_status(leaderless, response.status)
             if self._patience.is_over(leaderless):
@@ -237,7 +282,17 @@ class Fetcher:
 
     # -------------------------------------------------------------------------------------- events
 
-    def _take(self, response: OpaqueReadResponse) -> None:
+    def _add_partitions(self, layout: messaging_pb2.PartitionsAdded) -> None:
+        if layout.partition_epoch <= self._layout.partition_epoch:
+            return
+        self._layout = layout
+        count = max((growth.partition_count for growth in layout.growths), default=0)
+        for partition in range(len(self._positions), count):
+            self._positions[partition] = FetchPosition(0, None)
+            self._put(PartitionFound(partition), 0)
+        self._connection.refresh_soon(self._route)
+
+    def _take(self, response: OpaqueReadResponse, boundaries: Mapping[int, int]) -> None:
         kind = response.WhichOneof("event")
         if kind == "delivery":
             self._take_delivery(response.delivery)
@@ -245,7 +300,9 @@ class Fetcher:
             end = response.end_of_partition
             at = self._positions[end.partition]
             at.next_offset = max(at.next_offset, end.next_offset)
-            if not end.HasField("error"):
+            if not end.HasField("error") and end.partition in boundaries:
+                at.passed = boundaries[end.partition]
+            elif not end.HasField("error"):
                 self._end(end.partition)
             elif not at.ended:
                 at.ended = True
@@ -281,7 +338,9 @@ class Fetcher:
                 self._end(partition)
         return [partition for partition in partitions if not self._positions[partition].ended]
 
-    def _request(self, partitions: Sequence[int]) -> messaging_pb2.ReadRequest:
+    def _request(
+        self, partitions: Sequence[int], boundaries: Mapping[int, int]
+    ) -> messaging_pb2.ReadRequest:
         return messaging_pb2.ReadRequest(
             topic=self._route.name,
             topic_id=self._route.topic_id,
@@ -291,12 +350,13 @@ class Fetcher:
                     start=messaging_pb2.StartPosition(
                         offset=self._positions[partition].next_offset
                     ),
-                    until_offset=self._positions[partition].until,
+                    until_offset=boundaries.get(partition, self._positions[partition].until),
                 )
                 for partition in partitions
             ],
             max_message_bytes=self._max_message_bytes,
-            follow=self._follow,
+            follow=self._follow and not boundaries,
+            partition_epoch=self._layout.partition_epoch,
             accept_codecs=[records_pb2.CODEC_ZSTD],
         )
 

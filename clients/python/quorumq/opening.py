@@ -8,7 +8,7 @@ from typing import NamedTuple
 from quorumq import methods
 from quorumq.batching import PartitionQueue
 from quorumq.connection import Connection, TopicRoute
-from quorumq.errors import ProducerFailed, QuorumqError
+from quorumq.errors import QuorumqError
 from quorumq.v1.messaging_pb2 import OpenProducerRequest
 
 
@@ -20,40 +20,46 @@ class OpenedPartition(NamedTuple):
     last_offset: int | None
 
 
+class OpenedProducer(NamedTuple):
+    """A producer's id and epoch, or None if it never sends anything twice, and what the partitions
+    knew of it."""
+
+    identity: tuple[int, int] | None
+    partitions: Mapping[int, OpenedPartition]
+
+    def queue(self, route: TopicRoute, partition: int) -> PartitionQueue:
+        """Returns a queue that continues the sequences. In a partition that was added after the
+        opening, they begin at 0."""
+        known = self.partitions.get(partition)
+        last_sequence = None if known is None else known.last_sequence
+        return PartitionQueue(
+            route.name,
+            route.topic_id,
+            partition,
+            identity=self.identity,
+            next_sequence=0 if last_sequence is None else last_sequence + 1,
+            repeatable=self.identity is not None,
+        )
+
+
 async def open_identity(
     connection: Connection, route: TopicRoute, *, name: str | None, timeout_s: float
-) -> tuple[list[PartitionQueue], Mapping[int, OpenedPartition]]:
-    """Queues that go on where the producer `name` left off, or of a new producer. When it returns,
+) -> OpenedProducer:
+    """Goes on where the producer `name` left off, or begins a new producer. When it returns,
     nothing that an older process of this name has in flight can land any more."""
     opened = await connection.call(
         methods.OPEN_PRODUCER,
         OpenProducerRequest(name=name, topics=[route.name]),
         timeout_s=timeout_s,
     )
-    known = {told.partition: told for told in opened.partitions}
-    if sorted(known) != list(range(route.partition_count)):
-        raise ProducerFailed(f"opened {sorted(known)} of {route.partition_count} partitions")
-    identity = (opened.producer_id, opened.epoch)
-    queues = []
-    partitions: dict[int, OpenedPartition] = {}
-    for number in range(route.partition_count):
-        told = known[number]
-        stored = told.HasField("last_sequence")
-        partitions[number] = OpenedPartition(
-            told.last_sequence if stored else None,
+    partitions = {
+        told.partition: OpenedPartition(
+            told.last_sequence if told.HasField("last_sequence") else None,
             told.last_offset if told.HasField("last_offset") else None,
         )
-        queues.append(
-            PartitionQueue(
-                route.name,
-                route.topic_id,
-                number,
-                identity=identity,
-                next_sequence=told.last_sequence + 1 if stored else 0,
-                repeatable=True,
-            )
-        )
-    return queues, partitions
+        for told in sorted(opened.partitions, key=lambda told: told.partition)
+    }
+    return OpenedProducer((opened.producer_id, opened.epoch), partitions)
 
 
 class Renewal:
@@ -79,10 +85,10 @@ class Renewal:
 
     async def _open(self) -> None:
         try:
-            opened, _ = await open_identity(
+            opened = await open_identity(
                 self._connection, self._route, name=None, timeout_s=self._timeout_s
             )
-            self._newest = opened[0].identity
+            self._newest = opened.identity
         except QuorumqError:
             pass  # see `renew`
         self._give()
@@ -94,13 +100,3 @@ class Renewal:
                 queue.identity = self._newest
                 queue.next_sequence = 0
             done()
-
-
-def without_identity(route: TopicRoute) -> list[PartitionQueue]:
-    """Queues of a producer that never sends anything twice."""
-    return [
-        PartitionQueue(
-            route.name, route.topic_id, number, identity=None, next_sequence=0, repeatable=False
-        )
-        for number in range(route.partition_count)
-    ]

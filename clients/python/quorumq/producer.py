@@ -27,7 +27,7 @@ from quorumq.checking import check_record_types, checked_record
 from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
 from quorumq.errors import ACCESS_ERRORS, BufferFull, Closed, ProducerFailed, QuorumqError
-from quorumq.opening import OpenedPartition, Renewal, open_identity, without_identity
+from quorumq.opening import OpenedPartition, OpenedProducer, Renewal, open_identity
 from quorumq.partitioner import partition_of
 from quorumq.records import (
     Headers,
@@ -126,12 +126,10 @@ class Producer:
     async def _open(self) -> None:
         connection, timeout_s = self._connection, self._open_timeout_s
         route = await connection.topic(self.topic, timeout_s=timeout_s)
+        opened = OpenedProducer(None, {})
         if self._idempotent:
-            queues, self.opened = await open_identity(
-                connection, route, name=self.name, timeout_s=timeout_s
-            )
-        else:
-            queues = without_identity(route)
+            opened = await open_identity(connection, route, name=self.name, timeout_s=timeout_s)
+        self.opened = opened.partitions
         if self._refusal is not None:
             raise self._refusal  # closed meanwhile
         self._delivery = Delivery(
@@ -140,14 +138,16 @@ class Producer:
             in_flight_max=self._in_flight_max,
             delivery_timeout_s=self._delivery_timeout_s,
             compress=self._compress,
+            is_named=self.name is not None,
             renewal=self._renewal(route),
             on_fatal=self._failed,
+            reroute=self._reroute,
         )
         self._accumulator = Accumulator(
             connection,
             route,
             self._delivery,
-            queues,
+            opened,
             linger_s=self._linger_s,
             batch_bytes_max=self._batch_bytes_max,
             buffer_bytes_max=self._buffer_bytes_max,
@@ -310,6 +310,8 @@ class Producer:
             batch = queue.open or to.begin(queue)
             if size > to.record_size_max or batch.size + size > to.batch_bytes_max:
                 batch = to.next_batch(batch, size)
+            if partition is not None:
+                batch.pinned.add(batch.count)
             batch.parts += (head, key, middle, value)
             batch.key_hashes.append(key_hash)
         batch.size += size
@@ -452,6 +454,8 @@ class Producer:
             batch = to.next_batch(batch, size, is_sticky=is_sticky)
         if dedup_id is not None:
             batch.features |= 1 << records_pb2.FEATURE_DEDUP_ID
+        if partition is not None and (key is not None or dedup_id is not None):
+            batch.pinned.add(batch.count)
         batch.parts.append(framed)
         if key is not None:
             batch.key_hashes.append(crc32(key))
@@ -469,6 +473,10 @@ class Producer:
             self._unread.append(batch)
         if 2 * to.room >= self._buffer_bytes_max:
             self._tell_room()
+
+    def _reroute(self) -> None:
+        assert self._accumulator is not None
+        self._accumulator.reroute()
 
     def _failed(self, error: QuorumqError) -> None:
         kind = (

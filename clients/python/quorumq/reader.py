@@ -1,6 +1,7 @@
 """The reader: records of partitions in order, from where one likes, across every change of leader.
 
-Within a partition records come in order of offset, each once. Between partitions there is no order.
+Within a partition records come in order of offset, each once. Between partitions there is no order,
+except that a reader of all partitions keeps the order of each key when partitions are added.
 """
 
 from __future__ import annotations
@@ -22,11 +23,12 @@ from quorumq.arguments import (
 )
 from quorumq.connection import Connection, TopicRoute
 from quorumq.errors import Closed, OffsetOutOfRange, PartitionNotFound, QuorumqError
-from quorumq.fetching import Fetched, Fetcher, FetchPosition
+from quorumq.fetching import Fetched, Fetcher, FetchPosition, PartitionFound
 from quorumq.offsets import Start
 from quorumq.read_batch import ReadBatch
 from quorumq.records import Record
 from quorumq.tasks import Tasks
+from quorumq.v1.messaging_pb2 import PartitionsAdded
 
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
@@ -218,7 +220,10 @@ class Reader:
                 raise event
             if isinstance(event, Fetched):
                 return self._parsed(event)
-            self._positions[event] = fetcher.next_offset(event)
+            if isinstance(event, PartitionFound):
+                self._positions[event.partition] = 0
+            else:
+                self._positions[event] = fetcher.next_offset(event)
 
     def _parsed(self, fetched: Fetched) -> ReadBatch:
         """Raises Corrupt, FeatureNotEnabled; the batch is then skipped."""
@@ -260,6 +265,9 @@ class Reader:
     async def _begin(self) -> None:
         route = await self._connection.topic(self.topic, timeout_s=self._timeout_s)
         wanted = list(range(route.partition_count)) if self._wanted is None else self._wanted
+        layout = PartitionsAdded()
+        if self._wanted is None:
+            layout = PartitionsAdded(partition_epoch=route.partition_epoch, growths=route.growths)
         starts = self._start if isinstance(self._start, Mapping) else {}
         common: Start = "earliest" if isinstance(self._start, Mapping) else self._start
         for partition in [*wanted, *starts]:
@@ -283,6 +291,7 @@ class Reader:
             self._connection,
             route,
             {p: FetchPosition(begins[p], ends.get(p), begins[p] == ends.get(p)) for p in wanted},
+            layout,
             follow=self._follow,
             max_message_bytes=self._max_message_bytes,
             timeout_s=self._timeout_s,

@@ -119,7 +119,9 @@ def request_head(topic: str, topic_id: str, partition: int) -> bytes:
     )
 
 
-def produce_request(head: bytes, batch: bytes, producer: tuple[int, int, int] | None) -> bytes:
+def produce_request(
+    head: bytes, batch: bytes, producer: tuple[int, int, int] | None, partition_epoch: int = 0
+) -> bytes:
     """A ProduceRequest without its request_id. `producer`: id, epoch, base_sequence."""
     parts: Sequence[bytes] = (head, b"\x22", varint(len(batch)), batch)
     if producer is not None:
@@ -127,6 +129,8 @@ def produce_request(head: bytes, batch: bytes, producer: tuple[int, int, int] | 
         identity = b"\x08" + varint(producer_id) + b"\x10" + varint(epoch)
         identity += b"\x18" + varint(base_sequence)
         parts = (*parts, b"\x2a", varint(len(identity)), identity)
+    if partition_epoch:
+        parts = (*parts, b"\x40", varint(partition_epoch))
     return b"".join(parts)
 
 

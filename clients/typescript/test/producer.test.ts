@@ -30,9 +30,9 @@ function sentPair() {
 function accumulator(options: ProducerOptions, partitionCount = 1) {
   const limits = { recordBytesMax: 1 << 20, batchBytesMax: 1 << 20 };
   const route = new Route("jobs", create(TopicMetadataSchema, { partitionCount, hashSlots: 64, ...limits }));
-  const queues = Array.from({ length: partitionCount }, (_, partition) => new PartitionQueue(partition, IDENTITY));
+  const newQueue = (partition: number) => new PartitionQueue(partition, IDENTITY);
   const listener = { onOpened: () => undefined, onSettled: () => undefined };
-  return new Accumulator(route, queues, producerSettings(options), listener);
+  return new Accumulator(route, newQueue, producerSettings(options), listener);
 }
 
 test("after a failure, batches are sent again unchanged and in order once all attempts have ended", () => {

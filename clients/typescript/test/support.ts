@@ -6,7 +6,7 @@ import { Batch } from "../src/producer/batch.js";
 import { type OutgoingRecord, PreparedRecord } from "../src/records/outgoing.js";
 
 export function batchOf(records: OutgoingRecord[], createdAt = 0): Batch {
-  const batch = new Batch({ usedBytes: 0, onSettled: () => undefined }, 0, 0n, createdAt);
+  const batch = new Batch({ usedBytes: 0, onSettled: () => undefined }, 0, createdAt);
   for (const record of records) batch.append(new PreparedRecord(record), Infinity, Infinity);
   return batch;
 }

@@ -39,10 +39,10 @@ class MemoryBroker:
     `positions`, `create_subscription`, `describe_subscription`, `list_subscriptions`, `seek`,
     `purge`, `cancel_records`, `list_sessions` and `list_leases`.
 
-    It refuses all else with FeatureNotEnabled. Of the settings of a queue these are `filter`, which
-    only the package of the nodes can evaluate, `tenant_header`, `single_active_consumer`,
-    `leased_records_max`, `dead_letter_expired`, `idle_expiry_ms`, `accept_late_acks`,
-    `count_every_delivery` and `lease_total_ms_max`.
+    It refuses all else with FeatureNotEnabled, including compaction and adding partitions. Of the
+    settings of a queue these are `filter`, which only the package of the nodes can evaluate,
+    `tenant_header`, `single_active_consumer`, `leased_records_max`, `dead_letter_expired`,
+    `idle_expiry_ms`, `accept_late_acks`, `count_every_delivery` and `lease_total_ms_max`.
 
     It forgets everything when it is closed. Make it where the event loop runs."""
 

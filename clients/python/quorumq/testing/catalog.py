@@ -78,6 +78,9 @@ class MemoryCatalog:
     async def _create_topic(self, request: Any, _call: object) -> pb.CreateTopicResponse:
         config = pb.TopicConfig(partitions=1, record_bytes_max=1 << 20, batch_bytes_max=1 << 20)
         config.MergeFrom(request.config)
+        if config.compaction:
+            message = "MemoryBroker does not compact topics; use `quorumq dev` to try compaction"
+            raise BrokerRefusal("FEATURE_NOT_ENABLED", message)
         info = pb.TopicInfo(
             name=full_name(request.name),
             topic_id=f"topic-{self._clock.new_id()}",

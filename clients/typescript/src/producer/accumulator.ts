@@ -1,4 +1,5 @@
 import { failure } from "../failures.js";
+import type { TopicMetadata } from "../gen/quorumq/v1/admin_pb.js";
 import type { PreparedRecord } from "../records/outgoing.js";
 import { partitionForKey, type Route } from "../transport/route.js";
 import { Batch, BATCH_OVERHEAD_BYTES, type BatchOwner } from "./batch.js";
@@ -23,24 +24,61 @@ export class Accumulator implements BatchOwner {
   usedBytes = 0;
   /** The batches that have no outcome yet. */
   readonly unsettled = new Set<Batch>();
+  /** Its slot map has chosen the partitions of all batches. */
+  routing: TopicMetadata;
+  /** The latest epoch that a partition has rejected with STALE_PARTITIONS. */
+  staleEpoch: bigint | undefined;
+  readonly #queues: PartitionQueue[] = [];
   readonly #dedupQueues = new Map<number, PartitionQueue>();
   #sticky: PartitionQueue | undefined;
   #turn: number;
 
   constructor(
     private readonly route: Route,
-    private readonly queues: readonly PartitionQueue[],
+    private readonly newQueue: (partition: number) => PartitionQueue,
     private readonly settings: ProducerSettings,
     private readonly listener: BatchListener,
+    private readonly isNamed = false,
   ) {
-    this.#turn = Math.floor(Math.random() * queues.length);
+    this.routing = route.metadata;
+    this.#addQueues();
+    this.#turn = Math.floor(Math.random() * this.#queues.length);
+  }
+
+  /**
+   * Whether the topic has a newer slot map to switch to. A named producer waits for STALE_PARTITIONS, because a new
+   * partition cannot tell that the name was taken over, whereas an old one says so first.
+   */
+  get isOutdated(): boolean {
+    const { partitionEpoch } = this.routing;
+    return this.route.metadata.partitionEpoch > partitionEpoch && (!this.isNamed || this.staleEpoch === partitionEpoch);
+  }
+
+  /** Switches to the latest slot map and redistributes all batches, unless one is in flight or in doubt. */
+  reroute(): void {
+    if (!this.isOutdated) return;
+    const queues = [...this.#queues, ...this.#dedupQueues.values()];
+    if (queues.some((queue) => queue.inFlight > 0 || queue.hasDoubt)) return;
+    this.routing = this.route.metadata;
+    this.#addQueues();
+    const unsent = queues.flatMap((queue) => queue.takeAll().map((batch) => ({ batch, hasId: !queue.identity })));
+    // A stable sort keeps the order of each key.
+    for (const { batch, hasId } of unsent.sort((a, b) => a.batch.createdAt - b.batch.createdAt)) {
+      if (batch.isSettled) continue;
+      for (const piece of batch.reroute((hashed) => partitionForKey(hashed, this.routing))) {
+        const queue = hasId ? this.#dedupQueue(piece.partition) : this.#queue(piece.partition);
+        queue.batches.push(piece);
+        this.listener.onOpened(queue);
+      }
+    }
   }
 
   /** Throws if the topic would reject the record, and with it the whole batch. */
   check(record: PreparedRecord): void {
     const { name, metadata } = this.route;
     const { recordBytesMax, batchBytesMax, featureLevel } = metadata;
-    if (record.source.partition !== undefined) this.route.checkPartition(record.source.partition);
+    this.reroute();
+    if (record.source.partition !== undefined) this.#queue(this.route.checkPartition(record.source.partition));
     if (record.size > recordBytesMax || record.size > batchBytesMax) {
       const limit = Math.min(recordBytesMax, batchBytesMax);
       throw failure("RECORD_TOO_LARGE", `the record has ${record.size} bytes, but topic ${name} allows ${limit}`);
@@ -71,9 +109,16 @@ export class Accumulator implements BatchOwner {
     const { key, dedupId } = record.source;
     const hashed = key ?? dedupId;
     let { partition } = record.source;
-    if (hashed !== undefined) partition ??= partitionForKey(hashed, this.route.metadata);
+    if (hashed !== undefined) partition ??= partitionForKey(hashed, this.routing);
     if (partition === undefined) return this.#stickyQueue(record);
-    if (dedupId === undefined) return this.#queue(partition);
+    return dedupId === undefined ? this.#queue(partition) : this.#dedupQueue(partition);
+  }
+
+  #addQueues(): void {
+    while (this.#queues.length < this.routing.partitionCount) this.#queues.push(this.newQueue(this.#queues.length));
+  }
+
+  #dedupQueue(partition: number): PartitionQueue {
     const queue = this.#dedupQueues.get(partition) ?? new PartitionQueue(partition);
     this.#dedupQueues.set(partition, queue);
     return queue;
@@ -86,31 +131,31 @@ export class Accumulator implements BatchOwner {
       this.#sticky.seal();
     }
     let best = this.#queue(this.#turn);
-    for (let step = 1; step < this.queues.length && best.batches.length > 0; step++) {
-      const queue = this.#queue((this.#turn + step) % this.queues.length);
+    for (let step = 1; step < this.#queues.length && best.batches.length > 0; step++) {
+      const queue = this.#queue((this.#turn + step) % this.#queues.length);
       if (queue.batches.length < best.batches.length) best = queue;
     }
-    this.#turn = (best.partition + 1) % this.queues.length;
+    this.#turn = (best.partition + 1) % this.#queues.length;
     return (this.#sticky = best);
   }
 
   #queue(partition: number): PartitionQueue {
-    const queue = this.queues[partition];
+    const queue = this.#queues[partition];
     if (!queue) throw failure("PARTITION_NOT_FOUND", `topic ${this.route.name} has no partition ${partition}`);
     return queue;
   }
 
   #fits({ open, identity }: PartitionQueue, record: PreparedRecord): boolean {
     if (!open) return false;
-    const { batchBytesMax, partitionEpoch } = this.route.metadata;
+    const { batchBytesMax } = this.route.metadata;
     const countMax = !identity ? 1000 : open.isScheduled || record.isScheduled ? 50_000 : 100_000;
     const bytesMax = Math.min(this.settings.batchBytesMax, batchBytesMax);
-    return open.count < countMax && open.size + record.framedSize <= bytesMax && open.partitionEpoch === partitionEpoch;
+    return open.count < countMax && open.size + record.framedSize <= bytesMax;
   }
 
   #openBatch(queue: PartitionQueue): Batch {
     queue.seal();
-    const batch = (queue.open = new Batch(this, queue.partition, this.route.metadata.partitionEpoch));
+    const batch = (queue.open = new Batch(this, queue.partition));
     this.unsettled.add(batch);
     this.listener.onOpened(queue);
     return batch;

@@ -1,7 +1,8 @@
+import { fromBinary } from "@bufbuild/protobuf";
 import type { QuorumqError } from "../errors.js";
 import { fromMessage } from "../failures.js";
 import type { ProduceResponse } from "../gen/quorumq/v1/messaging_pb.js";
-import { Codec, RecordBatchSchema } from "../gen/quorumq/v1/records_pb.js";
+import { Codec, RecordBatchSchema, RecordSchema } from "../gen/quorumq/v1/records_pb.js";
 import { forEachRecord } from "../records/incoming.js";
 import { nestedField, type PreparedRecord, varintFields } from "../records/outgoing.js";
 import { compress } from "../records/zstd.js";
@@ -20,7 +21,7 @@ export interface BatchOwner {
   onSettled(batch: Batch): void;
 }
 
-/** Records of one partition that are stored together or not at all. It keeps no state per record. */
+/** Records of one partition that are stored together or not at all. It keeps no objects per record. */
 export class Batch {
   count = 0;
   /** The size of the serialised RecordList. */
@@ -35,6 +36,8 @@ export class Batch {
   sentAt: number | undefined;
   /** Whether an attempt may have stored it, or still may. */
   inDoubt = false;
+  /** Whether the last attempt ended with STALE_PARTITIONS. */
+  isStale = false;
   /** Whether all earlier batches were acknowledged when it was last sent. */
   wasFirst = false;
   /** The permanent error of the latest attempt. */
@@ -43,6 +46,10 @@ export class Batch {
   isSettled = false;
   /** The promises that have reported an error of this batch to the program, if it awaited them. */
   readonly reports: { isObserved: boolean }[] = [];
+  /** The indexes of the records whose partition overrides the hash of their key or deduplication id. */
+  #pinned: Set<number> | undefined;
+  /** The piece and index of each record, once the batch has been divided. */
+  #places: [Batch, number][] = [];
   #bytes = EMPTY;
   #chargedBytes = 0;
   #compressed: Buffer | undefined;
@@ -53,7 +60,6 @@ export class Batch {
   constructor(
     private readonly owner: BatchOwner,
     readonly partition: number,
-    readonly partitionEpoch: bigint,
     readonly createdAt = now(),
   ) {
     this.#charge();
@@ -79,7 +85,14 @@ export class Batch {
     record.writeTo(this.#bytes, this.size);
     this.size = size;
     this.isScheduled ||= record.isScheduled;
+    const { partition, key, dedupId } = record.source;
+    if (partition !== undefined && (key ?? dedupId) !== undefined) this.pin(this.count);
     return this.count++;
+  }
+
+  /** Keeps a record in this partition when the batch is routed again. */
+  pin(index: number): void {
+    (this.#pinned ??= new Set()).add(index);
   }
 
   /** Frees a large unused capacity once no more records are added. */
@@ -105,26 +118,49 @@ export class Batch {
 
   /** Replaces the batch by smaller ones. A record above `recordBytesMax` gets a batch of its own. */
   split(bytesMax: number, recordBytesMax: number): Batch[] {
-    const groups: Uint8Array[][] = [];
-    let room = 0;
+    let [group, room] = [0, 0];
+    return this.#divide((body, framedSize) => {
+      const size = body.length > recordBytesMax ? Infinity : framedSize;
+      if (size > room) [group, room] = [group + 1, bytesMax];
+      room -= size;
+      return { group, partition: this.partition };
+    });
+  }
+
+  /**
+   * Replaces the batch by one for each partition that the records' keys or deduplication ids now select. Records with
+   * neither, or with an explicit partition, stay where they are.
+   */
+  reroute(partitionOf: (hashed: Uint8Array | string) => number): Batch[] {
+    return this.#divide((body, _, isPinned) => {
+      const { key, dedupId } = fromBinary(RecordSchema, body);
+      const partition = isPinned || (!key && !dedupId) ? this.partition : partitionOf(key ?? dedupId);
+      return { group: partition, partition };
+    });
+  }
+
+  /** Moves the records into one piece for each group that `choose` names. */
+  #divide(choose: (body: Buffer, framedSize: number, isPinned: boolean) => { group: number; partition: number }) {
+    const groups = new Map<number, { piece: Batch; parts: Buffer[] }>();
+    // This batch stays charged for the pieces, and has its outcome when all of them have theirs.
+    let settled = 0;
+    const owner = { usedBytes: 0, onSettled: () => ++settled === groups.size && this.#settle(pieces) };
     forEachRecord(this.#bytes.subarray(0, this.size), (start, end) => {
       const body = this.#bytes.subarray(start, end);
       const framed = Buffer.concat(nestedField(1, body));
-      const size = body.length > recordBytesMax ? Infinity : framed.length;
-      if (size > room) {
-        groups.push([]);
-        room = bytesMax;
-      }
-      groups.at(-1)?.push(framed);
-      room -= size;
+      const isPinned = this.#pinned?.has(this.#places.length) ?? false;
+      const { group, partition } = choose(body, framed.length, isPinned);
+      const { piece, parts } = groups.get(group) ?? { piece: new Batch(owner, partition, this.createdAt), parts: [] };
+      if (parts.push(framed) === 1) groups.set(group, { piece, parts });
+      if (isPinned) piece.pin(piece.count);
+      this.#places.push([piece, piece.count++]);
     });
-    // This batch stays charged for the pieces, and has its outcome when all of them have theirs.
-    let unsettled = groups.length;
-    const owner = { usedBytes: 0, onSettled: () => --unsettled === 0 && this.#settle(pieces) };
-    const pieces: Batch[] = groups.map((group) => {
-      const piece = new Batch(owner, this.partition, this.partitionEpoch, this.createdAt);
-      piece.#bytes = Buffer.concat(group);
-      return Object.assign(piece, { size: piece.#bytes.length, count: group.length, inDoubt: this.inDoubt });
+    const pieces: Batch[] = [...groups.values()].map(({ piece, parts }) => {
+      piece.#bytes = Buffer.concat(parts);
+      return Object.assign(piece, {
+        size: piece.#bytes.length,
+        inDoubt: this.inDoubt && piece.partition === this.partition,
+      });
     });
     this.#bytes = EMPTY;
     this.#compressed = undefined;
@@ -153,10 +189,8 @@ export class Batch {
     const outcome = this.#outcome;
     if (outcome instanceof Error) return outcome;
     if (Array.isArray(outcome)) {
-      for (const piece of outcome) {
-        if (index < piece.count) return piece.outcome(index);
-        index -= piece.count;
-      }
+      const place = this.#places[index];
+      if (place) return place[0].outcome(place[1]);
     } else if (outcome) {
       const result = outcome.results[index];
       if (result?.error) return fromMessage(result.error);

@@ -1,5 +1,6 @@
 import { NotFoundError, ProducerFailedError, type QuorumqError } from "../errors.js";
 import { amend, failure, fromMessage, isTransient } from "../failures.js";
+import { type Error as ErrorMessage, Reason } from "../gen/quorumq/v1/errors_pb.js";
 import type { ProduceResponse } from "../gen/quorumq/v1/messaging_pb.js";
 import { now } from "../waiting.js";
 import type { Batch } from "./batch.js";
@@ -56,6 +57,11 @@ export class PartitionQueue {
     return this.inFlight > 0 ? this.batches.find((batch) => batch.sentAt !== undefined)?.sentAt : undefined;
   }
 
+  /** Whether it is unknown which records earlier attempts have stored. */
+  get hasDoubt(): boolean {
+    return this.batches.some((batch) => batch.inDoubt && !batch.isStale);
+  }
+
   /** Whether `send` may be called. */
   get canSend(): boolean {
     if (this.#state !== "sending") return false;
@@ -85,12 +91,14 @@ export class PartitionQueue {
     }
     batch.sentAt = now();
     batch.rejection = undefined;
+    batch.isStale = false;
     batch.wasFirst = this.inFlight++ === 0;
     return batch;
   }
 
   /** Ends an attempt with the node's response. Returns the error to back off for, if there is one. */
   answered(batch: Batch, response: ProduceResponse): QuorumqError | undefined {
+    if (response.error?.reason === Reason.STALE_PARTITIONS) return this.#stale(batch, response, response.error);
     if (response.error) {
       // A gap is expected behind a batch that failed. It closes when both are sent again.
       const { expectedSequence } = response.error;
@@ -102,6 +110,8 @@ export class PartitionQueue {
     }
     const unfinished = response.results.flatMap(({ error }) => (error ? [fromMessage(error)] : [])).find(isTransient);
     if (unfinished) return this.failed(batch, amend(unfinished, { outcomeKnown: false }));
+    const stale = response.results.find(({ error }) => error?.reason === Reason.STALE_PARTITIONS)?.error;
+    if (stale) return this.#stale(batch, response, stale);
     this.inFlight--;
     this.lastError = undefined;
     this.batches.splice(this.batches.indexOf(batch), 1);
@@ -147,6 +157,13 @@ export class PartitionQueue {
     this.#state = "sending";
   }
 
+  /** Empties a queue that has nothing in flight or in doubt, and frees its sequences. */
+  takeAll(): Batch[] {
+    this.#takeBackSequences();
+    this.seal();
+    return this.batches.splice(0);
+  }
+
   /** Fails the batches that were created before `time`. */
   expire(time: number, message: string): void {
     if (this.open && this.open.createdAt < time) this.seal();
@@ -172,6 +189,20 @@ export class PartitionQueue {
       else batch.finish(failure(outcomeKnown ? "NOT_SENT" : "OUTCOME_UNKNOWN", message, { outcomeKnown }));
     }
     this.inFlight = 0;
+  }
+
+  /**
+   * Ends an attempt with STALE_PARTITIONS. A partition looks for repeats first, so no copy of the batch or of a later
+   * sequence is stored, or ever will be. Deduplication ids have results of their own. Those that are stored must stay
+   * in the partition that knows them.
+   */
+  #stale(batch: Batch, { results }: ProduceResponse, error: ErrorMessage): QuorumqError {
+    this.#rewind(batch);
+    if (this.identity) for (const later of this.batches.slice(this.batches.indexOf(batch))) later.inDoubt = false;
+    for (const [index, result] of results.entries()) if (!result.error) batch.pin(index);
+    batch.inDoubt = results.some((result) => !result.error);
+    batch.isStale = true;
+    return (this.lastError = fromMessage(error));
   }
 
   #rewind(batch: Batch): void {

@@ -9,7 +9,7 @@ import { loadZstd } from "../records/zstd.js";
 import type { Cluster } from "../transport/cluster.js";
 import type { Route } from "../transport/route.js";
 import { abortable, ignore, Pacer } from "../waiting.js";
-import { Accumulator } from "./accumulator.js";
+import { Accumulator, type BatchListener } from "./accumulator.js";
 import type { Batch } from "./batch.js";
 import { PartitionQueue } from "./partition-queue.js";
 import { type Receipt, type StoredRecord, WatchedPromise } from "./receipt.js";
@@ -91,15 +91,18 @@ export class Producer implements AsyncDisposable {
     this.#route = route;
     this.#lingerMs = settings.lingerMs;
     this.#onClose = onClose;
-    const queues = this.opened.map(({ lastSequence = -1n }, partition) => {
+    // Sequences begin at 0 in partitions that are added later.
+    const newQueue = (partition: number) => {
+      const lastSequence = this.opened[partition]?.lastSequence ?? -1n;
       return new PartitionQueue(partition, { producerId, epoch }, Number(lastSequence) + 1);
-    });
-    this.#accumulator = new Accumulator(route, queues, settings, {
+    };
+    const listener: BatchListener = {
       onOpened: (queue) => this.#batchOpened(queue),
       onSettled: (batch) => this.#batchSettled(batch),
-    });
+    };
+    this.#accumulator = new Accumulator(route, newQueue, settings, listener, isNamed);
     const renew = () => openIdentity(cluster, route.name, {}).then(({ producerId, epoch }) => ({ producerId, epoch }));
-    this.#sender = new Sender(cluster, route, settings, {
+    this.#sender = new Sender(cluster, route, this.#accumulator, settings, {
       openIdentity: isNamed ? undefined : renew,
       onFatal: (error) => this.#stop(error),
     });
@@ -177,7 +180,7 @@ export class Producer implements AsyncDisposable {
     try {
       this.#accumulator.check(prepared);
     } catch (error) {
-      this.#cluster.refresh(this.#route); // The topic's limits may have been raised.
+      this.#cluster.refresh(this.#route); // The topic's limits or partition count may have been raised.
       throw error;
     }
     return prepared;

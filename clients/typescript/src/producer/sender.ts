@@ -6,6 +6,7 @@ import type { Cluster } from "../transport/cluster.js";
 import type { Node } from "../transport/node.js";
 import type { Route } from "../transport/route.js";
 import { backoffMs, now } from "../waiting.js";
+import type { Accumulator } from "./accumulator.js";
 import type { Batch } from "./batch.js";
 import { ProduceLink } from "./link.js";
 import type { Identity, PartitionQueue } from "./partition-queue.js";
@@ -39,13 +40,18 @@ export interface SenderHooks {
   onFatal: (error: QuorumqError) => void;
 }
 
-/** Sends the batches of a producer to the partition leaders, and enforces the window and the time limits. */
+/**
+ * Sends the batches of a producer to the partition leaders, and enforces the window and the time limits.
+ *
+ * All batches are routed by one slot map and carry its epoch. When the topic has a newer one, only queues with batches
+ * in doubt continue to send. Once nothing is in flight or in doubt, all batches are routed again, so a key's records in
+ * its new partition follow all those in its old one.
+ */
 export class Sender {
   /** The queues that have batches, in the order of their turns. */
   readonly #flows = new Map<PartitionQueue, Flow>();
   readonly #links = new Map<Node, Link>();
   readonly #connecting = new Set<Node>();
-  readonly #partitionInFlightMax: number;
   #ticker: NodeJS.Timeout | undefined;
   #alarm: NodeJS.Timeout | undefined;
   #alarmAt = Infinity;
@@ -57,12 +63,15 @@ export class Sender {
   constructor(
     private readonly cluster: Cluster,
     private readonly route: Route,
+    private readonly accumulator: Accumulator,
     private readonly settings: ProducerSettings,
     private readonly hooks: SenderHooks,
-  ) {
-    // One partition without a leader must not take the whole window.
-    const share = Math.floor((2 * settings.inFlightMax) / route.metadata.partitionCount);
-    this.#partitionInFlightMax = Math.min(settings.inFlightMax, Math.max(2, share));
+  ) {}
+
+  /** One partition without a leader must not take the whole window. */
+  get #partitionInFlightMax(): number {
+    const share = Math.floor((2 * this.settings.inFlightMax) / this.accumulator.routing.partitionCount);
+    return Math.min(this.settings.inFlightMax, Math.max(2, share));
   }
 
   /** Starts to look after a queue that has got a new batch. */
@@ -98,6 +107,7 @@ export class Sender {
   #pump(): void {
     this.#isPumpScheduled = false;
     if (this.#credentialChecks > 0) return;
+    this.accumulator.reroute();
     const flows = [...this.#flows.values()];
     let room = this.settings.inFlightMax;
     for (const flow of flows) {
@@ -112,6 +122,7 @@ export class Sender {
   #sendOne(flow: Flow): boolean {
     const { queue } = flow;
     if (flow.retryAt > now()) return this.#wakeAt(flow.retryAt);
+    if (this.accumulator.isOutdated && !queue.hasDoubt) return false;
     if (!this.#recover(flow) || !queue.canSend || queue.inFlight >= this.#partitionInFlightMax) return false;
     const holdUntil = flow.sentAt + RESPONSE_AWAITED_MS;
     if (queue.inFlight > 0 && queue.inFlight === queue.batches.length && holdUntil > now())
@@ -128,12 +139,13 @@ export class Sender {
 
   /** Returns a ProduceStreamRequest. Generic encoding would take much of the time of sending a single record. */
   #serialize({ identity, partition }: PartitionQueue, batch: Batch, requestId: bigint): Uint8Array {
+    const { partitionEpoch } = this.accumulator.routing;
     const producer = identity && varintFields([1, identity.producerId], [2, identity.epoch], [3, batch.sequence ?? 0]);
     const request = nestedField(
       1,
       ...nestedField(1, Buffer.from(this.route.name)),
       ...nestedField(2, Buffer.from(this.route.metadata.topicId)),
-      varintFields([3, partition], [7, requestId], [8, batch.partitionEpoch]),
+      varintFields([3, partition], [7, requestId], [8, partitionEpoch]),
       ...(producer ? nestedField(5, producer) : []),
       ...nestedField(4, ...batch.serialize(this.settings.compression === "zstd")),
     );
@@ -207,6 +219,7 @@ export class Sender {
     const { queue, link } = flow;
     this.route.learn(queue.partition, response.leader ?? response.error?.leader);
     const error = queue.answered(batch, response);
+    if (batch.isStale) this.accumulator.staleEpoch = this.accumulator.routing.partitionEpoch;
     if (error && !link?.node.failed(error)) this.#backOff(flow, error);
     if (queue.lastError) {
       // The leader or the topic's limits may have changed.

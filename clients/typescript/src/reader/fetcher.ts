@@ -6,7 +6,12 @@ import {
   type OpaqueReadResponse,
   OpaqueReadResponseSchema,
 } from "../gen/quorumq/v1/columns_pb.js";
-import { MessagingService, ReadRequestSchema } from "../gen/quorumq/v1/messaging_pb.js";
+import {
+  type EndOfPartition,
+  MessagingService,
+  type PartitionsAdded,
+  ReadRequestSchema,
+} from "../gen/quorumq/v1/messaging_pb.js";
 import { Codec } from "../gen/quorumq/v1/records_pb.js";
 import { startPosition } from "../start.js";
 import type { Cluster } from "../transport/cluster.js";
@@ -34,21 +39,36 @@ export interface ReadEvent {
   span?: { partition: number; first: bigint; next: bigint };
 }
 
-/** Fills a bounded buffer from a Read stream. It tracks offsets, so a new stream neither skips nor repeats a record. */
+/** How a topic has grown. */
+export type Layout = Pick<PartitionsAdded, "partitionEpoch" | "growths">;
+
+/**
+ * Fills a bounded buffer from a Read stream. It tracks offsets, so a new stream neither skips nor repeats a record.
+ *
+ * When a topic grows, keys move to the added partitions. A reader of the whole topic keeps their order by reading the
+ * older partitions up to the growth's boundaries before anything else.
+ */
 export class Fetcher implements FeedListener<Response> {
   readonly changed = new Condition();
   readonly #events = new Deque<ReadEvent>();
   readonly #feed: Feed<Response>;
   #requested: number[] = [];
+  /** Where the present stream stops early. */
+  #boundaries = new Map<number, bigint>();
+  /** The boundaries that were read up to. After a forced recovery, one may lie beyond the end. */
+  readonly #passed = new Map<number, bigint>();
+  #partitions: number;
   #bufferedBytes = 0;
 
-  /** `cursors` has the partitions that have not ended. */
+  /** `cursors` has the partitions that have not ended. `layout` is absent unless all partitions are read. */
   constructor(
     cluster: Cluster,
     private readonly route: Route,
     private readonly cursors: Map<number, Cursor>,
     private readonly maxMessageBytes: number,
+    private layout: Layout | undefined,
   ) {
+    this.#partitions = cursors.size;
     const call = { method: MessagingService.method.read, response: OpaqueReadResponseSchema };
     this.#feed = new Feed(cluster, route, call, this);
     this.#closeIfDone();
@@ -72,15 +92,18 @@ export class Fetcher implements FeedListener<Response> {
   }
 
   onOpen(stream: Stream<Response>): void {
-    this.#requested = [...this.cursors.keys()];
-    const partitions = [...this.cursors].map(([partition, { next, until }]) => {
-      return { partition, start: startPosition(next), untilOffset: until };
+    const boundaries = (this.#boundaries = this.#nextBoundaries());
+    const due = [...this.cursors].filter(([partition]) => boundaries.size === 0 || boundaries.has(partition));
+    this.#requested = due.map(([partition]) => partition);
+    const partitions = due.map(([partition, { next, until }]) => {
+      return { partition, start: startPosition(next), untilOffset: boundaries.get(partition) ?? until };
     });
     const request = encode(ReadRequestSchema, {
       topic: this.route.name,
       topicId: this.route.metadata.topicId,
       partitions,
-      follow: partitions.some(({ untilOffset }) => untilOffset === undefined),
+      follow: boundaries.size === 0 && due.some(([, { until }]) => until === undefined),
+      partitionEpoch: this.layout?.partitionEpoch,
       maxMessageBytes: this.maxMessageBytes,
       acceptCodecs: [Codec.ZSTD],
     });
@@ -95,10 +118,9 @@ export class Fetcher implements FeedListener<Response> {
       const { partition, offset, error } = event.value;
       this.#advance(event.value, { error: error && fromMessage(error, `partition ${partition}, offset ${offset}`) });
     } else if (event.case === "endOfPartition") {
-      const { partition, error } = event.value;
-      this.#advance(event.value, {});
-      if (this.cursors.delete(partition) && error) this.#push({ error: fromMessage(error, `partition ${partition}`) });
-      this.#closeIfDone();
+      this.#end(event.value);
+    } else if (event.case === "partitionsAdded") {
+      this.#addPartitions(event.value);
     } else if (event.case === "status") {
       this.#feed.noteStatus(event.value);
     } else if (event.case === "goAway") {
@@ -124,6 +146,38 @@ export class Fetcher implements FeedListener<Response> {
   onOutage(error: QuorumqError): void {
     // One unread report is enough.
     if (this.#events.length === 0) this.#push({ error });
+  }
+
+  /** Returns the offsets still to be reached of the oldest growth that has any. */
+  #nextBoundaries(): Map<number, bigint> {
+    for (const { boundaryOffsets } of this.layout?.growths ?? []) {
+      const ahead = [...boundaryOffsets.entries()].filter(
+        ([partition, boundary]) =>
+          (this.cursors.get(partition)?.next ?? boundary) < boundary && (this.#passed.get(partition) ?? 0n) < boundary,
+      );
+      if (ahead.length > 0) return new Map(ahead);
+    }
+    return new Map();
+  }
+
+  #addPartitions(layout: Layout): void {
+    this.layout = layout;
+    while (this.#partitions < (layout.growths.at(-1)?.partitionCount ?? 0)) {
+      const partition = this.#partitions++;
+      this.cursors.set(partition, { next: 0n, until: undefined });
+      this.#push({ span: { partition, first: 0n, next: 0n } });
+    }
+    this.#feed.restart();
+  }
+
+  #end({ partition, nextOffset, error }: EndOfPartition): void {
+    const boundary = this.#boundaries.get(partition);
+    this.#advance({ partition, nextOffset }, {});
+    if (boundary !== undefined && !error) this.#passed.set(partition, boundary);
+    else if (this.cursors.delete(partition) && error)
+      this.#push({ error: fromMessage(error, `partition ${partition}`) });
+    this.#closeIfDone();
+    if (this.#boundaries.delete(partition) && this.#boundaries.size === 0) this.#feed.restart();
   }
 
   #advance({ partition, nextOffset }: { partition: number; nextOffset: bigint }, event: ReadEvent): void {

@@ -13,7 +13,7 @@ import { commitOffsets, resolveOffsets } from "./offsets.js";
 export interface ReaderOptions extends CallOptions {
   /** Where to begin, for all partitions or by partition. The default, also within a map, is `"earliest"`. */
   start?: Start | ReadonlyMap<number, Start>;
-  /** The partitions to read. The default is all of them. */
+  /** The partitions to read. The default is all of them, including those that are added later. */
   partitions?: readonly number[];
   /** Whether to wait for new records, which is the default, or to stop at the end that the topic had on opening. */
   follow?: boolean;
@@ -57,7 +57,8 @@ export class Reader implements AsyncIterable<ReceivedRecord>, AsyncDisposable {
       return wanted === "earliest" && follow ? 0n : wanted;
     });
     const cursors = cursorsFor(positions, follow ? undefined : await resolve(() => "latest"));
-    return new Reader(cluster, route, new Fetcher(cluster, route, cursors, bytesMax), positions, onClose);
+    const layout = options.partitions ? undefined : route.metadata;
+    return new Reader(cluster, route, new Fetcher(cluster, route, cursors, bytesMax, layout), positions, onClose);
   }
 
   private constructor(

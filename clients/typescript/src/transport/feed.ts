@@ -48,6 +48,7 @@ export class Feed<T extends DescMessage> {
   readonly #leaderless = new Set<number>();
   #node: Node | undefined;
   #isPaused = false;
+  #isRestarting = false;
   // These durations are counted in ticks, so that the node is not blamed while the program blocks the event loop.
   #silentMs = 0;
   #leaderlessMs = 0;
@@ -84,6 +85,12 @@ export class Feed<T extends DescMessage> {
     this.#leave(connectionLost(`${this.#node?.endpoint ?? "the node"} is shutting down`));
   }
 
+  /** Replaces the stream at once, because the listener has another request to make. */
+  restart(): void {
+    this.#isRestarting = true;
+    this.stream?.cancel(failure("CLOSED", "the stream is replaced"));
+  }
+
   close(): void {
     this.#closing.abort();
     clearInterval(this.#timer);
@@ -102,6 +109,10 @@ export class Feed<T extends DescMessage> {
         this.#isClosed() ? undefined : expected(error),
       );
       if (this.#isClosed()) return;
+      if (this.#isRestarting) {
+        this.#isRestarting = false;
+        continue;
+      }
       const isDone = this.listener.onEnd(ending);
       const error = ending ?? connectionLost(`${node.endpoint} ended the stream`);
       // Quotas are per node, so a throttled stream stays where it is.
@@ -124,6 +135,7 @@ export class Feed<T extends DescMessage> {
     this.#leaderless.clear();
     const error = await new Promise<QuorumqError | undefined>((onEnd) => {
       const onMessage = (message: MessageShape<T>) => {
+        if (this.#isRestarting) return;
         this.#silentMs = this.#failures = 0;
         this.#failingSince = undefined;
         node.succeeded();

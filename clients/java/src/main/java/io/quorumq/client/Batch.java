@@ -4,18 +4,24 @@ import com.github.luben.zstd.Zstd;
 import com.google.protobuf.ByteString;
 import com.google.protobuf.CodedInputStream;
 import com.google.protobuf.CodedOutputStream;
+import com.google.protobuf.InvalidProtocolBufferException;
 import com.google.protobuf.UnknownFieldSet;
 import com.google.protobuf.UnsafeByteOperations;
 import com.google.protobuf.WireFormat;
 import io.quorumq.v1.Codec;
+import io.quorumq.v1.Record;
 import io.quorumq.v1.RecordBatch;
 import io.quorumq.v1.RecordList;
 import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.BitSet;
+import java.util.LinkedHashMap;
 import java.util.List;
+import java.util.Map;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.ToIntFunction;
 
 /** Encoded records of one partition, which are stored together or not at all. */
 final class Batch {
@@ -29,7 +35,6 @@ final class Batch {
   final long number;
 
   final long createdAt;
-  final long partitionEpoch;
 
   long baseSequence;
   long sentAt;
@@ -38,11 +43,17 @@ final class Batch {
   /** Whether some attempt may have stored the batch, or may yet. */
   boolean inDoubt;
 
+  /** Whether the last attempt ended with STALE_PARTITIONS. */
+  boolean stale;
+
   /** Whether all earlier batches were acknowledged when this one was last sent. */
   boolean wasFirst;
 
   /** Why no node will ever accept the batch as it is, or null. */
   QuorumqException rejection;
+
+  /** The indexes of the records that must stay in this partition. */
+  BitSet pinned = new BitSet(0);
 
   private List<CompletableFuture<SendResult>> futures = new ArrayList<>();
   private byte[] bytes = new byte[0];
@@ -50,10 +61,9 @@ final class Batch {
   private int count;
   private int countMax = 100_000;
 
-  Batch(long number, long createdAt, long partitionEpoch) {
+  Batch(long number, long createdAt) {
     this.number = number;
     this.createdAt = createdAt;
-    this.partitionEpoch = partitionEpoch;
   }
 
   /** Returns the size of a record as an element of a RecordList. */
@@ -99,13 +109,15 @@ final class Batch {
         : Math.max(needed, Math.min(2 * bytes.length, bytesMax));
   }
 
-  CompletableFuture<SendResult> add(OutgoingRecord record, int recordSize, int bytesMax) {
+  private byte[] reserve(int recordSize, int bytesMax) {
     int capacity = capacity(recordSize, bytesMax);
-    if (capacity > bytes.length) {
-      bytes = Arrays.copyOf(bytes, capacity);
-    }
+    return capacity > bytes.length ? Arrays.copyOf(bytes, capacity) : bytes;
+  }
+
+  CompletableFuture<SendResult> add(OutgoingRecord record, int recordSize, int bytesMax) {
+    bytes = reserve(recordSize, bytesMax);
     try {
-      CodedOutputStream output = CodedOutputStream.newInstance(bytes, size, capacity - size);
+      CodedOutputStream output = CodedOutputStream.newInstance(bytes, size, bytes.length - size);
       output.writeTag(RecordList.RECORDS_FIELD_NUMBER, WireFormat.WIRETYPE_LENGTH_DELIMITED);
       output.writeUInt32NoTag(recordSize);
       record.writeTo(output);
@@ -113,6 +125,9 @@ final class Batch {
       throw new UncheckedIOException(e);
     }
     size += framedSize(recordSize);
+    if (record.partition != OutgoingRecord.ANY_PARTITION) {
+      pinned.set(count);
+    }
     count++;
     countMax = countMax(record);
     CompletableFuture<SendResult> future = new CompletableFuture<>();
@@ -161,15 +176,51 @@ final class Batch {
       boolean oversized = recordSize > recordBytesMax;
       if (index > first
           && (oversized || afterOversized || end + framedSize(recordSize) - start > bytesMax)) {
-        pieces.add(piece(start, end, all.subList(first, index), afterOversized));
+        pieces.add(piece(start, end, first, all.subList(first, index), afterOversized));
         start = end;
         first = index;
       }
       afterOversized = oversized;
       end += framedSize(recordSize);
     }
-    pieces.add(piece(start, end, all.subList(first, count), afterOversized));
+    pieces.add(piece(start, end, first, all.subList(first, count), afterOversized));
     return pieces;
+  }
+
+  /**
+   * Moves the records into one batch for each partition that their keys or dedup ids now select.
+   * Records with neither, or with an explicit partition, stay in {@code partition}.
+   */
+  Map<Integer, Batch> reroute(int partition, ToIntFunction<byte[]> partitioner) {
+    Map<Integer, Batch> pieces = new LinkedHashMap<>();
+    List<CompletableFuture<SendResult>> all = takeFutures();
+    int start = 0;
+    for (int index = 0; index < count; index++) {
+      int recordSize = recordSizeAt(start);
+      int end = start + framedSize(recordSize);
+      byte[] hashed = pinned.get(index) ? null : hashedBytes(end - recordSize, recordSize);
+      int target = hashed == null ? partition : partitioner.applyAsInt(hashed);
+      Batch piece = pieces.computeIfAbsent(target, absent -> new Batch(number, createdAt));
+      piece.bytes = piece.reserve(recordSize, size);
+      System.arraycopy(bytes, start, piece.bytes, piece.size, end - start);
+      piece.size += end - start;
+      piece.inDoubt = inDoubt && target == partition;
+      piece.pinned.set(piece.count++, pinned.get(index));
+      piece.futures.add(all.get(index));
+      start = end;
+    }
+    return pieces;
+  }
+
+  /** Returns the key of an encoded record, or else its dedup id, or else null. */
+  private byte[] hashedBytes(int position, int recordSize) {
+    try {
+      Record record = Record.parser().parseFrom(bytes, position, recordSize);
+      ByteString hashed = record.hasKey() ? record.getKey() : record.getDedupIdBytes();
+      return record.hasKey() || !hashed.isEmpty() ? hashed.toByteArray() : null;
+    } catch (InvalidProtocolBufferException e) {
+      throw new UncheckedIOException(e);
+    }
   }
 
   private int recordSizeAt(int position) {
@@ -181,8 +232,13 @@ final class Batch {
   }
 
   private Batch piece(
-      int start, int end, List<CompletableFuture<SendResult>> results, boolean oversized) {
-    Batch piece = new Batch(number, createdAt, partitionEpoch);
+      int start,
+      int end,
+      int first,
+      List<CompletableFuture<SendResult>> results,
+      boolean oversized) {
+    Batch piece = new Batch(number, createdAt);
+    piece.pinned = pinned.get(first, first + results.size());
     piece.bytes = Arrays.copyOfRange(bytes, start, end);
     piece.size = end - start;
     piece.futures.addAll(results);

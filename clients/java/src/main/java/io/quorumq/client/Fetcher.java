@@ -5,6 +5,8 @@ import io.quorumq.v1.Delivery;
 import io.quorumq.v1.EndOfPartition;
 import io.quorumq.v1.FieldViolation;
 import io.quorumq.v1.MessagingServiceGrpc;
+import io.quorumq.v1.PartitionGrowth;
+import io.quorumq.v1.PartitionsAdded;
 import io.quorumq.v1.ReadPartition;
 import io.quorumq.v1.ReadRequest;
 import io.quorumq.v1.ReadResponse;
@@ -20,6 +22,9 @@ import java.util.stream.IntStream;
 /**
  * Keeps a Read stream open at tracked offsets, and buffers its events for a reader. The stream runs
  * on the loop, and the fetcher's monitor guards the buffer.
+ *
+ * <p>When a topic grows, keys move to the added partitions. A reader of the whole topic keeps their
+ * order by reading the older partitions up to the growth's boundaries before anything else.
  */
 final class Fetcher implements Call.Listener<ReadResponse> {
   private static final long BUFFER_BYTES = 8 << 20;
@@ -59,6 +64,18 @@ final class Fetcher implements Call.Listener<ReadResponse> {
   private final Future<?> ticker;
   private Call<ReadRequest, ReadResponse> call;
   private List<Integer> requested;
+
+  /** Describes the topic if all its partitions are read, and is empty otherwise. */
+  private PartitionsAdded layout;
+
+  private int partitions;
+
+  /** The boundaries that were read up to. After a forced recovery, one may lie beyond the end. */
+  private final Map<Integer, Long> passed = new TreeMap<>();
+
+  /** Where the present stream stops early. */
+  private Map<Integer, Long> boundaries = Map.of();
+
   private long bufferedBytes;
   private boolean paused;
   private int silentTicks;
@@ -68,7 +85,10 @@ final class Fetcher implements Call.Listener<ReadResponse> {
       Topic topic,
       ReadRequest template,
       Map<Integer, Long> starts,
-      Map<Integer, Long> ends) {
+      Map<Integer, Long> ends,
+      PartitionsAdded layout) {
+    this.layout = layout;
+    partitions = starts.size();
     this.cluster = cluster;
     this.topic = topic;
     this.template = template;
@@ -123,13 +143,17 @@ final class Fetcher implements Call.Listener<ReadResponse> {
       notifyAll();
       return;
     }
-    requested = List.copyOf(offsets.keySet());
-    ReadRequest.Builder request = template.toBuilder();
+    boundaries = nextBoundaries();
+    Map<Integer, Long> until = boundaries.isEmpty() ? ends : boundaries;
+    requested = List.copyOf((boundaries.isEmpty() ? offsets : boundaries).keySet());
+    ReadRequest.Builder request =
+        template.toBuilder().setPartitionEpoch(layout.getPartitionEpoch());
+    request.setFollow(template.getFollow() && boundaries.isEmpty());
     for (int partition : requested) {
       ReadPartition.Builder wanted = request.addPartitionsBuilder().setPartition(partition);
       wanted.getStartBuilder().setOffset(offsets.get(partition));
-      if (ends.containsKey(partition)) {
-        wanted.setUntilOffset(ends.get(partition));
+      if (until.containsKey(partition)) {
+        wanted.setUntilOffset(until.get(partition));
       }
     }
     Node node = retries.node(() -> topic.bestNode(requested.stream().mapToInt(Integer::intValue)));
@@ -139,6 +163,40 @@ final class Fetcher implements Call.Listener<ReadResponse> {
     call.send(request.build());
     call.halfClose();
     requestMore();
+  }
+
+  /** Returns the offsets still to be reached of the oldest growth that has any. */
+  private Map<Integer, Long> nextBoundaries() {
+    Map<Integer, Long> ahead = new TreeMap<>();
+    for (PartitionGrowth growth : layout.getGrowthsList()) {
+      for (int partition = 0; partition < growth.getBoundaryOffsetsCount(); partition++) {
+        long boundary = growth.getBoundaryOffsets(partition);
+        if (offsets.getOrDefault(partition, boundary) < boundary
+            && passed.getOrDefault(partition, 0L) < boundary) {
+          ahead.put(partition, boundary);
+        }
+      }
+      if (!ahead.isEmpty()) {
+        break;
+      }
+    }
+    return ahead;
+  }
+
+  private void addPartitions(PartitionsAdded added) {
+    layout = added;
+    for (PartitionGrowth growth : added.getGrowthsList()) {
+      for (; partitions < growth.getPartitionCount(); partitions++) {
+        offsets.put(partitions, 0L);
+        add(new Event(partitions, 0, 0, null, null));
+      }
+    }
+    topic.refresh();
+  }
+
+  private void reconnect() {
+    hangUp();
+    connect();
   }
 
   private void requestMore() {
@@ -174,7 +232,19 @@ final class Fetcher implements Call.Listener<ReadResponse> {
         RecordSkipped skipped = response.getRecordSkipped();
         advance(skipped.getPartition(), skipped.getNextOffset(), null, Errors.from(skipped));
       }
-      case END_OF_PARTITION -> end(response.getEndOfPartition());
+      case END_OF_PARTITION -> {
+        end(response.getEndOfPartition());
+        if (boundaries.remove(response.getEndOfPartition().getPartition()) != null
+            && boundaries.isEmpty()) {
+          reconnect();
+          return;
+        }
+      }
+      case PARTITIONS_ADDED -> {
+        addPartitions(response.getPartitionsAdded());
+        reconnect();
+        return;
+      }
       case STATUS -> leaders.note(response.getStatus(), Time.now());
       case GO_AWAY -> {
         call.node.avoid();
@@ -191,7 +261,11 @@ final class Fetcher implements Call.Listener<ReadResponse> {
     QuorumqException error =
         end.hasError() ? Errors.from(end.getError()).withContext("partition " + partition) : null;
     advance(partition, end.getNextOffset(), null, error);
-    offsets.remove(partition);
+    if (error == null && boundaries.containsKey(partition)) {
+      passed.put(partition, boundaries.get(partition));
+    } else {
+      offsets.remove(partition);
+    }
   }
 
   private void advance(int partition, long reported, Delivery delivery, QuorumqException error) {
@@ -222,7 +296,7 @@ final class Fetcher implements Call.Listener<ReadResponse> {
             : Errors.inDoubt("CONNECTION_LOST", node.endpoint + " ended the stream");
     long delay = retries.failed(node, error);
     if (delay == Retries.GIVE_UP) {
-      refusedPartitions(error).forEach(offsets::remove);
+      offsets.keySet().removeAll(refusedPartitions(error));
       add(new Event(Event.NO_PARTITION, 0, 0, null, error));
     } else if (retries.shouldReportOutage()
         && (events.isEmpty() || events.getLast().error() == null)) {
@@ -242,6 +316,6 @@ final class Fetcher implements Call.Listener<ReadResponse> {
                         .anyMatch(one -> one.getField().startsWith("partitions[" + index + "].")))
             .mapToObj(requested::get)
             .toList();
-    return named.isEmpty() ? requested : named;
+    return named.isEmpty() ? List.copyOf(offsets.keySet()) : named;
   }
 }

@@ -115,6 +115,7 @@ final class PartitionQueue {
   Batch send(long now) {
     Batch batch = inFlight < sent.size() ? firstWaiting() : numberNext();
     batch.inFlight = true;
+    batch.stale = false;
     batch.rejection = null;
     batch.sentAt = now;
     batch.wasFirst = batch == sent.getFirst();
@@ -158,6 +159,49 @@ final class PartitionQueue {
     batch.inDoubt |= mayBeStored;
     inFlight--;
     draining = true;
+  }
+
+  /**
+   * Ends an attempt with STALE_PARTITIONS. A partition looks for repeats first, so no copy of the
+   * batch or of a later sequence is stored, or ever will be. Dedup ids have results of their own.
+   * Those that are stored must stay in the partition that knows them.
+   */
+  void stale(Batch batch, ProduceResponse response) {
+    retry(batch, false);
+    if (identity != null) {
+      sent.forEach(other -> other.inDoubt &= other.baseSequence < batch.baseSequence);
+    }
+    batch.stale = true;
+    batch.inDoubt = false;
+    for (int index = 0; index < response.getResultsCount(); index++) {
+      if (!response.getResults(index).hasError()) {
+        batch.inDoubt = true;
+        batch.pinned.set(index);
+      }
+    }
+  }
+
+  /** Returns whether it is unknown which records earlier attempts have stored. */
+  boolean hasDoubt() {
+    return Stream.concat(sent.stream(), sealed.stream()).anyMatch(one -> one.inDoubt && !one.stale);
+  }
+
+  boolean hasIdentity() {
+    return identity != null;
+  }
+
+  /** Empties a queue that has nothing in flight or in doubt, and frees its sequences. */
+  List<Batch> takeAll() {
+    takeBack();
+    seal();
+    List<Batch> batches = List.copyOf(sealed);
+    sealed.clear();
+    return batches;
+  }
+
+  /** Appends a batch that takes no more records. */
+  void addSealed(Batch batch) {
+    sealed.add(batch);
   }
 
   /** Ends an attempt that a node has rejected for good. */

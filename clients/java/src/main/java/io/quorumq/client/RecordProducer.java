@@ -1,18 +1,14 @@
 package io.quorumq.client;
 
-import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.Objects.requireNonNull;
 
 import io.quorumq.v1.MessagingServiceGrpc;
 import io.quorumq.v1.OpenProducerRequest;
 import io.quorumq.v1.OpenProducerResponse;
-import io.quorumq.v1.ProducerPartition;
-import io.quorumq.v1.TopicMetadata;
 import java.time.Duration;
 import java.util.List;
 import java.util.OptionalLong;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ThreadLocalRandom;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 
@@ -35,10 +31,7 @@ public final class RecordProducer implements AutoCloseable {
   private final Sender sender;
   private final long linger;
   private final int batchBytes;
-  private final PartitionQueue[] queues;
-  private final PartitionQueue[] dedupQueues;
-  private final OptionalLong[] lastSequences;
-  private int sticky;
+  private final Router router;
   private boolean closing;
 
   private RecordProducer(Builder options, Topic topic, OpenProducerResponse opened) {
@@ -53,18 +46,8 @@ public final class RecordProducer implements AutoCloseable {
             options.batchesInFlight,
             options.deliveryTimeout.toNanos(),
             options.compression);
-    sender = new Sender(options.cluster, topic, buffer, settings);
-    queues = new PartitionQueue[topic.partitions()];
-    dedupQueues = new PartitionQueue[topic.partitions()];
-    lastSequences = new OptionalLong[topic.partitions()];
-    for (ProducerPartition known : opened.getPartitionsList()) {
-      int partition = known.getPartition();
-      lastSequences[partition] =
-          known.hasLastSequence() ? OptionalLong.of(known.getLastSequence()) : OptionalLong.empty();
-      long next = lastSequences[partition].orElse(-1) + 1;
-      queues[partition] = new PartitionQueue(partition, Sender.identity(opened, next), buffer);
-    }
-    sticky = ThreadLocalRandom.current().nextInt(queues.length);
+    router = new Router(topic, buffer, opened, settings.named());
+    sender = new Sender(options.cluster, topic, buffer, router, settings);
   }
 
   /**
@@ -72,7 +55,7 @@ public final class RecordProducer implements AutoCloseable {
    * stored when it was opened. Sequences begin at 0.
    */
   public List<OptionalLong> lastSequences() {
-    return List.of(lastSequences);
+    return router.lastSequences;
   }
 
   /**
@@ -196,9 +179,6 @@ public final class RecordProducer implements AutoCloseable {
 
   /** Rejects a record that would make its whole batch fail, and returns its size. */
   private int validate(OutgoingRecord record) {
-    if (record.partition != OutgoingRecord.ANY_PARTITION) {
-      topic.checkPartition(record.partition);
-    }
     int size = record.size();
     if (size < 0 || size > topic.recordBytesMax()) {
       topic.refresh(); // The limit may have been raised.
@@ -223,9 +203,9 @@ public final class RecordProducer implements AutoCloseable {
     if (sender.stopCause() != null || closing) {
       throw sender.stopCause() == null ? closed() : sender.stopCause().withOutcomeKnown(true);
     }
-    TopicMetadata metadata = topic.metadata();
-    int bytesMax = Math.min(batchBytes, metadata.getBatchBytesMax());
-    PartitionQueue queue = route(record, size, bytesMax);
+    int bytesMax = Math.min(batchBytes, topic.metadata().getBatchBytesMax());
+    sender.reroute();
+    PartitionQueue queue = router.route(record, size, bytesMax, sender::offer);
     Batch batch = queue.open();
     boolean fits = batch != null && batch.fits(record, size, bytesMax);
     if (!force
@@ -235,49 +215,12 @@ public final class RecordProducer implements AutoCloseable {
     }
     if (!fits) {
       long now = Time.now();
-      batch = buffer.newBatch(now, metadata.getPartitionEpoch());
+      batch = buffer.newBatch(now);
       queue.begin(batch, now + linger);
       sender.offer(queue);
     }
     buffer.charge(batch.growth(size, bytesMax));
     return batch.add(record, size, bytesMax);
-  }
-
-  private PartitionQueue route(OutgoingRecord record, int size, int bytesMax) {
-    int partition = record.partition;
-    if (partition == OutgoingRecord.ANY_PARTITION) {
-      if (record.key == null && !record.hasDedupId()) {
-        return stickyQueue(record, size, bytesMax);
-      }
-      byte[] key = record.key != null ? record.key : record.extras.getDedupId().getBytes(UTF_8);
-      partition = Partitioner.partition(key, topic.metadata());
-    }
-    if (!record.hasDedupId()) {
-      return queues[partition];
-    }
-    if (dedupQueues[partition] == null) {
-      dedupQueues[partition] = new PartitionQueue(partition, null, buffer);
-    }
-    return dedupQueues[partition];
-  }
-
-  /** Fills one batch after another, each for the next partition with the smallest backlog. */
-  private PartitionQueue stickyQueue(OutgoingRecord record, int size, int bytesMax) {
-    PartitionQueue best = queues[sticky];
-    if (best.open() != null && best.open().fits(record, size, bytesMax)) {
-      return best;
-    }
-    if (best.open() != null) {
-      best.seal();
-      sender.offer(best);
-    }
-    best = queues[(sticky + 1) % queues.length];
-    for (int step = 2; step <= queues.length && best.backlog() > 0; step++) {
-      PartitionQueue candidate = queues[(sticky + step) % queues.length];
-      best = candidate.backlog() < best.backlog() ? candidate : best;
-    }
-    sticky = best.partition;
-    return best;
   }
 
   /** Collects the settings of a producer. */

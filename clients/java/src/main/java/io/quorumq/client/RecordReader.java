@@ -9,6 +9,7 @@ import io.quorumq.v1.CommitResult;
 import io.quorumq.v1.ListOffsetsRequest;
 import io.quorumq.v1.MessagingServiceGrpc;
 import io.quorumq.v1.OffsetResult;
+import io.quorumq.v1.PartitionsAdded;
 import io.quorumq.v1.ReadRequest;
 import io.quorumq.v1.StartPosition;
 import java.time.Duration;
@@ -37,8 +38,7 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
   /** Its monitor also guards the fields below. */
   private final Fetcher fetcher;
 
-  private final long[] positions;
-  private final List<Integer> partitions;
+  private final Map<Integer, Long> positions;
   private final Deque<StoredRecord> records = new ArrayDeque<>();
   private long positionAfterRecords;
   private boolean closed;
@@ -48,9 +48,7 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
     this.fetcher = fetcher;
     cluster = options.cluster;
     resources = options.resources;
-    partitions = List.copyOf(starts.keySet());
-    positions = new long[topic.partitions()];
-    starts.forEach((partition, offset) -> positions[partition] = offset);
+    positions = new TreeMap<>(starts);
   }
 
   /** Waits for the next record. The result is empty if all partitions have ended. */
@@ -69,8 +67,9 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
         return Optional.empty();
       }
       StoredRecord record = records.remove();
-      positions[record.partition()] =
-          records.isEmpty() ? positionAfterRecords : records.getFirst().offset();
+      positions.put(
+          record.partition(),
+          records.isEmpty() ? positionAfterRecords : records.getFirst().offset());
       return Optional.of(record);
     }
   }
@@ -102,11 +101,9 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
 
   /** Returns, for each partition, the offset behind the last record that the program received. */
   public Map<Integer, Long> positions() {
-    Map<Integer, Long> snapshot = new TreeMap<>();
     synchronized (fetcher) {
-      partitions.forEach(partition -> snapshot.put(partition, positions[partition]));
+      return new TreeMap<>(positions);
     }
-    return snapshot;
   }
 
   /** Stores the current positions in a stream subscription. This also works after closing. */
@@ -151,7 +148,7 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
 
   private void accept(Fetcher.Event event) {
     if (event.partition() != Fetcher.Event.NO_PARTITION) {
-      positions[event.partition()] = event.next();
+      positions.put(event.partition(), event.next());
     }
     if (event.error() != null) {
       throw event.error().copy();
@@ -165,7 +162,7 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
       }
     }
     if (!records.isEmpty()) {
-      positions[event.partition()] = records.getFirst().offset();
+      positions.put(event.partition(), records.getFirst().offset());
       positionAfterRecords = event.next();
     }
   }
@@ -205,7 +202,7 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
       return this;
     }
 
-    /** Reads only these partitions. The default is all. */
+    /** Reads only these partitions. The default is all, including those that are added later. */
     public Builder partitions(int... partitions) {
       this.partitions = IntStream.of(partitions).boxed().toList();
       return this;
@@ -242,9 +239,17 @@ public final class RecordReader implements AutoCloseable, Iterable<StoredRecord>
               .setMaxMessageBytes(maxMessageBytes)
               .addAcceptCodecs(Codec.CODEC_ZSTD)
               .build();
+      var layout = PartitionsAdded.newBuilder();
+      if (partitions == null) {
+        layout.setPartitionEpoch(found.metadata().getPartitionEpoch());
+        layout.addAllGrowths(found.metadata().getGrowthsList());
+      }
       var reader =
           new RecordReader(
-              this, found, begins, new Fetcher(cluster, found, template, begins, ends));
+              this,
+              found,
+              begins,
+              new Fetcher(cluster, found, template, begins, ends, layout.build()));
       return resources.add(resources.readers, reader, reader::close);
     }
 

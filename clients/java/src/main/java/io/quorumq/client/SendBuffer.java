@@ -3,6 +3,7 @@ package io.quorumq.client;
 import io.quorumq.v1.ProduceResponse;
 import io.quorumq.v1.ProduceResult;
 import java.time.Instant;
+import java.util.Collection;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Set;
@@ -38,8 +39,8 @@ final class SendBuffer {
     used += memory;
   }
 
-  Batch newBatch(long now, long partitionEpoch) {
-    Batch batch = new Batch(++lastNumber, now, partitionEpoch);
+  Batch newBatch(long now) {
+    Batch batch = new Batch(++lastNumber, now);
     register(batch);
     return batch;
   }
@@ -49,7 +50,7 @@ final class SendBuffer {
     used += batch.memory();
   }
 
-  void replace(Batch batch, List<Batch> pieces) {
+  void replace(Batch batch, Collection<Batch> pieces) {
     unresolved.remove(batch);
     used -= batch.memory();
     pieces.forEach(this::register);

@@ -16,12 +16,17 @@ import java.util.Deque;
 import java.util.HashMap;
 import java.util.Iterator;
 import java.util.LinkedHashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 
 /**
  * Sends the batches of a producer to their leaders, over one stream per node. It runs on the loop,
  * and all its state is guarded by the monitor of the {@link SendBuffer}.
+ *
+ * <p>All batches are routed by one slot map and carry its epoch. When the topic has a newer one,
+ * only queues with batches in doubt continue to send. Once nothing is in flight or in doubt, all
+ * batches are routed again, so a key's records in its new partition follow those in its old one.
  */
 final class Sender {
   private static final long TICK = 100 * Time.MILLISECOND;
@@ -39,7 +44,7 @@ final class Sender {
   private final Topic topic;
   private final SendBuffer buffer;
   private final Settings settings;
-  private final int partitionInFlightMax;
+  private final Router router;
   private final Alarm pump;
   private final Alarm ticker;
   private final Map<PartitionQueue, Route> active = new LinkedHashMap<>();
@@ -66,13 +71,12 @@ final class Sender {
 
   private record Attempt(Route route, Batch batch) {}
 
-  Sender(Cluster cluster, Topic topic, SendBuffer buffer, Settings settings) {
+  Sender(Cluster cluster, Topic topic, SendBuffer buffer, Router router, Settings settings) {
     this.cluster = cluster;
     this.topic = topic;
     this.buffer = buffer;
     this.settings = settings;
-    int share = Math.max(2, 2 * settings.inFlightMax() / topic.partitions());
-    partitionInFlightMax = Math.min(settings.inFlightMax(), share);
+    this.router = router;
     pump = new Alarm(cluster.loop, () -> locked(this::sendDue));
     ticker = new Alarm(cluster.loop, () -> locked(this::tick));
   }
@@ -118,7 +122,18 @@ final class Sender {
     }
   }
 
+  /** Switches to the topic's latest slot map if that is necessary and safe. */
+  void reroute() {
+    if (router.isOutdated()
+        && active.keySet().stream().noneMatch(queue -> queue.inFlight() > 0 || queue.hasDoubt())) {
+      router.reroute(List.copyOf(active.keySet()), this::offer);
+    }
+  }
+
   private void sendDue() {
+    reroute();
+    int share = Math.max(2, 2 * settings.inFlightMax() / router.partitions());
+    int partitionInFlightMax = Math.min(settings.inFlightMax(), share);
     long now = Time.now();
     active.keySet().removeIf(PartitionQueue::isEmpty);
     int window = settings.inFlightMax();
@@ -128,6 +143,9 @@ final class Sender {
     Deque<Route> turns = new ArrayDeque<>(active.values());
     while (!turns.isEmpty() && stopCause == null) {
       Route route = turns.remove();
+      if (router.isOutdated() && !route.queue.hasDoubt()) {
+        continue;
+      }
       handleRejection(route);
       long dueAt = Math.max(route.pausedUntil, route.queue.dueAt(partitionInFlightMax));
       if (dueAt > now) {
@@ -218,6 +236,10 @@ final class Sender {
     if (error == null) {
       route.retries.succeeded();
       route.queue.stored(batch, response);
+    } else if (error.is("STALE_PARTITIONS")) {
+      route.queue.stale(batch, response);
+      router.noteStale();
+      backOff(route, Errors.retriable(error.reason(), error.getMessage()));
     } else if (error.isTransient()) {
       route.queue.retry(batch, !error.isOutcomeKnown() || !response.hasError());
       backOff(route, error);
@@ -229,15 +251,17 @@ final class Sender {
 
   /** Returns why some records with dedup ids have to be sent again, or null. */
   private static QuorumqException unfinished(ProduceResponse response) {
+    QuorumqException stale = null;
     for (ProduceResult result : response.getResultsList()) {
       if (result.hasError() && result.getError().getReason() != Reason.REASON_DEDUP_FULL) {
         QuorumqException error = Errors.from(result.getError());
         if (error.isTransient()) {
           return error;
         }
+        stale = error.is("STALE_PARTITIONS") ? error : stale;
       }
     }
-    return null;
+    return stale;
   }
 
   /** Pauses a partition, and returns false if another attempt is pointless. */
@@ -315,7 +339,7 @@ final class Sender {
               .setTopic(topic.name)
               .setTopicId(topic.id())
               .setPartition(route.queue.partition)
-              .setPartitionEpoch(batch.partitionEpoch)
+              .setPartitionEpoch(router.partitionEpoch())
               .setBatch(batch.toMessage(settings.compression()));
       ProducerIdentity identity = route.queue.identityAt(batch.baseSequence);
       if (identity != null) {

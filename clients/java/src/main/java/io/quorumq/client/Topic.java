@@ -6,7 +6,6 @@ import io.quorumq.v1.PartitionMetadata;
 import io.quorumq.v1.TopicMetadata;
 import java.time.Duration;
 import java.util.ArrayList;
-import java.util.Arrays;
 import java.util.Collections;
 import java.util.Comparator;
 import java.util.HashMap;
@@ -23,15 +22,14 @@ final class Topic {
   final String name;
 
   private final Cluster cluster;
-  private final Leader[] leaders;
+  private final Map<Integer, Leader> leaders = new HashMap<>();
   private volatile TopicMetadata metadata;
   private long refreshAt;
 
   Topic(Cluster cluster, String name, TopicMetadata metadata) {
     this.cluster = cluster;
     this.name = name;
-    leaders = new Leader[metadata.getPartitionCount()];
-    Arrays.fill(leaders, Leader.getDefaultInstance());
+    this.metadata = metadata;
     update(metadata);
   }
 
@@ -48,7 +46,7 @@ final class Topic {
   }
 
   int partitions() {
-    return leaders.length;
+    return metadata.getPartitionCount();
   }
 
   int recordBytesMax() {
@@ -57,18 +55,26 @@ final class Topic {
 
   void checkPartition(int partition) {
     if (partition < 0 || partition >= partitions()) {
-      throw Errors.rejected(
-          "PARTITION_NOT_FOUND", "topic " + name + " has no partition " + partition);
+      throw notFound(partition);
     }
   }
 
+  QuorumqException notFound(int partition) {
+    return Errors.rejected(
+        "PARTITION_NOT_FOUND", "topic " + name + " has no partition " + partition);
+  }
+
+  private Leader known(int partition) {
+    return leaders.getOrDefault(partition, Leader.getDefaultInstance());
+  }
+
   long leaderEpoch(int partition) {
-    return leaders[partition].getLeaderEpoch();
+    return known(partition).getLeaderEpoch();
   }
 
   /** Returns the leader of a partition, or null if it is unknown or not healthy. */
   Node leader(int partition) {
-    return cluster.healthy(leaders[partition].getClientEndpoint());
+    return cluster.healthy(known(partition).getClientEndpoint());
   }
 
   /** Returns the node that leads most of these partitions, and so has to forward least. */
@@ -89,11 +95,11 @@ final class Topic {
   void learn(int partition, Leader leader) {
     if (!leader.getClientEndpoint().isEmpty()
         && leader.getLeaderEpoch() >= leaderEpoch(partition)) {
-      leaders[partition] = leader;
+      leaders.put(partition, leader);
     }
   }
 
-  /** Fetches leaders and limits in the background. Any thread may call this. */
+  /** Fetches partitions, leaders and limits in the background. Any thread may call this. */
   void refresh() {
     cluster.loop.execute(
         () -> {
@@ -115,11 +121,11 @@ final class Topic {
   }
 
   private void update(TopicMetadata latest) {
-    metadata = latest;
+    if (latest.getPartitionEpoch() >= metadata.getPartitionEpoch()) {
+      metadata = latest;
+    }
     for (PartitionMetadata partition : latest.getPartitionsList()) {
-      if (partition.getPartition() < partitions()) {
-        learn(partition.getPartition(), partition.getLeader());
-      }
+      learn(partition.getPartition(), partition.getLeader());
     }
   }
 }

@@ -27,7 +27,7 @@ class PartitionQueueTest {
 
   /** Adds a sealed batch with values of these sizes. */
   private void add(int... sizes) {
-    Batch batch = buffer.newBatch(0, 1);
+    Batch batch = buffer.newBatch(0);
     queue.begin(batch, 0);
     for (int size : sizes) {
       OutgoingRecord record = OutgoingRecord.of(new byte[size]);

@@ -31,7 +31,7 @@ import org.junit.jupiter.api.Test;
 class RecordsTest {
   private static List<StoredRecord> roundTrip(Compression compression, OutgoingRecord... records)
       throws InvalidProtocolBufferException {
-    Batch batch = new Batch(1, 0, 1);
+    Batch batch = new Batch(1, 0);
     Stream.of(records).forEach(record -> batch.add(record, record.size(), 100_000));
     RecordBatch parsed = RecordBatch.parseFrom(batch.toMessage(compression).toByteString());
     return StoredRecord.decode("topic", Delivery.newBuilder().setBatch(parsed).build());
@@ -73,7 +73,7 @@ class RecordsTest {
 
   @Test
   void decompressionIsBoundedByTheDeclaredSize() {
-    Batch batch = new Batch(1, 0, 1);
+    Batch batch = new Batch(1, 0);
     OutgoingRecord record = OutgoingRecord.of(new byte[50_000]);
     batch.add(record, record.size(), 100_000);
     var understated = batch.toMessage(Compression.ZSTD).toBuilder().setUncompressedBytes(100);
@@ -83,7 +83,7 @@ class RecordsTest {
 
   @Test
   void batchTakesAtMostOneThousandDedupIds() {
-    Batch batch = new Batch(1, 0, 1);
+    Batch batch = new Batch(1, 0);
     OutgoingRecord record = OutgoingRecord.builder().dedupId("a").build();
     while (batch.fits(record, record.size(), 400_000)) {
       batch.add(record, record.size(), 400_000);
