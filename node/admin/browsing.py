@@ -60,7 +60,7 @@ async def browse(
         if not found:
             return response  # that was the last one
         stored = found[0]
-        begin = max(begin, stored.row.base_offset)  # some may have been trimmed
+        begin = max(store.machine.live_offset(begin), stored.row.base_offset)  # some may be gone
         columns = command_pb2.Columns.FromString(row_columns(stored.row))
         if columns.subscription_id not in ("", queue.subscription_id):  # it came back to another
             position, looked_at = stored.row.next_offset, looked_at + stored.row.record_count
@@ -70,7 +70,10 @@ async def browse(
             end = min(end, rows[-1].offset + 1)
         bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
         held = _held(queue, cursor, rows, begin, end)
+        removed = store.machine.compacted.bits(begin, max(0, end - begin))
         for offset in sorted(held):
+            if removed >> offset - begin & 1:
+                continue
             body = bodies[offset - stored.row.base_offset]
             shown = pb.BrowsedRecord(
                 partition=local.partition, offset=offset, append_time_ms=stored.row.append_time_ms

@@ -8,6 +8,7 @@ from node.admin.scans import BATCH_COST_BYTES, RECORDS_PER_TURN, STEP_S, scan_pa
 from node.consume.dead_letters.letters import PREFIX, letter_of
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
+from node.partition.offset_bits import offsets_of
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
@@ -117,7 +118,7 @@ async def _scan(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespon
         size += BATCH_COST_BYTES
         begin = max(store.machine.live_offset(position), row.base_offset)
         position = min(row.next_offset, begin + request.records_max - records)
-        for offset in range(begin, position):
+        for offset in offsets_of(begin, store.machine.stored_bits(begin, position - begin)):
             body = bodies[offset - row.base_offset]
             records, size = records + 1, size + len(body)
             if store.machine.redrives.present(offset, 1):

@@ -107,10 +107,12 @@ class PartitionViews:
             raise out_of_range(local.partition, offset, earliest=earliest, latest=latest)
         found = local.store.read(offset, bytes_max=0)
         is_trimmed = offset < earliest or not found or found[0].row.base_offset > offset
-        if is_trimmed or not machine.redrives.present(offset, 1):
+        is_compacted = machine.compacted.bits(offset, 1)
+        if is_trimmed or is_compacted or not machine.redrives.present(offset, 1):
+            cause = "trimmed" if is_trimmed else "redriven or purged"
             raise RequestRefused(
                 "RECORD_NOT_FOUND",
-                f"record {offset} was {'trimmed' if is_trimmed else 'redriven or purged'}",
+                f"record {offset} was {'removed by compaction' if is_compacted else cause}",
                 earliest_offset=earliest,
                 latest_offset=latest,
             )

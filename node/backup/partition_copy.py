@@ -21,8 +21,8 @@ from node.v1 import backup_pb2 as pb
 from quorumq.errors import QuorumqError
 
 CHUNK_BYTES = 8 << 20
-# A capture keeps its node from reclaiming disk space. Records never change, so after this long
-# they are read from the live partition. Only if retention gets there first is a capture kept.
+# A capture keeps its node from reclaiming disk space. Records never change, so after this long they
+# are read from the live partition. A capture is kept only if retention or compaction interferes.
 PINNED_S = 5.0
 _ATTEMPTS_MAX = 10
 _PROBES_MAX = 256
@@ -123,7 +123,7 @@ class PartitionCopy:
                 chunk = stored.containing(offset)
                 chunks.append(chunk or await self._copy_chunk(offset, stored.gap_end(offset, end)))
         await self._release()
-        records = sum(end - first for first, end in ranges)
+        records = sum(end - first for first, end in ranges) - summary.compacted_records
         files = PartitionFiles(state, [chunk.name for chunk in chunks], records)
         return CopiedPartition(files, summary.letters_digest)
 
@@ -200,7 +200,11 @@ class PartitionCopy:
         if asyncio.get_running_loop().time() > self._release_at:
             await self._release()
         request = pb.ExportRecordsRequest(
-            place=self._place, capture_id=self._capture_id, first_offset=offset, end_offset=end
+            place=self._place,
+            capture_id=self._capture_id,
+            first_offset=offset,
+            end_offset=end,
+            compaction_serial=self._summary.compaction_serial,
         )
         return (await self._calls.call(methods.EXPORT_RECORDS, request)).batches
 

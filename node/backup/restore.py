@@ -24,6 +24,8 @@ from node.backup.transfer import Pace, TransferProgress, for_each
 from node.backup.translation import Translation
 from node.backup.verify import verify
 from node.metadata.restore_commands import restore_mark
+from node.partition.machine import PartitionMachine
+from node.records.sparse import shrunk
 from node.rpc import backup_methods as methods
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
@@ -240,6 +242,8 @@ class BackupRestore:
         while (batches := await asyncio.to_thread(next, chunks, None)) is not None:
             for batch in batches:
                 translation.translate_batch(batch)
+            if machine.compacted:
+                await asyncio.to_thread(_drop_compacted, machine, batches)
             for page in _pages(batches, _PAGE_BATCHES):
                 await self._send_batches(place, page)
         state = await asyncio.to_thread(translation.translate_state, machine)
@@ -278,6 +282,16 @@ async def unfinished_topics(calls: BackupCalls) -> list[Topic]:
 async def discard(calls: BackupCalls, topic: Topic) -> None:
     request = pb.EndRestoreRequest(topic_id=topic.topic_id, topic=topic.name, discards=True)
     await calls.call(methods.END_RESTORE, request)
+
+
+def _drop_compacted(machine: PartitionMachine, batches: list[pb.BackupBatch]) -> None:
+    """Cuts out the records that compaction had removed but whose space it had not yet freed."""
+    for batch in batches:
+        first, count = batch.base_offset, batch.record_count
+        if machine.live_offset(first) >= first + count:
+            batch.batch = b""
+        elif removed := machine.compacted.bits(first, count):
+            batch.batch = shrunk(batch.batch, removed) or batch.batch
 
 
 def _in_the_way(topic: Topic, advice: str) -> BackupFailed:

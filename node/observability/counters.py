@@ -149,6 +149,11 @@ class NodeCounters:
     elections_lost: int = _counter("Leaderships that ended on this node.")
     leaders_handed_over: int = _counter("Leaderships that this node handed over on purpose.")
     trimmed_records: int = _counter("Records that retention removed from partitions led here.")
+    compacted_records: int = _counter("Records that compaction removed from partitions led here.")
+    compacted_bytes: int = _counter("Estimated size of the records that compaction removed here.")
+    compaction_reclaimed_bytes: int = _counter(
+        "Bytes that this node's replicas deleted from their logs after compaction."
+    )
     skewed_stamps: int = _counter(
         "Timestamps taken from the median of the nodes' clocks, because this node's clock was off."
     )

@@ -23,6 +23,7 @@ MACHINE_VERSION = 8
 MACHINE_VERSION_MIN = 1
 LEASE_OPTIONS_VERSION = 7
 COMPACTION_VERSION = 8
+GROUPS_VERSION = 8
 
 # Bounds of one partition's state. What happens at each of them stands where it is checked.
 PRODUCER_WINDOW_BATCHES = 64
@@ -75,6 +76,7 @@ class Reason(StrEnum):
     OFFSET_OUT_OF_RANGE = "OFFSET_OUT_OF_RANGE"
     FEATURE_NOT_ENABLED = "FEATURE_NOT_ENABLED"
     OPERATION_CONFLICT = "OPERATION_CONFLICT"
+    STALE_PARTITIONS = "STALE_PARTITIONS"
     # Found out before anything is proposed (node/records/ingest.py).
     RECORD_TOO_LARGE = "RECORD_TOO_LARGE"
     BATCH_TOO_LARGE = "BATCH_TOO_LARGE"
@@ -96,6 +98,20 @@ class Stamp:
 UNSTAMPED = Stamp(0, 0)
 
 
+class SequenceRules(IntEnum):
+    """Selects how a partition checks a producer's epoch and sequence. The values are stored."""
+
+    # Only OpenProducer raises the epoch, and the sequence continues through all epochs.
+    OPENED = 0
+    # The producer raises its own epoch and starts it at sequence 0. Sequences wrap at 2^31.
+    SELF_FENCING = 1
+    # Like SELF_FENCING, but a producer that the partition does not know may start at any sequence.
+    RESUMING = 2
+
+
+SELF_FENCING_VERSION = 8
+
+
 @dataclass(slots=True)
 class ProducerSequence:
     """Makes repeats harmless: `base_sequence` counts this producer's records in this partition,
@@ -104,6 +120,7 @@ class ProducerSequence:
     producer_id: int
     epoch: int
     base_sequence: int
+    rules: SequenceRules = SequenceRules.OPENED
 
 
 @dataclass(slots=True)
@@ -142,6 +159,7 @@ class Append:
     columns: bytes = b""
     grants: tuple[int, ...] = ()
     origin: DeadLetterOrigin | None = None
+    partition_epoch: int = 0  # of the slot map that chose the partition; 0 is not checked
 
 
 @dataclass(slots=True)
@@ -155,6 +173,17 @@ class OpenProducer:
 
 
 @dataclass(slots=True)
+class GroupMark:
+    """Accompanies the commit of a consumer group. Commits are ordered by the coordinator's `epoch`
+    and then by `sequence`; sequence 0 only creates a missing position. `offset` is what the group
+    reads back. It may lie beyond the end, and -1 means that nothing is committed."""
+
+    epoch: int
+    sequence: int
+    offset: int
+
+
+@dataclass(slots=True)
 class PositionCommit:
     """`position`: the next offset to read; may go back, but not as a commit of the owner, which
     names its `generation`. None = not checked."""
@@ -163,6 +192,7 @@ class PositionCommit:
     position: int
     generation: int | None = None
     metadata: str = ""
+    mark: GroupMark | None = None
 
 
 @dataclass(slots=True)
@@ -208,6 +238,34 @@ class Trim:
     first_offset: int
     holes: tuple[Hole, ...] = ()
     is_purge: bool = False
+
+
+@dataclass(slots=True)
+class Compact:
+    """Removes the records in `bits` from the chunk that begins at `base_offset`, except those that
+    are not `PartitionMachine.removable`. `stored_bytes` is their share of their batches."""
+
+    stamp: Stamp
+    base_offset: int
+    bits: int
+    stored_bytes: int
+
+
+@dataclass(slots=True)
+class EndCompaction:
+    """Records the outcome of a round that examined the keys below `scanned_offset`.
+
+    No record below `clean_offset` has an older one of its key any more. The round removed the
+    tombstones that have been alone since `expired_until_ms`, and `has_tombstones` if it found new
+    ones. It `has_held_records` if it had to keep some for a queue.
+    """
+
+    stamp: Stamp
+    scanned_offset: int
+    clean_offset: int
+    expired_until_ms: int = 0
+    has_tombstones: bool = False
+    has_held_records: bool = False
 
 
 @dataclass(slots=True)
@@ -353,11 +411,20 @@ class FinishImport:
     sha256: str
 
 
+@dataclass(slots=True)
+class FenceSlotMap:
+    """Refuses later appends that were routed by a slot map with a lower epoch."""
+
+    stamp: Stamp
+    partition_epoch: int
+
+
 Command = (
     Append
     | SkipOffsets
     | StageState
     | FinishImport
+    | FenceSlotMap
     | Deliver
     | OpenProducer
     | OpenQueue
@@ -370,6 +437,8 @@ Command = (
     | AssignPartition
     | DropPositions
     | Trim
+    | Compact
+    | EndCompaction
     | ExpireProducers
     | Configure
     | SetMachineVersion
@@ -453,6 +522,15 @@ class Trimmed:
 
 
 @dataclass(slots=True)
+class RecordsCompacted:
+    """Is both the reply to a step of compaction and its effect. `held_records` had to stay."""
+
+    records: int = 0
+    stored_bytes: int = 0
+    held_records: int = 0
+
+
+@dataclass(slots=True)
 class ProducersExpired:
     count: int
 
@@ -517,9 +595,18 @@ class Imported:
     """Confirms a step of a restore."""
 
 
+@dataclass(slots=True)
+class SlotMapFenced:
+    """All records that a slot map below `partition_epoch` routed are below `boundary_offset`."""
+
+    partition_epoch: int
+    boundary_offset: int
+
+
 Reply = (
     Appended
     | Imported
+    | SlotMapFenced
     | Delivered
     | QueueOpened
     | QueueSought
@@ -531,6 +618,7 @@ Reply = (
     | PartitionAssigned
     | PositionsDropped
     | Trimmed
+    | RecordsCompacted
     | ProducersExpired
     | Configured
     | MachineVersionSet
@@ -554,4 +642,4 @@ class RecordsAppended:
     columns: bytes
 
 
-Effect = RecordsAppended | Trimmed
+Effect = RecordsAppended | Trimmed | RecordsCompacted

@@ -146,11 +146,12 @@ def _whole_batches(batch_at: FindBatch, first: int, end: int) -> Hole | None:
         first_offset = batch.next_offset
         start_bytes += batch.stored_bytes
         first_index += 1
-    next_offset, end_bytes, last_index = last.base_offset, last.start_bytes, last.entry_index - 1
+    next_offset = min(last.base_offset, end)  # compaction may have emptied the batches before it
+    end_bytes, last_index = last.start_bytes, last.entry_index - 1
     if last.next_offset <= end:
         next_offset = last.next_offset
         end_bytes += last.stored_bytes
         last_index += 1
-    if first_offset >= next_offset:
+    if first_offset >= next_offset or first_index > last_index:
         return None
-    return Hole(first_offset, next_offset, end_bytes - start_bytes, first_index, last_index)
+    return Hole(first_offset, next_offset, max(0, end_bytes - start_bytes), first_index, last_index)

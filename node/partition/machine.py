@@ -9,10 +9,12 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left
 from collections.abc import Iterable
+from dataclasses import replace
 
 from node.partition.commands import (
     ADDRESSED,
     CANCELLED_MAX,
+    COMPACTION_VERSION,
     EXPIRE_PRODUCERS_MAX,
     LEASE_OPTIONS_VERSION,
     MACHINE_VERSION_MIN,
@@ -23,14 +25,17 @@ from node.partition.commands import (
     Command,
     CommandRefused,
     CommitPositions,
+    Compact,
     Configure,
     Configured,
     DedupOverflow,
     Deliver,
     DropPositions,
     Effect,
+    EndCompaction,
     EndRedrive,
     ExpireProducers,
+    FenceSlotMap,
     FinishImport,
     Imported,
     MachineVersionSet,
@@ -45,6 +50,7 @@ from node.partition.commands import (
     Reason,
     RecordsAppended,
     RecordsCancelled,
+    RecordsCompacted,
     Redrive,
     Reply,
     SeekQueue,
@@ -57,11 +63,14 @@ from node.partition.commands import (
     Trimmed,
     check_machine_version,
 )
+from node.partition.compacted import CHUNK_OFFSETS, CompactedOffsets, skip_gaps
+from node.partition.compaction_progress import CompactionProgress
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.dedup import DedupWindow
+from node.partition.fence import SlotMapFence
 from node.partition.holes import Hole, Holes
 from node.partition.imports import StateImport
-from node.partition.offset_bits import offsets_of
+from node.partition.offset_bits import offsets_of, run_bits
 from node.partition.positions import Positions
 from node.partition.producers import Producers
 from node.partition.queues import Queues
@@ -87,8 +96,8 @@ Outcome = tuple[Reply, tuple[Effect, ...]]
 
 
 class PartitionMachine:
-    """Records are offsets first_offset <= offset < next_offset, without `holes`; there is one at
-    first_offset unless there is none. `log_time_ms` and `wall_time_ms` never fall.
+    """Records are offsets first_offset <= offset < next_offset, without `holes` and `compacted`;
+    no hole begins at first_offset. `log_time_ms` and `wall_time_ms` never fall.
     `stored_bytes_ever` counts the batches of all records, trimmed ones included."""
 
     def __init__(self, machine_version: int = MACHINE_VERSION_MIN) -> None:
@@ -104,10 +113,13 @@ class PartitionMachine:
         self.dedup = DedupWindow()
         self.positions = Positions()
         self.holes = Holes()
-        self.queues = Queues(self.holes)
+        self.compacted = CompactedOffsets()
+        self.compaction = CompactionProgress()
+        self.queues = Queues(self.holes, self.compacted)
         self.origins = DeadLetterOrigins()
         self.redrives = Redrives()
         self.imports = StateImport()
+        self.fence = SlotMapFence()
 
     def apply(self, index: int, term: int, command: Command) -> Outcome:
         """Carry out the command of the entry at `index`. `term` is the entry's: nothing depends on
@@ -146,18 +158,43 @@ class PartitionMachine:
             self.live_offset(at) for at in (first, self.next_offset if end is None else end)
         )
         gone = self.holes.above(first)[0] - self.holes.above(end)[0]
+        if self.compacted:
+            gone += self.compacted.count(first, end)
         return max(0, end - first - gone)
 
     def live_ranges(self) -> list[tuple[int, int]]:
-        """Returns the first and the end offset of each run of records."""
+        """Returns the first and the end offset of each run between holes."""
         firsts = [self.first_offset, *(hole.next_offset for hole in self.holes)]
         ends = [*(hole.first_offset for hole in self.holes), self.next_offset]
         return [(first, end) for first, end in zip(firsts, ends, strict=True) if first < end]
 
     def live_offset(self, offset: int) -> int:
         """`offset`, or the next one whose record is not gone."""
-        offset = max(offset, self.first_offset)
-        return self.holes.skip(offset) if self.holes else offset
+        return skip_gaps(max(offset, self.first_offset), self.holes, self.compacted)
+
+    def stored_bits(self, base: int, count: int) -> int:
+        """Returns which of `count` offsets from `base` on have a record."""
+        first, end = max(base, self.first_offset), min(base + count, self.next_offset)
+        if first >= end:
+            return 0
+        bits = run_bits(first - base, end - first) & ~self.compacted.bits(base, count)
+        for hole in self.holes.within(first, end) if self.holes else ():
+            begin = max(first, hole.first_offset)
+            bits &= ~run_bits(begin - base, min(end, hole.next_offset) - begin)
+        return bits
+
+    def removable(self, base: int, bits: int) -> int:
+        """Returns those of the records that compaction may remove. The last record stays, so that
+        the end of the partition can be read, and so does all that a queue or a redrive needs."""
+        bits &= run_bits(0, max(0, min(bits.bit_length(), self.next_offset - 1 - base)))
+        for queue in self.queues:
+            bits ^= queue.needed(base, bits)
+        if (letters := self.redrives.departing) and self.redrives.needs(
+            base, base + bits.bit_length()
+        ):
+            shift = letters.base_offset - base
+            bits &= ~(letters.bits << shift if shift >= 0 else letters.bits >> -shift)
+        return bits
 
     def skip(self, index: int) -> None:
         """An entry that holds no command was applied."""
@@ -199,6 +236,8 @@ class PartitionMachine:
                 reply = self._redrive(command)
             case Trim():
                 return self._trim(command)
+            case Compact() | EndCompaction():
+                return self._compact(command)
             case ExpireProducers():
                 reply = self._expire_producers(command)
             case Configure():
@@ -207,6 +246,8 @@ class PartitionMachine:
                 reply = Configured(self.settings)
             case SetMachineVersion():
                 reply = self._set_machine_version(command)
+            case FenceSlotMap():
+                reply = self.fence.advance(command.partition_epoch, self.next_offset)
             case SkipOffsets() | StageState() | FinishImport():
                 reply = self._import(index, command) or Imported()
             case _:
@@ -248,6 +289,8 @@ class PartitionMachine:
         self.positions, self.queues, self.redrives = state.positions, state.queues, state.redrives
         state.holes.copy_from(self.holes)  # the queues refer to that object
         self.holes = state.holes
+        self.compacted, self.compaction = state.compacted, state.compaction
+        self.compacted.forget_sizes()
         self.imports.complete()
         self.mark_all_changed()
         return None
@@ -261,7 +304,8 @@ class PartitionMachine:
     def _append(self, index: int, append: Append) -> Outcome:
         """Repeats are answered before expected_next_offset is looked at: the first try of the very
         same request may be what moved it."""
-        answer = self._answer_without_storing(append)
+        answer = self._answer_if_stale(append) if self.fence.epoch else None
+        answer = answer or self._answer_without_storing(append)
         if answer is not None:
             return answer, ()
         count, base_offset, now_ms = append.record_count, self.next_offset, self.wall_time_ms
@@ -298,6 +342,25 @@ class PartitionMachine:
             append.columns,
         )
         return Appended(base_offset, count, now_ms), (effect,)
+
+    def _answer_if_stale(self, append: Append) -> Appended | CommandRefused | None:
+        """Answers a batch that an older slot map routed, and changes nothing. STALE_PARTITIONS
+        promises that no copy is stored, so repeats and unknown producers are answered first."""
+        stale = self.fence.check(append.partition_epoch)
+        if stale is None:
+            return None
+        answer = None
+        if append.producer is not None:
+            answer = self.producers.check(append.producer, append.record_count)
+        if isinstance(answer, CommandRefused) and answer.reason is Reason.SEQUENCE_GAP:
+            assert append.producer is not None
+            if append.producer.base_sequence > (answer.expected_sequence or 0):
+                answer = None  # it follows a batch that was refused as stale
+        if answer is not None:
+            return self._answer_without_storing(append)
+        if append.dedup_id and append.producer is None:
+            return self.dedup.find(append.dedup_id, self.settings, self.log_time_ms) or stale
+        return stale
 
     def _answer_without_storing(self, append: Append) -> Appended | CommandRefused | None:
         """None: the batch is to be stored."""
@@ -380,6 +443,9 @@ class PartitionMachine:
     def _redrive(self, command: Redrive | EndRedrive) -> Reply:
         """From machine version 7 on, queues stop delivering dead letters as they depart."""
         redrives = self.redrives
+        if isinstance(command, Redrive) and self.compacted:
+            removed = self.compacted.bits(command.base_offset, command.bits.bit_length())
+            command = replace(command, bits=command.bits & ~removed)
         letters = command if isinstance(command, Redrive) else redrives.departing
         base_offset, bits = (letters.base_offset, letters.bits) if letters else (0, 0)
         bits = redrives.departed.unsettled(base_offset, bits)
@@ -437,7 +503,7 @@ class PartitionMachine:
             if self.first_offset <= hole.first_offset < hole.next_offset < self.next_offset
             and not self.redrives.needs(hole.first_offset, hole.next_offset)
             and bisect_left(letters, hole.first_offset) == bisect_left(letters, hole.next_offset)
-            and self.holes.add(hole)
+            and self._add_hole(hole)
         ]
         self.queues.cut_out(sorted(added))
         first_offset = min(command.first_offset, self.next_offset, *letters[:1])
@@ -445,6 +511,7 @@ class PartitionMachine:
         first_offset = self.holes.trim(max(first_offset, self.first_offset))
         if first_offset > self.first_offset:
             self.first_offset = first_offset
+            self.compacted.discard(0, first_offset - first_offset % CHUNK_OFFSETS)
             self.queues.trim(first_offset)
             self.redrives.trim(first_offset)
         elif not added:
@@ -453,6 +520,35 @@ class PartitionMachine:
             queue.count_trimmed(before - queue.pending_records(self.next_offset))
         trimmed = Trimmed(first_offset, tuple(added), records - self.count_records())
         return trimmed, (trimmed,)
+
+    def _add_hole(self, hole: Hole) -> bool:
+        """A hole takes over the compacted records within it, so that none is counted twice."""
+        first, end = hole.first_offset, hole.next_offset
+        if self.compacted:
+            if self.holes.within(first, end) or not self.holes.has_room_for(first, end):
+                return False
+            stored_bytes = hole.stored_bytes + self.compacted.discard(first, end)
+            hole = hole._replace(stored_bytes=stored_bytes)
+        return self.holes.add(hole)
+
+    def _compact(self, command: Compact | EndCompaction) -> Outcome:
+        """Checks the leader's choice again, since a queue may have been opened or moved back."""
+        if self.machine_version < COMPACTION_VERSION:
+            text = f"compaction needs machine version {COMPACTION_VERSION}"
+            return CommandRefused(Reason.FEATURE_NOT_ENABLED, text), ()
+        if isinstance(command, EndCompaction):
+            self.compaction.end_round(command, self.wall_time_ms)
+            return RecordsCompacted(), ()
+        base = command.base_offset
+        assert base % CHUNK_OFFSETS == 0, f"no chunk begins at {base}"
+        wanted = command.bits & self.stored_bits(base, CHUNK_OFFSETS)
+        bits = self.removable(base, wanted)
+        records = bits.bit_count()
+        stored_bytes = command.stored_bytes * records // max(1, command.bits.bit_count())
+        if not (bits and self.compacted.add(base, bits, stored_bytes)):
+            return RecordsCompacted(held_records=wanted.bit_count()), ()
+        compacted = RecordsCompacted(records, stored_bytes, wanted.bit_count() - records)
+        return compacted, (compacted,)
 
     def _is_requested(self, command: Trim) -> bool:
         """Whether the trim removes only records that an operator has deleted or redriven."""
@@ -488,7 +584,10 @@ class PartitionMachine:
     def _tables(self) -> dict[bytes, StateTable]:
         """By the first part of their segments' names."""
         return {
+            b"compacted": self.compacted,
+            b"compaction": self.compaction,
             b"dedup": self.dedup,
+            b"fence": self.fence,
             b"holes": self.holes,
             b"import": self.imports,
             b"origins": self.origins,
@@ -507,7 +606,7 @@ class PartitionMachine:
         machine = cls()
         machine.applied_index = applied_index
         # `core` comes first: it says which dedup ids of the oldest block are still remembered.
-        segments = sorted(segments)
+        segments = sorted(segments, key=lambda segment: (segment[0] != _CORE, segment[0]))
         if not segments or segments[0][0] != _CORE:
             raise UnknownFormat("a checkpoint without core segment")
         machine._decode_core(segments[0][1])

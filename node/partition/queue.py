@@ -24,6 +24,7 @@ from node.partition.commands import (
     QUEUE_ROWS_MAX,
     SESSIONS_MAX,
 )
+from node.partition.compacted import CompactedOffsets, skip_gaps
 from node.partition.holes import Hole, Holes
 from node.partition.lease_deadlines import overdue, reduced_to, with_deadline
 from node.partition.offset_bits import SettledOffsets, lowest, run_bits
@@ -71,8 +72,8 @@ class Queue:
     """Tracks the delivery state of one queue subscription in one partition.
 
     Each offset below `cursor` is settled or belongs to exactly one row. Offsets from `cursor` on
-    have never been leased; those in `cancelled` or in the partition's holes are skipped, and the
-    cursor never rests in a hole. `number` identifies the queue within its partition.
+    have never been leased; those that are cancelled, compacted or in a hole are skipped, and the
+    cursor never rests on the last two. `number` identifies the queue within its partition.
 
     `leases_of` and `held_by` are derived from `leases` and give each session's lease ids and record
     count. `delayed_records` counts waiting records with a due time. `changed_blocks`, `has_changed`
@@ -87,6 +88,7 @@ class Queue:
         *,
         counts: QueueCounts,
         holes: Holes,
+        compacted: CompactedOffsets,
     ) -> None:
         self.number = number
         self.subscription_id = subscription_id
@@ -121,12 +123,25 @@ class Queue:
         self._last_loss: tuple[object, tuple[History, bool]] | None = None  # a similar cache
         self._counts = counts
         self._holes = holes
+        self._compacted = compacted
 
     def backlog_records(self, next_offset: int) -> int:
         """Neither leased nor settled."""
-        gone, _ = self._holes.above(self.cursor)
-        ahead = next_offset - self.cursor - gone - len(self.cancelled)
+        ahead = next_offset - self.cursor - self._gone_from(self.cursor) - len(self.cancelled)
         return ahead + self.waiting_records
+
+    def _gone_from(self, offset: int) -> int:
+        return self._holes.above(offset)[0] + self._compacted.above(offset)[0]
+
+    def needed(self, base: int, bits: int) -> int:
+        """Returns those of the records that are unsettled or on their way to a dead-letter topic.
+        After a seek, the latter may count as settled."""
+        needed, count = self.settled.unsettled(base, bits), bits.bit_length()
+        for row in self.dead_letters.values():
+            if letters := within(row, base, count):
+                shift = row.base_offset - base
+                needed |= letters << shift if shift >= 0 else letters >> -shift
+        return needed & bits
 
     def pending_records(self, next_offset: int) -> int:
         """Returns the number of records that are neither settled nor given up."""
@@ -274,7 +289,20 @@ class Queue:
                 del self.cancelled[offset]
                 bits ^= 1 << (offset - base_offset)
             self.settled.add(base_offset, bits ^ run_bits(0, count))
-        return self._pass_holes(base_offset, bits) if self._holes else bits
+        if self._holes:
+            bits = self._pass_holes(base_offset, bits)
+        if self._compacted:
+            removed = self._compacted.bits(base_offset, count)
+            self.settled.add(base_offset, removed)
+            self._leave_gap()
+            bits &= ~removed
+        return bits
+
+    def _leave_gap(self) -> None:
+        """Moves the cursor past records that compaction has removed."""
+        if (offset := skip_gaps(self.cursor, self._holes, self._compacted)) > self.cursor:
+            self.settled.add_run(self.cursor, offset)
+            self.cursor = offset
 
     def _pass_holes(self, base_offset: int, bits: int) -> int:
         """The cursor went on from `base_offset`. Which of these records are not gone."""
@@ -739,7 +767,7 @@ class Queue:
         if offset < self.cursor:
             is_settled = self.settled.holds_all(offset, 1)
             return _ALREADY_SETTLED if is_settled else _NOT_FOUND
-        if offset in self.cancelled or self._holes.skip(offset) != offset:
+        if offset in self.cancelled or skip_gaps(offset, self._holes, self._compacted) != offset:
             return _ALREADY_SETTLED
         if offset >= next_offset:
             return _NOT_FOUND
@@ -767,7 +795,7 @@ class Queue:
         `position`. Returns how many records below it were not settled, those aside."""
         passed = max(0, position - self.cursor)
         if passed:
-            passed -= self._holes.above(self.cursor)[0] - self._holes.above(position)[0]
+            passed -= self._gone_from(self.cursor) - self._gone_from(position)
         self.has_changed = self.sessions_changed = True
         self.seeks += 1
         for lease_id, lease in list(self.leases.items()):
@@ -797,6 +825,8 @@ class Queue:
         self.cursor = max(self.cursor, first_offset)
         self.settled.raise_to(first_offset)
         self._forget_cancelled(first_offset)
+        if self._compacted:
+            self._leave_gap()
 
     def cut_out(self, holes: Sequence[Hole]) -> None:
         """They are new among the partition's holes, in order, and may have become one with their
@@ -814,6 +844,8 @@ class Queue:
                 if self.cursor < end:
                     self.cursor = end = self._holes.skip(end)
                 self.settled.add_run(first, end)
+        if self._compacted:
+            self._leave_gap()
 
     def count_trimmed(self, records: int) -> None:
         """Counts pending records that retention has removed."""

@@ -20,6 +20,7 @@ from node.partition.commands import (
     QueueOpened,
     Reason,
 )
+from node.partition.compacted import CompactedOffsets
 from node.partition.holes import Hole, Holes
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
@@ -55,8 +56,9 @@ _DROPPED = struct.Struct("<QQQ")  # the fields of DroppedRecords
 class Queues:
     """A queue's number is the index of the entry that opened it, so none is ever used again."""
 
-    def __init__(self, holes: Holes) -> None:
+    def __init__(self, holes: Holes, compacted: CompactedOffsets) -> None:
         self._holes = holes
+        self._compacted = compacted
         self._counts = QueueCounts()
         self.changes = 0  # of which queues there are, since this replica began
         self._queues: dict[int, Queue] = {}
@@ -88,7 +90,14 @@ class Queues:
                     f"the partition has {QUEUES_MAX} queue subscriptions, the most possible",
                     limit=("queues_per_partition", QUEUES_MAX),
                 )
-            queue = Queue(index, subscription_id, position, counts=self._counts, holes=self._holes)
+            queue = Queue(
+                index,
+                subscription_id,
+                position,
+                counts=self._counts,
+                holes=self._holes,
+                compacted=self._compacted,
+            )
             self._queues[queue.number] = queue
             self._numbers[subscription_id] = queue.number
             self.changes += 1
@@ -192,7 +201,12 @@ class Queues:
         number = int(number_part, 16)
         if kind == b"core":
             queue = self._queues[number] = _decode_core(
-                name, number, data, counts=self._counts, holes=self._holes
+                name,
+                number,
+                data,
+                counts=self._counts,
+                holes=self._holes,
+                compacted=self._compacted,
             )
             self._numbers[queue.subscription_id] = number
             return
@@ -293,7 +307,13 @@ def _encode_core(queue: Queue) -> bytes:
 
 
 def _decode_core(
-    name: bytes, number: int, data: bytes, *, counts: QueueCounts, holes: Holes
+    name: bytes,
+    number: int,
+    data: bytes,
+    *,
+    counts: QueueCounts,
+    holes: Holes,
+    compacted: CompactedOffsets,
 ) -> Queue:
     check_version(name, data)
     try:
@@ -305,7 +325,7 @@ def _decode_core(
         numbers = struct.unpack(f"<{(len(data) - numbers_at) // 8}Q", data[numbers_at:])
     except (struct.error, UnicodeDecodeError) as error:
         raise UnknownFormat(f"segment {name!r} is damaged: {error}") from error
-    queue = Queue(number, subscription_id, floor, counts=counts, holes=holes)
+    queue = Queue(number, subscription_id, floor, counts=counts, holes=holes, compacted=compacted)
     queue.cursor, queue.seeks = cursor, seeks
     queue.next_id, queue.next_dead_letter, queue.next_session = (
         next_id,

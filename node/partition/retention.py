@@ -80,4 +80,5 @@ def _first_kept(
             low, step = batch.next_offset, step * 2
     if found == next_offset and keep_last:
         return max(last_base, first_offset)
-    return found
+    # Offsets that compaction has emptied stay valid positions until a batch after them expires.
+    return found if found == next_offset else low

@@ -16,6 +16,7 @@ from node.read.request import Taken, record_skipped
 from node.records.batches import pieces
 from node.records.compression import COMPRESSED, decompressed
 from node.records.ingest import BYTES_LIMIT
+from node.records.sparse import is_dense, places_of, surviving
 from node.replica.local import LocalReplica
 from node.replica.store import row_bytes, row_features
 from node.storage.record_index import RecordRow
@@ -85,7 +86,7 @@ class LocalSource:
         responses: list[wire.ReadResponse] = []
         at, size = begin, 0
         try:
-            for row in self.local.store.index.rows(begin) if begin < end else ():
+            for row in self.local.store.live_rows(begin) if begin < end else ():
                 if row.base_offset >= end or (size and size + row_bytes(row) > TURN_BYTES):
                     break
                 batch = self._batch(row)
@@ -120,7 +121,21 @@ class LocalSource:
         self, row: RecordRow, batch: bytes, first: int, end: int
     ) -> list[wire.ReadResponse]:
         """Of the batch's records first <= offset < end, without those that readers do not get."""
-        redrives = self.local.store.machine.redrives
+        machine = self.local.store.machine
+        redrives, removed = (
+            machine.redrives,
+            machine.compacted.bits(row.base_offset, row.record_count),
+        )
+        if removed or not is_dense(batch, row.record_count):
+            place, batch = surviving(batch, removed)
+            if place is None:
+                return []
+            row = row._replace(
+                base_offset=row.base_offset + place, record_count=places_of(batch)[-1] + 1
+            )
+            first, end = max(first, row.base_offset), min(end, row.next_offset)
+            if first >= end:
+                return []
         if not redrives.is_used:
             return self._deliveries(row, batch, first, end)
         responses: list[wire.ReadResponse] = []

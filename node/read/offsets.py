@@ -12,8 +12,10 @@ from functools import partial
 
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
-from node.records.batches import cut, first_created, records_of
+from node.partition.offset_bits import run_bits
+from node.records.batches import first_created, records_of
 from node.records.ingest import BYTES_LIMIT, NUMBER_MAX
+from node.records.sparse import surviving
 from node.replica.local import LocalReplica
 from node.replica.store import PartitionStore, StoredBatch
 from node.rpc.call import Deadline
@@ -69,7 +71,8 @@ class Offsets:
             places_of.setdefault(query.partition, []).append(place)
 
         async def ask(partition: int) -> list[admin.OffsetResult]:
-            group_id = self._router.group_id(topic, partition)
+            known = await self._router.with_partition(topic, partition, deadline)
+            group_id = self._router.group_id(known, partition)
             wanted = [queries[place] for place in places_of[partition]]
             return await self.of_partition(group_id, wanted, by, deadline)
 
@@ -119,7 +122,9 @@ class Offsets:
             response.results.add(
                 partition=local.partition,
                 offset=offset,
-                time_ms=await times.at(offset) if offset < next_offset else None,
+                time_ms=await times.at(machine.live_offset(offset))
+                if offset < next_offset
+                else None,
                 leader_epoch=term,
             )
         return response
@@ -199,7 +204,7 @@ class _RecordTimes:
         base_offset, records = self._opened
         if not records or row.base_offset != base_offset:
             await asyncio.sleep(0)
-            if (stored := _stored(self._store, offset)) is None:
+            if not self._store.find(offset) or (stored := _stored(self._store, offset)) is None:
                 return None
             row = stored.row
             records = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
@@ -215,14 +220,16 @@ def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> in
     if stored is None:
         return None
     row, batch = stored.row, stored.batch
-    skipped = first_offset - row.base_offset
-    if skipped:
-        last = row.record_count - 1
-        batch = cut(batch, first=skipped, last=last, uncompressed_bytes_max=BYTES_LIMIT)
+    skipped: int | None = 0
+    omitted = store.machine.compacted.bits(row.base_offset, row.record_count)
+    if omitted := omitted | run_bits(0, first_offset - row.base_offset):
+        skipped, batch = surviving(batch, omitted)
+    if skipped is None:
+        return None
     place = first_created(
         batch, time_ms, append_time_ms=row.append_time_ms, uncompressed_bytes_max=BYTES_LIMIT
     )
-    return None if place is None else first_offset + place
+    return None if place is None else row.base_offset + skipped + place
 
 
 def _stored(store: PartitionStore, offset: int) -> StoredBatch | None:

@@ -14,6 +14,7 @@ from node.read.budget import ReadBudget
 from node.read.offsets import Offsets
 from node.read.request import check_limits, check_partitions
 from node.read.session import ReadSession
+from node.records.sparse import delivered_offsets
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, reason_of
 from node.rpc.peer_channel import NodeChannels
@@ -74,7 +75,7 @@ class ReadService:
 
     def count_sent(self, delivery: wire.Delivery) -> None:
         """To a reader, or to a consumer of a stream subscription."""
-        self._counters.read_records += delivery.next_offset - delivery.base_offset
+        self._counters.read_records += len(delivered_offsets(delivery))
         self._counters.read_bytes += len(delivery.batch)
 
     async def _read(
@@ -94,6 +95,8 @@ class ReadService:
             taken = check_limits(request)
             topic_id = request.topic_id if request.HasField("topic_id") else None
             topic = await self._router.topic(request.topic, topic_id, Deadline.of(call))
+            highest = max((one.partition for one in request.partitions), default=0)
+            topic = await self._router.with_partition(topic, highest, Deadline.of(call))
             wanted = check_partitions(request, topic)
             session = ReadSession(
                 router=self._router,

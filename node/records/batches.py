@@ -6,6 +6,7 @@ The records stay opaque bytes. A batch that needs no cut is never rebuilt.
 from __future__ import annotations
 
 import zlib
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -102,7 +103,9 @@ def split_by_partition(
     if len(places) <= 1:
         whole = next(iter(places), keyless_partition)
         return [PartitionShare(whole, batch, range(opened.record_count))]
-    shares = [PartitionShare(p, _select(opened, places[p]), places[p]) for p in sorted(places)]
+    shares = [
+        PartitionShare(p, select_records(opened, places[p]), places[p]) for p in sorted(places)
+    ]
     # The shares lack the unknown fields around the records, so their leaders cannot refuse them.
     opened.records.ClearField("records")
     refuse_unknown(opened.records, "of the record list", opened.records.ByteSize())
@@ -119,7 +122,7 @@ def split_by_dedup_id(
     if append.record_count == 1 or not any(dedup_ids):
         append.dedup_id = dedup_ids[0] if dedup_ids else b""
         return [append]
-    opened = _open(bytes(append.batch), limits.batch_bytes_max)
+    opened = open_batch(bytes(append.batch), limits.batch_bytes_max)
     parts: list[Append] = []
     # It speaks of the whole batch, so only the last command brings it: the others may be lost.
     first, opened.producer_state = 0, b""
@@ -129,7 +132,7 @@ def split_by_dedup_id(
             continue
         if is_last:
             opened.producer_state = append.producer_state
-        batch = _select(opened, range(first, place + 1))
+        batch = select_records(opened, range(first, place + 1))
         part, _ = ingest(batch, limits, has_producer=has_producer)
         part.dedup_id = dedup_ids[first]
         parts.append(part)
@@ -140,21 +143,24 @@ def split_by_dedup_id(
 def cut(batch: bytes, *, first: int, last: int, uncompressed_bytes_max: int) -> bytes:
     """The batch of records `first` to `last`, counted from 0, both included; its base offset is
     that of the first one. Not compressed."""
-    return _select(_open(batch, uncompressed_bytes_max), range(first, last + 1))
+    opened = open_batch(batch, uncompressed_bytes_max)
+    return select_records(opened, _indexes(opened, first, last))
 
 
 class BatchCutter:
     """Parses a batch once for many selections."""
 
     def __init__(self, batch: bytes, *, uncompressed_bytes_max: int) -> None:
-        self._opened = _open(batch, uncompressed_bytes_max)
+        self._opened = open_batch(batch, uncompressed_bytes_max)
 
     def select(self, places: Sequence[int]) -> bytes:
         """Returns an uncompressed batch of the records at these ascending places."""
         opened = self._opened
-        if opened.offset_deltas or places[-1] - places[0] < len(places):
-            return _select(opened, places)
-        selected = wire.OpaqueRecordBatch.FromString(_select(opened, places))
+        if deltas := opened.offset_deltas:
+            return select_records(opened, [bisect_left(deltas, place) for place in places])
+        if places[-1] - places[0] < len(places):
+            return select_records(opened, places)
+        selected = wire.OpaqueRecordBatch.FromString(select_records(opened, places))
         selected.offset_deltas.extend(place - places[0] for place in places)
         return selected.SerializeToString()
 
@@ -164,33 +170,45 @@ class BatchCutter:
 
 
 def records_of(batch: bytes, *, uncompressed_bytes_max: int) -> Sequence[bytes]:
-    """Each record by itself, as it was produced."""
-    return _open(batch, uncompressed_bytes_max).records.records
+    """Each record by itself, as it was produced, up to the last one that the batch still has.
+    The places of those that compaction has cut out are empty."""
+    opened = open_batch(batch, uncompressed_bytes_max)
+    if not opened.offset_deltas:
+        return opened.records.records
+    records = [b""] * (opened.offset_deltas[-1] + 1)
+    for place, record in zip(opened.offset_deltas, opened.records.records, strict=True):
+        records[place] = record
+    return records
 
 
 def pieces(
     batch: bytes, *, first: int, last: int, bytes_max: int, uncompressed_bytes_max: int
 ) -> list[Piece]:
     """Records `first` to `last` in batches of at most `bytes_max`, as few as possible."""
-    opened = _open(batch, uncompressed_bytes_max)
-    records = opened.records.records
+    opened = open_batch(batch, uncompressed_bytes_max)
+    records, indexes = opened.records.records, _indexes(opened, first, last)
+    places = opened.offset_deltas or range(len(records))
     overhead = len(opened.producer_state) + 64
+
+    def piece(begin: int, end: int) -> Piece:
+        return Piece(places[begin], places[end - 1], select_records(opened, range(begin, end)))
+
     found: list[Piece] = []
-    start, size = first, overhead
-    for place in range(first, last + 1):
-        record_bytes = len(records[place]) + RECORD_OVERHEAD_BYTES
+    start, size = indexes.start, overhead
+    for index in indexes:
+        record_bytes = len(records[index]) + RECORD_OVERHEAD_BYTES
         if overhead + record_bytes > bytes_max:
-            if start < place:
-                found.append(Piece(start, place - 1, _select(opened, range(start, place))))
-            found.append(Piece(place, place, None))
-            start, size = place + 1, overhead
+            if start < index:
+                found.append(piece(start, index))
+            found.append(Piece(places[index], places[index], None))
+            start, size = index + 1, overhead
         elif size + record_bytes > bytes_max:
-            found.append(Piece(start, place - 1, _select(opened, range(start, place))))
-            start, size = place, overhead + record_bytes
+            found.append(piece(start, index))
+            start, size = index, overhead + record_bytes
         else:
             size += record_bytes
-    if start <= last:
-        found.append(Piece(start, last, _select(opened, range(start, last + 1))))
+    if start < indexes.stop:
+        found.append(piece(start, indexes.stop))
     return found
 
 
@@ -199,14 +217,22 @@ def first_created(
 ) -> int | None:
     """Place of the first record created at `time_ms` or later, None if there is none. A record
     without timestamp was created when it was appended."""
-    for place, record in enumerate(_open(batch, uncompressed_bytes_max).records.records):
+    opened = open_batch(batch, uncompressed_bytes_max)
+    for index, record in enumerate(opened.records.records):
         fields = records_pb2.Record.FromString(record)
         if (fields.timestamp_ms if fields.HasField("timestamp_ms") else append_time_ms) >= time_ms:
-            return place
+            return opened.offset_deltas[index] if opened.offset_deltas else index
     return None
 
 
-def _open(batch: bytes | memoryview, uncompressed_bytes_max: int) -> wire.OpaqueRecordBatch:
+def _indexes(opened: wire.OpaqueRecordBatch, first: int, last: int) -> range:
+    """Returns where the record list has the places from `first` to `last`."""
+    if deltas := opened.offset_deltas:
+        return range(bisect_left(deltas, first), bisect_right(deltas, last))
+    return range(first, last + 1)
+
+
+def open_batch(batch: bytes | memoryview, uncompressed_bytes_max: int) -> wire.OpaqueRecordBatch:
     """The batch with its records apart; a compressed body becomes a plain one."""
     opened = parse(wire.OpaqueRecordBatch, batch)
     _expand(opened, uncompressed_bytes_max)
@@ -230,7 +256,7 @@ def _expand(opened: wire.OpaqueRecordBatch, uncompressed_bytes_max: int) -> None
         )
 
 
-def _select(opened: wire.OpaqueRecordBatch, places: Sequence[int]) -> bytes:
+def select_records(opened: wire.OpaqueRecordBatch, places: Sequence[int]) -> bytes:
     """A batch of these records. Columns that there are are kept, offset deltas start at 0."""
     records = opened.records.records
     selected = wire.OpaqueRecordBatch(
@@ -242,7 +268,7 @@ def _select(opened: wire.OpaqueRecordBatch, places: Sequence[int]) -> bytes:
     )
     if opened.key_hashes:
         selected.key_hashes.extend(opened.key_hashes[place] for place in places)
-    if opened.offset_deltas:
-        base = opened.offset_deltas[places[0]]
-        selected.offset_deltas.extend(opened.offset_deltas[place] - base for place in places)
+    deltas = opened.offset_deltas
+    if deltas and deltas[places[-1]] - (base := deltas[places[0]]) >= len(places):
+        selected.offset_deltas.extend(deltas[place] - base for place in places)
     return selected.SerializeToString()

@@ -15,19 +15,25 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from node.partition.commands import (
+    COMPACTION_VERSION,
+    SELF_FENCING_VERSION,
     Append,
     AssignPartition,
     CancelRecords,
     Command,
     CommitPositions,
+    Compact,
     Configure,
     DeadLetterOrigin,
     DedupOverflow,
     Deliver,
     DropPositions,
+    EndCompaction,
     EndRedrive,
     ExpireProducers,
+    FenceSlotMap,
     FinishImport,
+    GroupMark,
     OpenProducer,
     OpenQueue,
     PositionCommit,
@@ -35,6 +41,7 @@ from node.partition.commands import (
     PurgeQueue,
     Redrive,
     SeekQueue,
+    SequenceRules,
     SetMachineVersion,
     Settings,
     SkipOffsets,
@@ -59,6 +66,7 @@ _HEADER_TAG = 0x0D  # field 1, fixed32
 _HEADER = struct.Struct("<BI")
 _BATCH_TAG = 0x7A  # field 15, length-delimited
 _BATCH_HEAD_BYTES = 6  # the tag and a length of always five bytes
+_SEQUENCE_RULES = {rules.value: rules for rules in SequenceRules}
 
 
 class UnknownCommand(ValueError):
@@ -96,6 +104,8 @@ def encode_append(append: Append) -> bytes:
         body.dedup_id = append.dedup_id
     if append.expected_next_offset is not None:
         body.expected_next_offset = append.expected_next_offset
+    if append.partition_epoch:
+        body.partition_epoch = append.partition_epoch
     if append.created_count:
         body.created_count = append.created_count
         body.created_min_ms = append.created_min_ms
@@ -112,6 +122,9 @@ def encode_append(append: Append) -> bytes:
         body.dead_letter_origin.subscription_id = origin.subscription_id
         body.dead_letter_origin.number = origin.number
         message.machine_version = 2
+    if append.producer is not None and append.producer.rules:
+        body.sequence_rules = append.producer.rules
+        message.machine_version = SELF_FENCING_VERSION
     header = message.SerializeToString()
     # Field 15's tag and length. The length is a varint padded to five bytes, which every protobuf
     # parser reads, so that the batch's place follows from header_bytes alone.
@@ -177,11 +190,13 @@ def _header_bytes(data: bytes | memoryview) -> int:
 
 def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> Append:
     producer_id = body.producer_id
+    if (rules := _SEQUENCE_RULES.get(body.sequence_rules)) is None:
+        raise UnknownCommand(f"sequence_rules {body.sequence_rules} is not known")
     return Append(
         stamp,
         batch,
         body.record_count,
-        ProducerSequence(producer_id, body.producer_epoch, body.base_sequence)
+        ProducerSequence(producer_id, body.producer_epoch, body.base_sequence, rules)
         if producer_id
         else None,
         body.producer_state,
@@ -194,6 +209,7 @@ def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> 
         body.columns,
         tuple(body.grants),
         _origin(body.dead_letter_origin) if body.HasField("dead_letter_origin") else None,
+        partition_epoch=body.partition_epoch,
     )
 
 
@@ -206,12 +222,17 @@ def _origin(origin: pb.DeadLetterOrigin) -> DeadLetterOrigin:
 def _put_commit_positions(message: pb.Command, command: CommitPositions) -> None:
     message.commit_positions.SetInParent()
     for commit in command.commits:
-        message.commit_positions.commits.add(
+        body = message.commit_positions.commits.add(
             subscription_id=commit.subscription_id,
             position=commit.position,
             generation=commit.generation,
             metadata=commit.metadata,
         )
+        if commit.mark is not None:
+            message.machine_version = 8
+            body.mark.epoch = commit.mark.epoch
+            body.mark.sequence = commit.mark.sequence
+            body.mark.offset = commit.mark.offset
 
 
 def _put_deliver(message: pb.Command, command: Deliver) -> None:
@@ -241,6 +262,13 @@ def _put_trim(message: pb.Command, command: Trim) -> None:
     message.machine_version = 2 if command.holes else 0
 
 
+def _put_compact(message: pb.Command, command: Compact) -> None:
+    message.machine_version = COMPACTION_VERSION
+    message.compact.base_offset = command.base_offset
+    message.compact.bits = bytes_of(command.bits)
+    message.compact.stored_bytes = command.stored_bytes
+
+
 def _put_configure(message: pb.Command, command: Configure) -> None:
     settings = command.settings
     message.configure.version = settings.version
@@ -255,6 +283,7 @@ _ENCODERS: dict[type, Callable[..., None]] = {
     Deliver: _put_deliver,
     Redrive: _put_redrive,
     Trim: _put_trim,
+    Compact: _put_compact,
     Configure: _put_configure,
 }
 
@@ -268,6 +297,9 @@ def _commit_positions(message: pb.Command, stamp: Stamp) -> Command:
                 commit.position,
                 commit.generation if commit.HasField("generation") else None,
                 commit.metadata,
+                GroupMark(commit.mark.epoch, commit.mark.sequence, commit.mark.offset)
+                if commit.HasField("mark")
+                else None,
             )
             for commit in message.commit_positions.commits
         ),
@@ -296,6 +328,11 @@ def _trim(message: pb.Command, stamp: Stamp) -> Command:
     return Trim(stamp, message.trim.first_offset, tuple(holes), message.trim.is_purge)
 
 
+def _compact(message: pb.Command, stamp: Stamp) -> Command:
+    body = message.compact
+    return Compact(stamp, body.base_offset, bits_of(body.bits), body.stored_bytes)
+
+
 def _configure(message: pb.Command, stamp: Stamp) -> Command:
     body = message.configure
     try:
@@ -317,6 +354,7 @@ _DECODERS: dict[str, Callable[[pb.Command, Stamp], Command]] = {
     "deliver": _deliver,
     "redrive": _redrive,
     "trim": _trim,
+    "compact": _compact,
     "configure": _configure,
 }
 
@@ -360,6 +398,8 @@ _plain(SkipOffsets, "skip_offsets", machine_version=6)
 _plain(StageState, "stage_state", machine_version=6)
 _plain(FinishImport, "finish_import", machine_version=6)
 _plain(PurgeQueue, "purge_queue", machine_version=7)
+_plain(EndCompaction, "end_compaction", machine_version=COMPACTION_VERSION)
+_plain(FenceSlotMap, "fence_slot_map", machine_version=8)
 
 
 def add_turn(deliver: pb.Deliver, turn: QueueTurn) -> None:

@@ -38,6 +38,7 @@ from node.partition.commands import (
     ExpireProducers,
     FinishImport,
     RecordsAppended,
+    RecordsCompacted,
     Redrive,
     SetMachineVersion,
     Settings,
@@ -54,7 +55,8 @@ from node.records.ingest import FEATURES
 from node.replica import codec
 from node.storage import keys
 from node.storage.finished_entries import FinishedEntries
-from node.storage.record_index import OFFSET_MAX, RecordIndex, RecordRow, decode_row
+from node.storage.reclaim_mark import ReclaimMark
+from node.storage.record_index import OFFSET_MAX, RecordIndex, RecordRow
 
 _COMMAND, _CONFIGURATION = EntryKind.COMMAND, EntryKind.CONFIGURATION
 
@@ -65,13 +67,14 @@ _ROW_HEAD = struct.Struct("<QIQ")
 _PRESSED_EXPIRY_MS = 3_600_000
 _PRESSED_COUNT = PRODUCERS_MAX * 9 // 10
 _BUCKETS_AT_ONCE = 16
+_SEEK_ROWS = 8  # a seek in the record index costs about as much as this many steps
 # These commands remove queues or their records, which the queues' leaders have to learn.
 _AFFECTS_CONSUMERS = (DropPositions, Redrive, EndRedrive)
 
 
 @dataclass(frozen=True, slots=True)
 class StoredBatch:
-    """Records as they lie in the log. The offset of record i is row.base_offset + i."""
+    """Records as they lie in the log. It may still hold some that compaction has removed."""
 
     row: RecordRow
     batch: bytes
@@ -114,6 +117,7 @@ class PartitionStore:
         self.machine = PartitionMachine(machine_version)
         self._first_machine_version = machine_version
         self.index = RecordIndex(reader, group_id)
+        self.reclaim_mark = ReclaimMark(reader, group_id)
         self.listeners: list[Callable[[], None]] = []
         self.granters: list[Callable[[Append], Iterable[int]]] = []
         self.leader_term = 0
@@ -162,6 +166,9 @@ class PartitionStore:
                     self.index.put(batch, _row(effect))
                 elif type(effect) is Trimmed:
                     self._trimmed(effect, batch)
+                elif type(effect) is RecordsCompacted and self.leader_term:
+                    self._counters.compacted_records += effect.records
+                    self._counters.compacted_bytes += effect.stored_bytes
         self._note_consumed()
         if moved:
             self._tell()
@@ -182,8 +189,9 @@ class PartitionStore:
             return self._live_index
         # Where a row is not written yet, or can not be read, the former bound still holds.
         with contextlib.suppress(CorruptRow):
-            row = self.index.find(machine.first_offset)
-            if row is not None and row.base_offset <= machine.first_offset:
+            first_offset = machine.live_offset(0)
+            row = self.index.find(first_offset)
+            if row is not None and row.base_offset <= first_offset:
                 self._live_index = row.entry_index
         return self._live_index
 
@@ -191,13 +199,20 @@ class PartitionStore:
         """Rows of untrimmed records whose entry is above `above`, as the reader sees them."""
         if (first := self._first_row_above(reader, above)) is None:
             return
-        prefix, end = self.row_range()
-        for key, value in reader.scan(prefix + first.base_offset.to_bytes(8, "big"), end):
-            yield decode_row(key, value).entry_index, key, value
+        for row in self.live_rows(first.base_offset, reader):
+            yield row.entry_index, *self.index.encode(row)
 
     def finished_bytes(self, below: int) -> int:
         self._look_at_restored()
-        return self._finished.bytes_below(below)
+        return self._finished.bytes_below(below) + self._compacted_tail_bytes(below)
+
+    def _compacted_tail_bytes(self, below: int) -> int:
+        """Estimates what compaction can reclaim once a checkpoint has shortened the Raft tail."""
+        mark = self.reclaim_mark
+        if not self._log.first_index <= mark.blocked_index < below:
+            return 0
+        _, removed_bytes = self.machine.compacted.above(mark.offset)
+        return min(removed_bytes, self._log.bytes_between(mark.blocked_index, below - 1))
 
     def take_finished(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
         self._look_at_restored()
@@ -287,6 +302,8 @@ class PartitionStore:
         """What retention wants gone now; 0 = no limit. `consumed_by`: what all these subscriptions
         are done with goes too, as dead letters do that were redriven. Reads a bounded part of the
         index. Raises CorruptRow."""
+        if retention_bytes and self.machine.compacted and self.stored_bytes() <= retention_bytes:
+            retention_bytes = 0  # the total is more accurate than the sizes of single batches
         return self._due_trims.next(
             self.machine,
             self.stamp(),
@@ -346,6 +363,23 @@ class PartitionStore:
 
     # --- reading ---------------------------------------------------------------------------------
 
+    def live_rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]:
+        """Like `index.rows`, but leaves out the batches that compaction has emptied."""
+        if not self.machine.compacted:
+            return self.index.rows(offset, reader)
+        return self._surviving_rows(offset, reader)
+
+    def _surviving_rows(self, offset: int, reader: EngineReader | None) -> Iterator[RecordRow]:
+        offset = self.machine.compacted.skip(offset)
+        rows = self.index.rows(offset, reader)
+        while (row := next(rows, None)) is not None:
+            if offset < row.base_offset:
+                offset = self.machine.compacted.skip(row.base_offset)
+            if offset < row.next_offset:
+                yield row
+            elif offset - row.next_offset > _SEEK_ROWS * row.record_count:
+                rows = self.index.rows(offset, reader)
+
     def read(
         self, offset: int, *, bytes_max: int, end_offset: int | None = None
     ) -> list[StoredBatch]:
@@ -357,7 +391,7 @@ class PartitionStore:
         end = next_offset if end_offset is None else min(next_offset, end_offset)
         offset = max(offset, self.machine.first_offset)
         found: list[StoredBatch] = []
-        size, rows = 0, self.index.rows(offset)
+        size, rows = 0, self.live_rows(offset)
         while offset < end and (row := next(rows, None)) is not None:
             size, offset = size + row_bytes(row), row.next_offset
             if row.base_offset >= end or (found and size > bytes_max):
@@ -366,8 +400,10 @@ class PartitionStore:
         return found
 
     def find(self, offset: int) -> RecordRow | None:
-        """The row that holds the offset, None if the record is trimmed or not there yet."""
+        """The row that holds the offset, None if the record is gone or not there yet."""
         if not self.machine.first_offset <= offset < self.machine.next_offset:
+            return None
+        if self.machine.compacted.bits(offset, 1):
             return None
         row = self.index.find(offset)
         return row if row is not None and row.base_offset <= offset else None
@@ -376,7 +412,7 @@ class PartitionStore:
         """The first offset appended at that time or later, the next offset if there is none."""
         row = self.index.find_by_time(time_ms)
         found = self.machine.next_offset if row is None else row.base_offset
-        return min(max(found, self.machine.first_offset), self.machine.next_offset)
+        return min(self.machine.live_offset(found), self.machine.next_offset)
 
     def search_created(
         self, time_ms: int, *, from_offset: int, rows_max: int = 1_000
@@ -384,7 +420,7 @@ class PartitionStore:
         """The first batch at or after from_offset that has a record created at that time or later.
         Looks at `rows_max` rows and tells where to go on, so that the loop can breathe."""
         offset = max(from_offset, self.machine.first_offset)
-        for seen, row in enumerate(self.index.rows(offset), 1):
+        for seen, row in enumerate(self.live_rows(offset), 1):
             if row.base_offset >= self.machine.next_offset:
                 break
             if row.created_max_ms >= time_ms:
@@ -393,15 +429,23 @@ class PartitionStore:
                 return CreatedSearch(None, row.next_offset)
         return CreatedSearch(None, None)
 
-    def stored_bytes(self) -> int:
-        """Of the batches that hold untrimmed records. Raises CorruptRow."""
-        if self.machine.first_offset == self.machine.next_offset:
+    def stored_bytes(self, offset: int = 0) -> int:
+        """Of the batches that hold untrimmed records from `offset` on, without the share of the
+        compacted ones. Raises CorruptRow."""
+        machine = self.machine
+        offset = max(offset, machine.first_offset)
+        if offset >= machine.next_offset:
             return 0
-        place = self._place(self.machine.first_offset)
-        return self.machine.stored_bytes_ever - place.start_bytes if place is not None else 0
+        if not offset and machine.compacted:
+            start_bytes = machine.holes.stored_bytes + machine.compacted.above(0)[1]
+        elif (place := self._place(offset)) is not None:
+            start_bytes = place.start_bytes
+        else:
+            return 0
+        return max(0, machine.stored_bytes_ever - start_bytes)
 
     def batch(self, row: RecordRow) -> bytes:
-        """As it was produced. Raises CorruptEntry."""
+        """As it was produced, or without some compacted records. Raises CorruptEntry."""
         index, why = row.entry_index, "it is not stored"
         try:
             if (entry := self._log.entry(index)) is not None:
@@ -412,18 +456,22 @@ class PartitionStore:
         raise CorruptEntry(f"{what}: {why}", index=index)
 
     def _due_times(self, offset: int) -> Iterator[BatchDue]:
-        for row in self.index.rows(offset):
+        for row in self.live_rows(offset):
             due_at_ms = 0
             if row_features(row) & FEATURES["delay"]:
                 due_at_ms = codec.latest_due_ms(row_columns(row), row.append_time_ms)
             yield BatchDue(row.base_offset, row.next_offset, due_at_ms)
 
     def _place(self, offset: int) -> BatchPlace | None:
-        row = self.index.find(offset)
+        row = next(self.live_rows(offset), None)
         if row is None or row.base_offset >= self.machine.next_offset:
             return None
         start_bytes, stored_bytes, _ = _ROW_HEAD.unpack_from(row.columns)
         _, gone_bytes = self.machine.holes.above(row.base_offset)
+        if compacted := self.machine.compacted:
+            _, removed_bytes = compacted.above(row.base_offset)
+            gone_bytes += removed_bytes
+            stored_bytes -= removed_bytes - compacted.above(row.next_offset)[1]
         return BatchPlace(
             row.base_offset,
             row.next_offset,
@@ -460,7 +508,8 @@ class PartitionStore:
             return 0
         if row is not None and row.base_offset <= first_offset:
             return row.base_offset
-        return first_offset if first_offset == self.machine.next_offset else 0
+        is_in_gap = row is not None and self.machine.compacted.bits(first_offset, 1)
+        return first_offset if is_in_gap or first_offset == self.machine.next_offset else 0
 
     def _first_row_above(self, reader: EngineReader, above: int) -> RecordRow | None:
         """The first row with an untrimmed record whose entry is above `above`: a binary search."""

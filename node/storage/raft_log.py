@@ -258,6 +258,12 @@ class RaftLog:
         prefix = keys.entry_prefix(self.group_id, self._meta.generation_of(entry.index))
         batch.put(keys.index_key(prefix, entry.index), entry.encoded)
 
+    def shrink(self, batch: WriteBatch, entry: Entry, saved_bytes: int) -> None:
+        """Replaces an entry of the history by one without the records that compaction removed."""
+        assert entry.index < self._meta.first_index, f"entry {entry.index} is in the tail"
+        self.repair(batch, entry)
+        self.deleted_bytes += self._sizes.delete(entry.index, entry.index, saved_bytes)
+
     # Catching up
 
     def stage(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:

@@ -4,11 +4,12 @@ is applied, found by offset or by time. It can be rebuilt from the entries (hous
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from cluster.interfaces import CorruptRow, EngineReader, WriteBatch
 from node.storage import keys
+from node.storage.deleting import POINT_DELETES_MAX
 
 # Version, entry index, record count, append time, lowest and highest creation time.
 _ROW = struct.Struct("<BQIqqq")
@@ -137,6 +138,19 @@ class RecordIndex:
         """Delete the rows with first <= base_offset < end."""
         self._forget(first, end)
         batch.delete_range(self._key(first), self._key(end))
+
+    def delete_rows(self, batch: WriteBatch, rows: Sequence[RecordRow]) -> None:
+        """Deletes neighbouring rows. A range is used only for many, since it slows down reads."""
+        if len(rows) > POINT_DELETES_MAX:
+            self.delete(batch, rows[0].base_offset, rows[-1].next_offset)
+            return
+        self._forget(rows[0].base_offset, rows[-1].next_offset)
+        for row in rows:
+            batch.delete(self._key(row.base_offset))
+
+    def encode(self, row: RecordRow) -> tuple[bytes, bytes]:
+        """Returns the key and the value under which the row is stored."""
+        return self._key(row.base_offset), _pack(_VERSION, *row[1:6]) + row.columns
 
     def _lowest_stored(self) -> int:
         """Returns a lower bound of the base offsets in the engine."""

@@ -85,6 +85,8 @@ class Inspection:
             causes = "retention or an operator"
             if store.machine.redrives.is_used:
                 causes = "retention, an operator or a redrive"
+            if store.machine.compacted.bits(offset, 1):
+                causes = "compaction"
             response.notes.append(
                 f"The record was deleted by {causes}. The partition now begins at offset"
                 f" {store.machine.first_offset}."

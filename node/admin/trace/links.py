@@ -36,6 +36,7 @@ async def find_letter(
     response = own.LinkResponse(
         has_gaps=0 < position <= machine.first_offset
         or bool(machine.holes.within(position - 1, machine.next_offset))
+        or bool(machine.compacted)
     )
     # The broker stores dead letters uncompressed, so most batches are rejected without parsing.
     mark, size, turns = encoded([("offset", request.offset)]), 0, 0
@@ -64,7 +65,7 @@ def _match_letter(
     append = append_of(local, stored.row)
     for place, body in enumerate(records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)):
         offset = stored.row.base_offset + place
-        if mark not in body or offset < local.store.machine.first_offset:
+        if mark not in body or not local.store.machine.stored_bits(offset, 1):
             continue
         found = details_of(records_pb2.Record.FromString(body), append)
         if found is None or found[1] != request.offset or not _is_from(found[0], request):
@@ -94,7 +95,7 @@ async def find_copy(
                 response.is_partial = True
                 return response
             row = None
-            for row in islice(local.store.index.rows(position), _BATCHES_PER_TURN):
+            for row in islice(local.store.live_rows(position), _BATCHES_PER_TURN):
                 position, batches = row.next_offset, batches + 1
                 if row.base_offset >= end:
                     break

@@ -36,7 +36,7 @@ async def search(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespo
         if request.HasField("key") or row_features(row) & FEATURES["dedup_id"]:
             batch = store.batch(row)
             end = await _search_batch(local, request, response, batch, row.base_offset, end, last)
-        scanned.scanned_records += last + 1 - end
+        scanned.scanned_records += last + 1 - end - store.machine.compacted.count(end, last + 1)
         if (
             len(response.offsets) >= request.matches_max
             or scanned.scanned_records >= request.records_max
@@ -62,12 +62,16 @@ async def _search_batch(
 ) -> int:
     """Examines the offsets from `last` down to `first`, and returns the lowest one it reached."""
     bodies = records_of(batch, uncompressed_bytes_max=BYTES_LIMIT)
-    by_key = request.HasField("key")
+    machine, by_key = local.store.machine, request.HasField("key")
     wanted = request.key if by_key else request.dedup_id.encode()
     for offset in range(last, first - 1, -1):
         body = bodies[offset - base_offset]
         response.scanned_bytes += len(body)
-        if wanted in body and local.store.machine.redrives.present(offset, 1):
+        if (
+            wanted in body
+            and machine.redrives.present(offset, 1)
+            and machine.stored_bits(offset, 1)
+        ):
             record = records_pb2.Record.FromString(body)
             has_key = record.HasField("key") and record.key == wanted
             if has_key if by_key else record.dedup_id == request.dedup_id:
@@ -81,6 +85,7 @@ async def _search_batch(
 
 def _last_before(machine: PartitionMachine, end: int) -> int | None:
     """Returns the highest offset below `end` whose record is stored."""
-    holes = machine.holes.within(end - 1, end)
-    last = (holes[0].first_offset if holes else end) - 1
+    last = machine.compacted.skip_back(end - 1)
+    while holes := machine.holes.within(last, last + 1):
+        last = machine.compacted.skip_back(holes[0].first_offset - 1)
     return last if last >= machine.first_offset else None

@@ -34,6 +34,7 @@ LETTER_HOLD_S = 30.0
 _PAGE_BATCHES, _SLICE_BATCHES = 1_000, 100
 _CATALOG_PAGE_ROWS = 500
 _OFFSETS_MAX = 256
+_GAP_OFFSETS_MAX = 1 << 31
 _ROW_TYPES: dict[str, type[Any]] = {
     "topics": Topic,
     "subscriptions": Subscription,
@@ -141,9 +142,16 @@ class BackupExporter:
         page, offset, size = pb.BackupBatches(), request.first_offset, 0
         for _ in range(_PAGE_BATCHES // _SLICE_BATCHES):
             with self._reading(local, request.capture_id) as snapshot:
-                end = min(request.end_offset, local.store.machine.next_offset)
+                machine = local.store.machine
+                if snapshot is None and machine.compacted.serial != request.compaction_serial:
+                    break  # records of the capture may be gone
+                end = min(request.end_offset, machine.next_offset)
                 rows = _rows(local, snapshot, offset, end)
                 for row in rows:
+                    if _is_compacted_gap(local, snapshot, offset, min(row.base_offset, end)):
+                        offset = _add_gap(page, offset, min(row.base_offset, end), row)
+                    if row.base_offset >= end or len(page.batches) >= _PAGE_BATCHES:
+                        return pb.ExportRecordsResponse(batches=page.SerializeToString())
                     size += row_bytes(row) + len(row.columns)
                     if size > PAGE_BYTES and page.batches:
                         return pb.ExportRecordsResponse(batches=page.SerializeToString())
@@ -169,7 +177,11 @@ class BackupExporter:
         elif request.offsets:
             with self._reading(local, request.capture_id) as snapshot:
                 rows = (local.store.index.find(offset, snapshot) for offset in request.offsets)
-                response.append_times_ms.extend(row.append_time_ms if row else 0 for row in rows)
+                # Chunks of other backups lack records, or keep all that compaction has removed.
+                is_reusable = not local.store.machine.compacted.serial
+                response.append_times_ms.extend(
+                    row.append_time_ms if row and is_reusable else 0 for row in rows
+                )
         else:
             await local.group.read_index()
             response.letters_digest = letters_digest(local.store.machine)
@@ -195,14 +207,40 @@ def _hold_letters(local: LocalReplica) -> None:
 def _rows(
     local: LocalReplica, snapshot: EngineSnapshot | None, offset: int, end: int
 ) -> list[RecordRow]:
-    found: list[RecordRow] = []
+    """Returns the next rows, including the first one that begins at or beyond `end`."""
+    store, found = local.store, list[RecordRow]()
+    if offset >= end:
+        return found
     if snapshot is None:
-        offset = local.store.machine.live_offset(offset)
-    for row in local.store.index.rows(offset, snapshot) if offset < end else ():
-        if row.base_offset >= end or len(found) == _SLICE_BATCHES:
-            break
+        rows = store.live_rows(store.machine.live_offset(offset))
+    else:
+        rows = store.index.rows(offset, snapshot)
+    for row in rows:
         found.append(row)
+        if row.next_offset >= end or len(found) == _SLICE_BATCHES:
+            break
     return found
+
+
+def _is_compacted_gap(
+    local: LocalReplica, snapshot: EngineSnapshot | None, first: int, end: int
+) -> bool:
+    """Only compaction leaves gaps in a capture's ranges. Later, a trim may do so too."""
+    machine = local.store.machine
+    if first >= end or not machine.compacted.serial:
+        return False
+    return snapshot is not None or machine.compacted.skip(first) >= end
+
+
+def _add_gap(page: pb.BackupBatches, first: int, end: int, next_row: RecordRow) -> int:
+    """Adds empty batches for offsets without records, and returns `end`."""
+    for base_offset in range(first, end, _GAP_OFFSETS_MAX):
+        page.batches.add(
+            base_offset=base_offset,
+            record_count=min(_GAP_OFFSETS_MAX, end - base_offset),
+            append_time_ms=next_row.append_time_ms,
+        )
+    return end
 
 
 def _batch(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow) -> bytes:

@@ -14,9 +14,16 @@ from cluster.controller.plan import assign_groups
 from node.backup.service.places import group_of
 from node.metadata import commands as t
 from node.metadata import restore_commands as r
+from node.metadata.apply_growth import is_growth_history
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.catalog_codec import CATALOG_CODEC
-from node.metadata.model import NUMBER_MAX, PARTITIONS_PER_TOPIC_MAX, Subscription, Topic
+from node.metadata.model import (
+    GROWTH_VERSION,
+    NUMBER_MAX,
+    PARTITIONS_PER_TOPIC_MAX,
+    Subscription,
+    Topic,
+)
 from node.metadata.object_commands import ImportObjects
 from node.metadata.object_model import PROTOCOLS_VERSION, StoredObject
 from node.metadata.partition_router import PartitionRouter, propose, topic_deleted
@@ -69,6 +76,8 @@ class BackupImporter:
         rows: tuple[Subscription, ...] = _rows_of(request.subscriptions)
         self._check_topic(request)
         await self._require_version(deadline)
+        if request.topic.growths:
+            await self._router.ensure_cluster_version(GROWTH_VERSION)
         created = await self._access.command(
             lambda: self._create_command(request), t.TopicCreated, deadline
         )
@@ -162,6 +171,8 @@ class BackupImporter:
         _backup_id(request.backup_id)
         if not 1 <= topic.partitions <= PARTITIONS_PER_TOPIC_MAX or not topic.replication_factor:
             raise bad_request("topic", "the number of partitions or replicas is invalid")
+        if not is_growth_history(_rows_of(topic.growths), topic.partitions):
+            raise bad_request("topic.growths", "do not lead to the topic's number of partitions")
         config = _parsed(admin_pb2.TopicConfig, topic.settings, "topic.settings")
         if wrong := violations(config, feature_level_max=feature_level_of(self._catalog)):
             raise RequestRefused("BAD_CONFIG", f"topic {topic.name}: {': '.join(wrong[0])}")
@@ -183,6 +194,7 @@ class BackupImporter:
             backup_id=request.backup_id,
             original_id=topic.topic_id,
             created_at_ms=topic.created_at_ms,
+            growths=_rows_of(topic.growths),
             topic=t.CreateTopic(
                 name=topic.name,
                 partitions=topic.partitions,

@@ -425,7 +425,9 @@ def _records(
         (stored,) = found
         row = stored.row
         bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
-        for offset in range(max(first, row.base_offset), min(end, row.next_offset)):
+        begin = max(first, row.base_offset)
+        count_here = min(end, row.next_offset) - begin
+        for offset in offsets_of(begin, local.store.machine.stored_bits(begin, count_here)):
             yield offset, bodies[offset - row.base_offset]
         first, count = row.next_offset, count + 1
 

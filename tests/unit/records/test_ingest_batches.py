@@ -191,7 +191,7 @@ def test_a_cut_has_the_records_asked_for(is_compressed: bool) -> None:
 def test_a_cut_of_a_batch_with_holes_keeps_their_distances() -> None:
     stored = RecordBatch.FromString(batch_of(*(Record(value=b"%d" % n) for n in range(3))))
     stored.offset_deltas.extend((0, 4, 9))
-    cut = batches.cut(stored.SerializeToString(), first=1, last=2, uncompressed_bytes_max=BYTES_MAX)
+    cut = batches.cut(stored.SerializeToString(), first=4, last=9, uncompressed_bytes_max=BYTES_MAX)
     assert list(RecordBatch.FromString(cut).offset_deltas) == [0, 5]
 
 

@@ -20,6 +20,7 @@ from node.partition.offset_bits import first_bit, run_bits
 from node.records.batches import BatchCutter
 from node.records.compression import decompressed
 from node.records.ingest import BYTES_LIMIT
+from node.records.sparse import padded
 from node.replica.store import PartitionStore, row_columns
 from node.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
@@ -138,8 +139,8 @@ class BatchReader:
         while (cached := self._cached_row(offset)) is not None:
             self.budget.spend(ROW_US)
             yield cached
-            offset = cached.next_offset
-        for stored in self.store.index.rows(offset) if offset < end else ():
+            offset = self.store.machine.live_offset(cached.next_offset)
+        for stored in self.store.live_rows(offset) if offset < end else ():
             if stored.base_offset >= end:
                 return
             self.budget.spend(BATCH_US)
@@ -210,8 +211,7 @@ class BatchReader:
         return matches.bits.get(pattern, 0), min(end, matches.end)
 
     def _cached_row(self, offset: int) -> RecordRow | None:
-        machine = self.store.machine
-        if offset < machine.first_offset or machine.holes.skip(offset) != offset:
+        if self.store.machine.live_offset(offset) != offset:
             return None
         return self._cache.row_at(self._owner, offset)
 
@@ -219,7 +219,7 @@ class BatchReader:
         batch = self._cache.get(self._owner, stored.base_offset)
         if batch.body is None:
             data = decompressed(self.store.batch(stored))
-            batch.body = RecordBatch.FromString(data)
+            batch.body = padded(RecordBatch.FromString(data), stored.record_count)
             self._decoded(batch, len(data) + stored.record_count * _RECORD_OVERHEAD_BYTES)
         return batch.body
 

@@ -128,16 +128,21 @@ class Classifier:
     def classify(self, now_ms: int) -> list[Sorting]:
         """Classifies the records at the queue's cursor for one time slice."""
         position, has_time = self._queue.cursor, self._reader.budget.time_slice()
-        found = [Classification(position)]
+        found, machine = [Classification(position)], self._reader.store.machine
         for stored in self._reader.scan(position):
             if not self.is_needed_for(stored):
                 break
             position = max(position, stored.base_offset)  # the cursor skips holes too
-            while position < stored.next_offset:
+            while (position := machine.compacted.skip(position)) < stored.next_offset:
                 last, count = found[-1], min(stored.next_offset - position, ROW_OFFSETS_MAX)
-                if last.first + last.count != position or last.count + count > ROW_OFFSETS_MAX:
+                gap = position - last.first - last.count
+                if (gap and not machine.compacted) or last.count + gap + count > ROW_OFFSETS_MAX:
                     found.append(last := Classification(position))
+                else:  # one command may span the gaps of compaction, which can be very many
+                    last.unwanted_bits |= run_bits(last.count, gap)
+                    last.count += gap
                 wanted, count = self._filter(stored, position - stored.base_offset, count)
+                wanted &= ~machine.compacted.bits(position, count)
                 last.unwanted_bits |= (run_bits(0, count) ^ wanted) << last.count
                 if wanted:
                     self._group(last, stored, wanted << last.count, now_ms)

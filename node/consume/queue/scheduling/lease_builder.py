@@ -58,12 +58,14 @@ class LeaseBuilder:
         """Leases records at the cursor that are known to fit."""
         self.granted += (*self._charge(self.consumers.current, count, size_bytes), 0, first, count)
 
-    def lease_new(self, stored: RecordRow, first: int) -> int:
-        """Leases records at the cursor. Returns their number, or 0 if the first is too large."""
-        offered = run_bits(0, stored.next_offset - first)
+    def lease_new(self, stored: RecordRow, first: int, removed: int) -> int:
+        """Leases records at the cursor, around the `removed` ones. Returns how many offsets that
+        covers, or 0 if the first record is too large."""
+        offered = run_bits(0, stored.next_offset - first) ^ removed
         bits, size_bytes = self._fit(self.consumers.current, stored, first, offered)
         if bits:
-            self.lease_range(first, bits.bit_length(), size_bytes)
+            charged = self._charge(self.consumers.current, bits.bit_count(), size_bytes)
+            self.granted += (*charged, 0, first, bits.bit_length())
         return bits.bit_length()
 
     def lease_waiting(self, stored: RecordRow, row_id: int, row: Waiting, offered: int) -> int:

@@ -67,6 +67,7 @@ class LeaseScheduler:
     ) -> None:
         self.supply = Supply()
         self.is_classifying_all = False  # until the cursor has reached the end
+        self.is_held = False  # nothing is leased until older partitions are finished
         self.sizes = BatchSizes(reader.store)
         self._queue = queue
         self._reader = reader
@@ -153,6 +154,7 @@ class LeaseScheduler:
                     backlog.ready.withhold(row_id, bits)
                     backlog.suspects.withhold(row_id, bits)
                 new_records = machine.next_offset - queue.cursor + self._appends.records
+                new_records -= machine.compacted.above(queue.cursor)[0]
                 available = backlog.ready.records + new_records
                 leases = self._lease_builder(consumers, settings, index, available)
                 self._fill_plan(leases, now_ms, settings)
@@ -218,12 +220,13 @@ class LeaseScheduler:
     ) -> LeaseBuilder:
         self.sizes.looked_bytes = 0
         leased = self._queue.leased_records + consumers.proposed_records
+        is_paused = self._queue.is_backpressured or self.is_held
         return LeaseBuilder(
             consumers,
             self.sizes,
             index=index,
             lease_ms=settings.lease_ms,
-            capacity=0 if self._queue.is_backpressured else settings.leased_records_max - leased,
+            capacity=0 if is_paused else settings.leased_records_max - leased,
             available=available,
         )
 
@@ -321,7 +324,8 @@ class LeaseScheduler:
         The state machine applies classifications before leases, so a turn does only one of them.
         """
         queue, classifier, plan = self._queue, self._backlog.classifier, self._plan
-        position, end = queue.cursor, self._store.machine.next_offset
+        machine = self._store.machine
+        position, end = queue.cursor, machine.next_offset
         if queue.row_count >= QUEUE_ROWS_MAX:
             return position
         for stored in () if classifier.is_needed_at(position) else self._reader.scan(position):
@@ -329,14 +333,17 @@ class LeaseScheduler:
             if classifier.is_needed_for(stored):
                 break
             while position < stored.next_offset and leases.is_open and not self._backlog.ready:
-                if not (count := leases.lease_new(stored, position)):
+                removed = machine.compacted.bits(position, stored.next_offset - position)
+                if not (count := leases.lease_new(stored, position, removed)):
                     if position == queue.cursor:  # in a row, an oversized record blocks no other
                         plan.sorted.append(Sorting(position, 1, (RecordGroup(1),)))
                     plan.is_partial = True
                     return position
                 position += count
+                if machine.compacted:
+                    position = machine.live_offset(position)  # where the cursor will rest
             if position < stored.next_offset or position == end or not leases.is_open:
-                plan.plain_records = end - position
+                plan.plain_records = end - position - machine.compacted.above(position)[0]
                 return position
         if self._can_classify() and not self._can_postpone_classifying(leases):
             plan.is_partial = True

@@ -1,0 +1,93 @@
+"""Remembers how far key compaction has come, so that any leader can continue it."""
+
+from __future__ import annotations
+
+import struct
+from typing import NamedTuple
+
+from node.partition.commands import EndCompaction
+from node.partition.state import FORMAT_VERSION, FrozenSegment, SegmentReader
+
+MARKS_MAX = 64
+
+_SEGMENT = b"compaction"
+_HEAD = struct.Struct("<QQQQ?")
+_MARK = struct.Struct("<QQ")
+
+
+class _Mark(NamedTuple):
+    """Since `at_ms`, no tombstone below `offset` has had an older record of its key."""
+
+    offset: int
+    at_ms: int
+
+
+class CompactionProgress:
+    """Holds the outcome of the rounds so far. EndCompaction explains the attributes.
+
+    A tombstone's retention starts when the older records of its key are gone. Marks keep these
+    times for ranges of offsets. Dropping a mark only makes its tombstones wait for the next one.
+    """
+
+    def __init__(self) -> None:
+        self.scanned_offset = 0
+        self.clean_offset = 0
+        self.expired_until_ms = 0
+        self.ended_at_ms = 0
+        self.has_held_records = False
+        self._marks: list[_Mark] = []
+        self._has_changed = False
+
+    def end_round(self, command: EndCompaction, wall_time_ms: int) -> None:
+        if command.has_tombstones and command.clean_offset > self.clean_offset:
+            self._add_mark(_Mark(command.clean_offset, wall_time_ms))
+        self.scanned_offset = max(self.scanned_offset, command.scanned_offset)
+        self.clean_offset = max(self.clean_offset, command.clean_offset)
+        self.expired_until_ms = max(self.expired_until_ms, command.expired_until_ms)
+        self.ended_at_ms, self.has_held_records = wall_time_ms, command.has_held_records
+        while len(self._marks) > 1 and self._marks[1].at_ms <= self.expired_until_ms:
+            del self._marks[0]
+        self._has_changed = True
+
+    def expired_offset(self, until_ms: int) -> int:
+        """Returns the offset below which all tombstones have been alone since `until_ms`."""
+        return max((mark.offset for mark in self._marks if mark.at_ms <= until_ms), default=0)
+
+    def has_expiries(self, until_ms: int) -> bool:
+        """Returns whether `until_ms` reaches tombstones that no round has tried to remove."""
+        return any(self.expired_until_ms < mark.at_ms <= until_ms for mark in self._marks)
+
+    def _add_mark(self, mark: _Mark) -> None:
+        marks = self._marks
+        marks.append(mark._replace(at_ms=max(mark.at_ms, self.expired_until_ms + 1)))
+        if len(marks) > MARKS_MAX:
+            inner = range(1, len(marks) - 1)
+            del marks[min(inner, key=lambda at: marks[at + 1].at_ms - marks[at - 1].at_ms)]
+
+    def mark_all_changed(self) -> None:
+        self._has_changed |= bool(self.ended_at_ms)
+
+    def freeze(self) -> list[FrozenSegment]:
+        if not self._has_changed:
+            return []
+        self._has_changed = False
+        head = _HEAD.pack(
+            self.scanned_offset,
+            self.clean_offset,
+            self.expired_until_ms,
+            self.ended_at_ms,
+            self.has_held_records,
+        )
+        data = b"".join((bytes((FORMAT_VERSION,)), head, *(_MARK.pack(*m) for m in self._marks)))
+        return [(_SEGMENT, lambda: data)]
+
+    def restore(self, name: bytes, data: bytes) -> None:
+        reader = SegmentReader(name, data)
+        (
+            self.scanned_offset,
+            self.clean_offset,
+            self.expired_until_ms,
+            self.ended_at_ms,
+            self.has_held_records,
+        ) = reader.numbers(_HEAD)
+        self._marks = [_Mark(*numbers) for numbers in reader.rows(_MARK)]
