@@ -225,7 +225,7 @@ class AdminSubscriptions:
         OUTCOME_UNKNOWN when only some were moved: then the same again moves the others too."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
-        refuse_active_group(self._access.catalog, topic, row)
+        await refuse_active_group(self._access, topic, row)
         queries = _seek_queries(request, topic)
         results = await self._offsets.of_topic(topic, queries, TIME_BY_APPENDED, deadline)
         for result in results:
@@ -253,7 +253,7 @@ class AdminSubscriptions:
         """The same for all that is stored now."""
         deadline = Deadline.of(call)
         topic, row = await subscription_of(self._access, request, deadline)
-        refuse_active_group(self._access.catalog, topic, row)
+        await refuse_active_group(self._access, topic, row)
         chosen = list(dict.fromkeys(request.partitions)) or range(topic.partitions)
         group_ids = [self._router.group_id(topic, partition) for partition in chosen]
         purge = pb.PurgeRequest(

@@ -103,7 +103,7 @@ class ConsumeService:
     ) -> None:
         """Raises RequestRefused."""
         topic, subscription = await self._subscription(opened, Deadline(HOLD_S))
-        refuse_active_group(self._router.catalog, topic, subscription)
+        await refuse_active_group(self._access, topic, subscription)
         consumer = self._consumer(opened, subscription)
         partitions = _partitions(opened.partitions, topic)
         stream = ConsumerStream(

@@ -5,9 +5,11 @@ from __future__ import annotations
 import zlib
 from functools import lru_cache
 
+from node.metadata.catalog_access import FRESH_S, CatalogAccess
 from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.object_model import GROUP_KIND, OBJECT_BYTES_MAX
 from node.metadata.tables import TopicTables
+from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.v1.groups_pb2 import GroupMemberRecord, GroupRecord
 
@@ -62,9 +64,22 @@ def group_members(
     ]
 
 
-def refuse_active_group(catalog: TopicTables, topic: Topic, subscription: Subscription) -> None:
+def group_owner(catalog: TopicTables, subscription_id: str, partition: int) -> str:
+    """Returns the id of the member that has a partition, or an empty string."""
+    row = catalog.subscription_by_id(subscription_id)
+    topic = row and catalog.topic(row.topic)
+    members = group_members(catalog, topic, row) if row and topic else ()
+    return next((member.member_id for member, given in members if partition in given), "")
+
+
+async def refuse_active_group(
+    access: CatalogAccess, topic: Topic, subscription: Subscription
+) -> None:
     """Raises RequestRefused OPERATION_CONFLICT while a group's members use the subscription."""
-    if active_group(catalog, topic, subscription) is not None:
+    if active_group(access.catalog, topic, subscription) is None:
+        return
+    await access.fresh(Deadline(FRESH_S))  # The last member may have left a moment ago.
+    if active_group(access.catalog, topic, subscription) is not None:
         raise RequestRefused(
             "OPERATION_CONFLICT",
             f"subscription {subscription.name} of {topic.name} is in use by the members of a Kafka"

@@ -63,9 +63,11 @@ class PositionService:
         topic_id = request.topic_id if request.HasField("topic_id") else None
         topic = await self._router.topic(request.topic, topic_id, deadline)
         subscription = await self._subscription(topic, request, deadline)
+        highest = max(position.partition for position in request.positions)
+        topic = await self._router.with_partition(topic, highest, deadline)
         # A session's commit names its generation, and a group cannot start while it has one.
         if not all(position.HasField("generation") for position in request.positions):
-            refuse_active_group(self._access.catalog, topic, subscription)
+            await refuse_active_group(self._access, topic, subscription)
 
         async def commit(position: pb.CommitPosition) -> pb.CommitResult:
             group_id = self._router.group_id(topic, position.partition)
@@ -98,6 +100,8 @@ class PositionService:
         topic_id = request.topic_id if request.HasField("topic_id") else None
         topic = await self._router.topic(request.topic, topic_id, deadline)
         subscription = await self._subscription(topic, request, deadline)
+        highest = max(request.partitions, default=0)
+        topic = await self._router.with_partition(topic, highest, deadline)
         asked = pb.GetPositionsRequest(subscription_id=subscription.subscription_id)
 
         async def get(partition: int) -> pb.PartitionPosition:

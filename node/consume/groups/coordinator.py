@@ -18,6 +18,7 @@ from node.consume.groups.offsets import GroupOffsets
 from node.consume.groups.removal import GroupRemoval
 from node.consume.groups.term import CoordinatorTerm
 from node.metadata.catalog_access import CatalogAccess
+from node.metadata.endpoints import endpoints_of
 from node.metadata.group_records import stored_keys
 from node.metadata.objects import ObjectStore
 from node.metadata.partition_router import PartitionRouter
@@ -27,6 +28,9 @@ from node.v1.groups_pb2 import RemoveGroupMember
 EMPTY_GROUP_MS = 600_000  # An empty group without offsets is deleted after this time.
 _WATCH_S = 1.0
 _SWEEP_S = 60.0
+# A node that has just started needs a moment to advertise its own port.
+_HAND_OVER_TICKS = 3
+_PROTOCOL = "kafka"
 
 
 class GroupCoordinator:
@@ -81,17 +85,34 @@ class GroupCoordinator:
     async def _watch(self) -> None:
         loop = asyncio.get_running_loop()
         swept: CoordinatorTerm | None = None
-        sweep_at = 0.0
+        sweep_at, ticks = 0.0, 0
         while True:
             await asyncio.sleep(_WATCH_S)
             try:
                 term = self.term()
             except GroupRefused:
-                swept = None
+                swept, ticks = None, 0
                 continue
+            if (ticks := ticks + 1) % _HAND_OVER_TICKS == 0:
+                await self._move_to_a_listener()
             if term is not swept or loop.time() >= sweep_at:
                 await self._sweep(term, cleans=term is swept)
                 swept, sweep_at = term, loop.time() + _SWEEP_S
+
+    async def _move_to_a_listener(self) -> None:
+        """Hands the controller over if only other nodes can be reached by the groups' clients."""
+        cluster, catalog = self._cluster, self._objects.catalog
+        row = catalog.group(CONTROLLER_GROUP_ID)
+        if row is None or _PROTOCOL in endpoints_of(catalog, cluster.node_id):
+            return
+        for node_id in map(row.node_of, row.observed.voters or row.founding):
+            is_fit = cluster.is_alive(node_id) and cluster.may_lead(node_id)
+            if is_fit and _PROTOCOL in endpoints_of(catalog, node_id):
+                with suppress(PeerError):
+                    await cluster.transfer_leadership(
+                        CONTROLLER_GROUP_ID, from_node=cluster.node_id, to_node=node_id
+                    )
+                return
 
     async def _sweep(self, term: CoordinatorTerm, *, cleans: bool) -> None:
         """Loads every group, so that members time out even if none of them returns."""

@@ -11,6 +11,7 @@ from typing import TypeVar
 from cluster.api import RandomSource
 from node.consume.groups.hosted import HostedGroup
 from node.consume.groups.model import (
+    GROUP_MEMBERS_MAX,
     GROUP_PROTOCOLS_MAX,
     GROUP_TEXT_BYTES_MAX,
     SESSION_TIMEOUT_MS_MAX,
@@ -84,6 +85,9 @@ class GroupMembership:
     async def leave(
         self, term: CoordinatorTerm, group: HostedGroup, claims: Sequence[MemberClaim]
     ) -> list[GroupError | None]:
+        if len(claims) > GROUP_MEMBERS_MAX:
+            text = f"a group has {GROUP_MEMBERS_MAX} members at most"
+            raise GroupRefused(GroupError.INVALID_REQUEST, text)
         errors: list[GroupError | None] = []
         for claim in claims:
             try:

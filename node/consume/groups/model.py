@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import cached_property
 
 from node.v1.groups_pb2 import GroupAssignment
 
@@ -78,7 +79,7 @@ class MemberClaim:
     generation: int = -1
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class GroupJoin:
     """Asks to join a group. A new member has no `member_id`."""
 
@@ -95,7 +96,7 @@ class GroupJoin:
     # A new dynamic member first receives its id, so that a retry does not join twice.
     requires_member_id: bool = True
 
-    @property
+    @cached_property
     def size(self) -> int:
         names = (self.instance_id or "", self.client_id, *self.protocols, *self.topics)
         texts = sum(len(name) + 64 for name in names)

@@ -32,6 +32,11 @@ from quorumq.v1.messaging_pb2 import StartPosition
 logger = logging.getLogger(__name__)
 
 OFFSET_RETENTION_MS = 7 * DAY_MS
+_SETTINGS = subscription_settings.stored(
+    admin.SubscriptionConfig(
+        kind=admin.SUBSCRIPTION_KIND_STREAM, idle_expiry_ms=OFFSET_RETENTION_MS
+    )
+)
 
 Offsets = Sequence[GroupOffset | RequestRefused]
 
@@ -103,16 +108,13 @@ class GroupOffsets:
                 raise
 
     async def _create(self, key: str, topic: Topic, deadline: Deadline) -> None:
-        config = admin.SubscriptionConfig(
-            kind=admin.SUBSCRIPTION_KIND_STREAM, idle_expiry_ms=OFFSET_RETENTION_MS
-        )
         start = StartPosition()
         start.earliest.SetInParent()
         command = t.CreateSubscription(
             topic_id=topic.topic_id,
             name=key,
             kind=SubscriptionKind.STREAM,
-            settings=subscription_settings.stored(config),
+            settings=_SETTINGS,
             start=start.SerializeToString(),
         )
         try:
@@ -146,6 +148,11 @@ class GroupOffsets:
         if result.reason is Reason.STALE_GENERATION and known and known.mark:
             return GroupOffset(epoch=known.mark.epoch)
         raise of_reply(result)
+
+
+def is_automatic(row: Subscription) -> bool:
+    """Returns whether a subscription has the settings with which a group creates it."""
+    return row.settings == _SETTINGS
 
 
 def has_owner(offsets: Offsets) -> bool:

@@ -14,7 +14,7 @@ from node.consume.groups.model import (
     GroupRefused,
     PartitionName,
 )
-from node.consume.groups.offsets import GroupOffsets, has_owner, is_unused
+from node.consume.groups.offsets import GroupOffsets, has_owner, is_automatic, is_unused
 from node.consume.groups.term import STEP_S, CoordinatorTerm
 from node.metadata.model import Subscription, Topic
 from node.rpc.call import Deadline
@@ -84,8 +84,11 @@ class GroupRemoval:
     async def _delete_unused(
         self, term: CoordinatorTerm, group: HostedGroup, topics: set[str]
     ) -> None:
-        """Leaves a subscription alone if another request to the group is running."""
+        """Leaves a subscription alone if an operator has set it up, or if another request to the
+        group is running."""
         for topic, row in self._subscriptions(group, topics):
+            if not is_automatic(row):
+                continue
             if not is_unused(await self._offsets.read_all(topic, row, Deadline(_PROBE_S))):
                 continue
             if group.users > 1 or topic.name in group.machine.active_topics():

@@ -24,6 +24,7 @@ logger = logging.getLogger(__name__)
 STEP_S = 5.0
 _TICK_S = 0.1
 _SAVE_RETRY_S = 1.0
+_GROUP_OVERHEAD_BYTES = 2_048
 
 
 class CoordinatorTerm:
@@ -105,7 +106,7 @@ class CoordinatorTerm:
 
     def count(self, group: HostedGroup) -> None:
         """Updates the memory budget after a group's members have changed."""
-        size = group.machine.size
+        size = group.machine.size + _GROUP_OVERHEAD_BYTES
         self._bytes += size - group.counted_bytes
         group.counted_bytes = size
 

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.api.context import RequestContext
 from node.api.groups import (
     CommittedOffset,
@@ -35,13 +36,12 @@ def fails(name):
 
 def coordinator_of(cluster):
     """Returns the id of the node that leads the controller in the highest term, or 0."""
-    nodes = [node for node in cluster.nodes.values() if node.is_up]
-    groups = {node.node_id: node.broker.cluster.groups() for node in nodes}
     terms = {
-        group.term: node_id
-        for node_id, hosted in groups.items()
-        for group in hosted
-        if group.machine is cluster.nodes[node_id].broker.controller._machine and group.is_leader
+        group.term: node.node_id
+        for node in cluster.nodes.values()
+        if node.is_up
+        for group in node.broker.cluster.groups()
+        if group.group_id == CONTROLLER_GROUP_ID and group.is_leader
     }
     return terms[max(terms)] if terms else 0
 

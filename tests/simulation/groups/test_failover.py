@@ -7,6 +7,7 @@ import pytest
 
 from node.api.groups import GroupRefused, GroupState
 from node.rpc.errors import RequestRefused
+from node.services import ServiceOptions
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
 from tests.simulation.groups.harness import (
     SESSION_S,
@@ -108,6 +109,27 @@ async def test_commits_work_after_the_controllers_term_went_back(cluster):
     await replaced(cluster, old)
     await member.commit(2)
     assert await member.committed() == {(TOPIC, 0): 2}
+
+
+@simulated
+async def test_the_coordinator_moves_to_a_node_with_a_kafka_port(cluster):
+    node = cluster.nodes[coordinator_of(cluster) % 3 + 1]
+    await node.stop()
+    cluster.service_options = ServiceOptions(protocol_endpoints={"kafka": "only:9092"})
+    node.start()
+    await cluster.until(lambda: coordinator_of(cluster) == node.node_id, "the hand-over")
+    await asyncio.sleep(10)
+    assert coordinator_of(cluster) == node.node_id
+
+
+def test_groups_wait_until_every_node_is_upgraded():
+    async def scenario(cluster):
+        with fails("COORDINATOR_NOT_AVAILABLE"):
+            await api_of(cluster).groups.find_coordinator(ANYONE)
+        with fails("NOT_COORDINATOR"):
+            await SimulatedMember(cluster).join()
+
+    simulate(scenario, prepare=lambda cluster: setattr(cluster.nodes[3], "machine_version_max", 7))
 
 
 @pytest.mark.parametrize("seed", range(3))

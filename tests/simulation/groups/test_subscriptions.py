@@ -40,6 +40,8 @@ async def test_lag_and_members_appear_in_the_subscription_of_each_topic(cluster)
         assert [row.session_id for row in rows] == ids
     sessions = (await api.admin.list_sessions(admin.ListSessionsRequest(**NAMED), ANYONE)).sessions
     assert {one.session_id: one.partitions for one in sessions} == {ids[0]: [0], ids[1]: [1]}
+    sampled = await api.admin.get_statistics(admin.GetStatisticsRequest(topics=[TOPIC]), ANYONE)
+    assert [one.consumers for one in sampled.subscriptions] == [2]
     await api.admin.kick_session(admin.KickSessionRequest(**NAMED, session_id=ids[1]), ANYONE)
     with fails("UNKNOWN_MEMBER_ID"):
         await members[1].heartbeat()
@@ -60,7 +62,6 @@ async def test_native_consumers_and_members_take_turns_on_the_same_positions(clu
         async with api.subscribe(pb.OpenSession(**NAMED, window_records=10), ANYONE):
             pass
     await member.leave()
-    await asyncio.sleep(0.5)
     member = SimulatedMember(cluster)
     async with api.subscribe(pb.OpenSession(**NAMED, window_records=10), ANYONE):
         await asyncio.sleep(3)
@@ -128,11 +129,16 @@ def test_an_abandoned_group_is_deleted_unless_it_has_offsets(monkeypatch):
     async def scenario(cluster):
         await filled_topic(cluster)
         members = [SimulatedMember(cluster, name) for name in ("console", "kept", "live")]
+        config = {"kind": admin.SUBSCRIPTION_KIND_STREAM}
+        native = admin.CreateSubscriptionRequest(topic=TOPIC, name="native", config=config)
+        await api_of(cluster).admin.create_subscription(native, ANYONE)
+        for partition in (0, 1):
+            await SimulatedMember(cluster, "native").commit(-1, partition)
         await asyncio.gather(*(member.enter() for member in members))
         await members[1].commit(1)
         await members[2].stay(26)
-        assert await members[0].listed() == ["kept", "live"]
-        assert await subscriptions(cluster) == [(TOPIC, "kept"), (TOPIC, "live")]
+        assert await members[0].listed() == ["kept", "live", "native"]
+        assert [name for _, name in await subscriptions(cluster)] == ["kept", "live", "native"]
         assert (await members[1].describe()).state is GroupState.EMPTY
         assert list(members[0].api._coordinator.term()._groups) == ["live"]
 
