@@ -5,7 +5,7 @@ stores and does for partitions. server.py gives it the real ones, the simulator 
     stop:  refuse new work -> hand every leadership over -> end
 
 Background work, each a task of its own: opening and deleting replicas (node/replica/local.py),
-maintenance of partition leaders (node/replica/maintenance.py), room for new data.
+maintenance of partition leaders (node/replica/maintenance.py), key compaction, room for new data.
 """
 
 from __future__ import annotations
@@ -20,12 +20,15 @@ from cluster.tasks import TaskGroup
 from node.config import default_of
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_codec import CATALOG_CODEC
+from node.metadata.model import SubscriptionKind
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topic_settings import settings_of_number
 from node.observability.counters import NodeCounters
+from node.replica.compactor import Compactor
 from node.replica.local import LocalReplica, LocalReplicas
 from node.replica.maintenance import LeaderMaintenance
 from node.replica.store import PartitionStore
+from node.replica.sweeper import CompactionSweeper
 from node.storage.checkpoints import CheckpointStore
 from node.storage.raft_log import RaftLog
 from node.storage.reclaim import Reclaimer, ReclaimOptions
@@ -102,6 +105,26 @@ class Broker:
         self._tasks.start(self.replicas.sweep(), name="sweep")
         self._tasks.start(self.maintenance.run(), name="maintenance")
         self._tasks.start(self.reclaimer.run(), name="reclaim")
+        self._start_compaction()
+
+    def _start_compaction(self) -> None:
+        catalog, interval_ms = self._catalog, self._options.retention_interval_ms
+        compactor = Compactor(
+            self.replicas,
+            settings_of=lambda topic: settings_of_number(catalog, topic),
+            queues_of=lambda topic: [
+                row.subscription_id
+                for row in catalog.subscriptions_of(topic)
+                if row.kind is SubscriptionKind.QUEUE
+            ],
+            damaged=self._repair,
+            interval_ms=interval_ms,
+        )
+        sweeper = CompactionSweeper(
+            self.replicas, self.engine, self.counters, damaged=self._repair, interval_ms=interval_ms
+        )
+        self._tasks.start(compactor.run(), name="compaction")
+        self._tasks.start(sweeper.run(), name="compaction-sweep")
 
     async def hand_over_leaderships(self, *, within_s: float) -> None:
         """Returns when nothing is led here that others can take, or the time is up."""
