@@ -81,11 +81,13 @@ class LogReadingApi:
             if context.authorizer is not None:  # The right may have ended during the wait.
                 with await self._admission.admit("Read", context) as ticket:
                     await self._admission.authorize(ticket, pb.ReadRequest(topic=one.name), _READ)
-            deliveries = await self._service.read(one, context, bytes_max)
+            return await self._service.read(one, context, bytes_max)
+
+    def count_sent(self, delivery: wire.Delivery, size: int, context: RequestContext) -> None:
+        """Charges the caller's quota for a delivery that took `size` bytes of its response."""
+        self._service.count_sent(delivery)
         if context.authorizer is not None:
-            size = sum(len(delivery.batch) for delivery in deliveries)
             self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
-        return deliveries
 
     async def _resolve(self, one: FetchedPartition, topic: Topic, deadline: Deadline) -> None:
         try:

@@ -102,12 +102,11 @@ class FetchService:
         It advances `one.offset` unless nothing more can be read for now. Raises RequestRefused.
         """
         if one.local is None:
-            deliveries = await self._read_remote(one, call, bytes_max)
-        else:
-            deliveries = await self._read_local(one, one.local, bytes_max)
-        for delivery in deliveries:
-            self._reading.count_sent(delivery)
-        return deliveries
+            return await self._read_remote(one, call, bytes_max)
+        return await self._read_local(one, one.local, bytes_max)
+
+    def count_sent(self, delivery: wire.Delivery) -> None:
+        self._reading.count_sent(delivery)
 
     async def _locate(self, partitions: Sequence[FetchedPartition]) -> None:
         unsure, remote = [], 0

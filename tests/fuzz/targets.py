@@ -2,7 +2,16 @@
 
 from __future__ import annotations
 
-from tests.fuzz import authorization, batches, filters, peer_frames, peer_messages, receipts, sqs
+from tests.fuzz import (
+    authorization,
+    batches,
+    filters,
+    kafka,
+    peer_frames,
+    peer_messages,
+    receipts,
+    sqs,
+)
 from tests.fuzz.target import FuzzTarget
 
 TARGETS: dict[str, FuzzTarget] = {
@@ -20,4 +29,7 @@ TARGETS: dict[str, FuzzTarget] = {
     "sqs-json": sqs.JSON,
     "sqs-query": sqs.QUERY,
     "sqs-record": sqs.RECORD,
+    "kafka-batch": kafka.BATCH,
+    "kafka-record": kafka.RECORD,
+    "kafka-request": kafka.REQUEST,
 }

@@ -148,22 +148,37 @@ def _runs(body: memoryview, record_count: int) -> Iterator[tuple[memoryview, int
     """Yields runs of whole records and their counts. Only a single record exceeds RUN_BYTES."""
     start = 0
     while len(body) - start > RUN_BYTES:
-        end, count = start, 0
-        while end < len(body) and count < record_count:
-            length, at = _read_varint(body, end)
-            if not 0 < length <= len(body) - at:
-                raise invalid(f"a record claims {length} bytes")
-            if count and at + length - start > RUN_BYTES:
-                break
-            end, count = at + length, count + 1
+        end, count = _run_from(body, start, record_count)
         if not count:
             raise invalid("the batch has more records than it claims")
+        if end > len(body):
+            raise invalid("a record is truncated")
         if end - start > RUN_BYTES:
             _check_large_record(body[start:end])
         yield body[start:end], count
         start, record_count = end, record_count - count
     if record_count or start < len(body):
         yield body[start:], record_count
+
+
+def _run_from(body: memoryview, start: int, count_max: int) -> tuple[int, int]:
+    """Returns the end and the record count of a run, where more than RUN_BYTES remain."""
+    end, limit = start, start + RUN_BYTES
+    for count in range(count_max):
+        if end >= limit:
+            return end, count
+        # Most records have a length of one or two bytes, which is not worth a call.
+        if (low := body[end]) < 0x80:
+            following = end + 1 + (low >> 1)
+        elif (high := body[end + 1]) < 0x80:
+            following = end + 2 + (low >> 1 & 0x3F | high << 6)
+        else:
+            length, at = _read_varint(body, end)
+            following = at + max(0, length)
+        if following > limit and count:
+            return end, count
+        end = following
+    return end, count_max
 
 
 def _check_large_record(record: memoryview) -> None:

@@ -52,6 +52,7 @@ def encode_steps(delivery: wire.Delivery) -> Iterator[bytes]:
         steps = _from_columns(columns, count, delivery.append_time_ms)
     else:
         steps = _from_records(pb.RecordBatch.FromString(data), delivery.append_time_ms)
+    del data
     first = 0
     for step in steps:
         end = first + len(step.timestamps_ms)

@@ -23,7 +23,8 @@ from node.v1 import wire_pb2 as wire
 
 # A response has at most this many bytes of records, or one batch.
 RESPONSE_BYTES_MAX = 4 << 20
-FILLING_MAX = 4
+# Filling a response can take several times the size of a stored batch.
+FILLING_MAX = 2
 CACHE_BYTES_MAX = 16 << 20
 _CACHE_ENTRY_BYTES = 300
 # A batch costs at least as much time as this many bytes, which bounds the work for a response.
@@ -88,6 +89,8 @@ class KafkaFetch(KafkaModule):
         self._api = api
         self._encoded = EncodedBatches(CACHE_BYTES_MAX)
         self._filling = asyncio.Semaphore(FILLING_MAX)
+        # These wait for other nodes, and must not delay the rest.
+        self._relaying = asyncio.Semaphore(FILLING_MAX)
         self._waiting: dict[asyncio.Event, None] = {}
         self._is_draining = False
 
@@ -109,8 +112,9 @@ class KafkaFetch(KafkaModule):
         partitions = [_partition(name, one) for name, one in asked]
         await self._wait(call, request, partitions)
         batches: dict[FetchedPartition, list[bytes]] = {}
-        if any(one.refused is None and one.offset < one.end_offset for one in partitions):
-            async with self._filling:
+        ready = [one for one in partitions if one.refused is None and one.offset < one.end_offset]
+        if ready:
+            async with self._filling if all(one.local for one in ready) else self._relaying:
                 room = _ResponseRoom(request.max_bytes)
                 for one, (_, wanted) in zip(partitions, asked, strict=True):
                     batches[one] = await self._fill(call, one, wanted.partition_max_bytes, room)
@@ -156,8 +160,10 @@ class KafkaFetch(KafkaModule):
                 if size > min(bytes_max, room.bytes) and not room.is_empty:
                     return batches
                 batches += encoded
+                self._api.count_sent(delivery, size, call.context)
                 bytes_max, room.bytes, room.is_empty = bytes_max - size, room.bytes - size, False
-            if one.offset == before:
+            # The next batch is probably as large as the last, and is not read if it would not fit.
+            if one.offset == before or (deliveries and size > min(bytes_max, room.bytes)):
                 break
             if not deliveries:
                 await room.count_work(_STEP_BYTES)

@@ -178,8 +178,7 @@ class KafkaProduce(KafkaModule):
                 pending.fail(refused)
         if pending.code:
             call.fail(pending.code)
-        if sequence is not None:
-            order.record(key, sequence, pending.code)
+        order.record(key, sequence, pending.code)
 
     async def _resend(
         self, call: KafkaCall, pending: _PendingBatch, sequence: SelfFencedSequence

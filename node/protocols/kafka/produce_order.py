@@ -37,7 +37,7 @@ _RETRIED = frozenset(
 
 
 class _FailedBatch(NamedTuple):
-    sequence: SelfFencedSequence
+    sequence: SelfFencedSequence | None  # A damaged batch does not reveal it.
     is_retried: bool
     at: float
 
@@ -55,11 +55,15 @@ class ProduceOrder:
         previous, self._last = self._last, asyncio.get_running_loop().create_future()
         return previous, self._last
 
-    def record(self, key: PartitionKey, sequence: SelfFencedSequence, code: KafkaCode) -> None:
+    def record(
+        self, key: PartitionKey, sequence: SelfFencedSequence | None, code: KafkaCode
+    ) -> None:
         """Notes a batch's outcome. It must be called in the order of the requests."""
         if code is KafkaCode.NONE:
             self._failures.pop(key, None)
-        elif self._earlier_failure(key, sequence) is None:
+        elif sequence is not None or code is KafkaCode.CORRUPT_MESSAGE:
+            if self._earlier_failure(key, sequence) is not None:
+                return
             if len(self._failures) >= _FAILURES_MAX:
                 del self._failures[next(iter(self._failures))]
             now = asyncio.get_running_loop().time()
@@ -90,12 +94,13 @@ class ProduceOrder:
         return response
 
     def _earlier_failure(
-        self, key: PartitionKey, sequence: SelfFencedSequence
+        self, key: PartitionKey, sequence: SelfFencedSequence | None
     ) -> _FailedBatch | None:
         failure = self._failures.get(key)
         if failure is None or asyncio.get_running_loop().time() - failure.at > RETRY_WAIT_S:
             return None
-        failed = failure.sequence
+        if (failed := failure.sequence) is None or sequence is None:
+            return failure
         distance = (sequence.base_sequence - failed.base_sequence) % 2**31
         is_same_epoch = (failed.token, failed.epoch) == (sequence.token, sequence.epoch)
         return failure if is_same_epoch and 0 < distance < 2**30 else None

@@ -1,0 +1,182 @@
+"""Tests the conversion between Kafka batches and stored batches."""
+
+import struct
+import tracemalloc
+
+import pytest
+from kafka.record.memory_records import MemoryRecords
+
+from node.api.records import encode_batch
+from node.protocols.kafka import batch_decoder
+from node.protocols.kafka.batch_decoder import RUN_BYTES, KafkaBatchDecoder
+from node.protocols.kafka.batch_encoder import STEP_ITEMS, empty_batch, encode_steps
+from node.protocols.kafka.batch_format import parse_header
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused
+from node.records.compression import decompressed
+from node.records.ingest import ingest
+from node.v1.wire_pb2 import Delivery
+from quorumq.v1 import records_pb2 as pb
+from tests.fuzz.kafka import (
+    LIMITS,
+    compressed_forms,
+    fetched,
+    kafka_batch,
+    plain_records,
+    read_back,
+    stored,
+)
+
+NOW_MS = 1_700_000_000_000
+UNUSUAL = [
+    (-1, None, None, []),
+    (NOW_MS, b"", b"", []),
+    (0, b"\xff", bytes(5_000), [("a", b"1"), ("a", None), ("a", b"")]),
+    (-7, b"k", b"v", [("", b"x"), ("b", b"1"), ("quorumq-c", None), ("é" * 101, b"2")]),
+    (NOW_MS - 5, None, b"v", [(f"h{n}", b"") for n in range(1_002)]),
+]
+FORMS = list(compressed_forms(b"x"))
+
+
+def sent(records, form="none"):
+    codec, body = compressed_forms(plain_records(records))[form]
+    return kafka_batch(body, len(records), records[0][0], codec)
+
+
+def round_trip(records, form="none"):
+    batch = stored(sent(records, form))
+    ingest(batch, LIMITS, has_producer=False)
+    return list(read_back(fetched(batch, len(records))).values())
+
+
+def code_for(data, bytes_max=1 << 20):
+    with pytest.raises(KafkaRefused) as caught:
+        stored(data, bytes_max)
+    return caught.value.code
+
+
+def varint(number):
+    number, encoded = number << 1, bytearray()
+    while number > 0x7F:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    return bytes([*encoded, number])
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_records_come_back_exactly(form):
+    assert round_trip(UNUSUAL, form) == UNUSUAL
+    assert pb.RecordBatch.FromString(stored(sent(UNUSUAL, form))).HasField("compressed") == (
+        form != "none"
+    )
+
+
+def test_other_protocols_see_the_headers_that_the_broker_accepts():
+    records = pb.RecordBatch.FromString(decompressed(stored(sent(UNUSUAL)))).records.records
+    assert [header.name for header in records[3].headers] == ["b"]
+    assert len(records[4].headers) == 1_000
+    assert [bool(record.protocol_data) for record in records] == [True, False, False, True, True]
+
+
+def test_a_large_batch_is_converted_in_steps():
+    sizes = [10] * (STEP_ITEMS + 5) + [RUN_BYTES + 1, 100, 20_000, RUN_BYTES - 20, 0]
+    records = [(NOW_MS + n // 100, b"%d" % n, bytes(size), []) for n, size in enumerate(sizes)]
+    data = sent(records, "lz4")
+    steps = list(KafkaBatchDecoder(data, parse_header(data)).steps(1 << 20))
+    assert len(steps) > 3
+    assert sum(step > RUN_BYTES for step in steps) == 1
+    assert round_trip(records, "lz4") == records
+    assert len(list(MemoryRecords(fetched(stored(data), len(records))))) == 2
+
+
+@pytest.mark.parametrize("form", FORMS[1:])
+def test_decompression_stops_at_the_limit(form):
+    data = sent([(0, None, bytes(8 << 20), [])], form)
+    tracemalloc.start()
+    try:
+        assert code_for(data, 100_000) == KafkaCode.MESSAGE_TOO_LARGE
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_truncated_body_is_refused(form):
+    codec, body = compressed_forms(plain_records(UNUSUAL[:2] + UNUSUAL[3:4]))[form]
+    codes = {code_for(kafka_batch(body[:end], 3, -1, codec)) for end in range(len(body))}
+    assert codes == {KafkaCode.INVALID_RECORD}
+
+
+def test_damage_is_found_before_anything_is_decoded():
+    data = sent(UNUSUAL[:2])
+    for at in range(17, len(data)):
+        with pytest.raises(KafkaRefused, match="checksum"):
+            parse_header(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
+    for other in (*(data[:end] for end in range(len(data))), data + data):
+        with pytest.raises(KafkaRefused):
+            parse_header(other)
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        b"\0\0\0" + varint(2**63 - 1),
+        b"\0\0\0\1" + varint(2**63 - 60),
+        b"\0\0\0\1\1" + varint(2**62),
+        b"\0\0\0\1\1\2\1\1",  # The header's name is null.
+        b"\0\0\0\1\1\2\2\xff\1",  # The header's name is not UTF-8.
+        b"\0\0\2\1\1\0",  # The first offset is 1.
+    ],
+)
+def test_a_malformed_record_is_refused(record):
+    assert code_for(kafka_batch(varint(len(record)) + record, 1)) == KafkaCode.INVALID_RECORD
+
+
+@pytest.mark.parametrize("end", [b"\x80", b"\1\1\2", b"\1\1\4\0", b"\1\1\4\0\1"])
+def test_the_compiled_reader_stops_in_the_guard(end):
+    assert len(batch_decoder._GUARD) >= 20
+    with pytest.raises(KafkaRefused, match="Out of double range"):
+        stored(kafka_batch(b"\x20\0\0\0" + end, 1))
+
+
+def test_a_million_empty_headers_are_refused_before_they_are_read():
+    record = b"\0\0\0\1\1" + varint(1_000_000) + b"\0\1" * 1_000_000
+    tracemalloc.start()
+    try:
+        for length in (len(record), 5):
+            data = kafka_batch(varint(length) + record, 1)
+            assert code_for(data, 4 << 20) == KafkaCode.INVALID_RECORD
+        assert tracemalloc.get_traced_memory()[1] < 16 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_typed_headers_become_text():
+    headers = [
+        pb.Header(name="n", value=struct.pack(">q", -42), type=pb.HEADER_TYPE_INT64),
+        pb.Header(name="d", value=struct.pack(">d", 0.5), type=pb.HEADER_TYPE_DOUBLE),
+        pb.Header(name="b", value=b"\1", type=pb.HEADER_TYPE_BOOL),
+        pb.Header(name="t", value=struct.pack(">q", NOW_MS), type=pb.HEADER_TYPE_TIMESTAMP_MS),
+        pb.Header(name="s", value=b"text", type=pb.HEADER_TYPE_STRING),
+        pb.Header(name="null", type=pb.HEADER_TYPE_INT64),
+    ]
+    batch = encode_batch([pb.Record(headers=headers, protocol_data=b"\x02\xff")])
+    ((timestamp_ms, _, _, received),) = read_back(fetched(batch, 1)).values()
+    assert timestamp_ms == 7, "a record without a timestamp has its append time"
+    values = [b"-42", b"0.5", b"true", b"%d" % NOW_MS, b"text", None]
+    assert received == list(zip(["n", "d", "b", "t", "s", "null"], values, strict=True))
+
+
+@pytest.mark.parametrize("headers", [[], [pb.Header(name="a")]])
+def test_gaps_keep_their_offsets(headers):
+    records = pb.RecordList(records=[pb.Record(value=b"v", headers=headers)] * 3)
+    batch = pb.RecordBatch(record_count=3, records=records, offset_deltas=[1, 2, 6])
+    delivery = Delivery(base_offset=100, next_offset=110, batch=batch.SerializeToString())
+    data = b"".join(encode_steps(delivery))
+    assert list(read_back(data)) == [101, 102, 106]
+    assert [one.next_offset for one in MemoryRecords(data)] == [110]
+
+
+@pytest.mark.parametrize("end", [6, 2**40])
+def test_an_empty_batch_ends_where_the_gap_does(end):
+    (batch,) = MemoryRecords(empty_batch(5, end))
+    assert (list(batch), batch.next_offset) == ([], end)
