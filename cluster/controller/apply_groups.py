@@ -78,9 +78,14 @@ def refuse_replication(tables: Tables, factor: int, *, added: int) -> CatalogRef
 
 
 def create_groups(
-    tables: Tables, *, owner: int, replication_factor: int, assignment: tuple[int, ...]
+    tables: Tables,
+    *,
+    owner: int,
+    replication_factor: int,
+    assignment: tuple[int, ...],
+    first_partition: int = 0,
 ) -> tuple[int, ...]:
-    """`assignment`: node ids, replication_factor for each group, partition 0 first; in each the
+    """`assignment`: node ids, replication_factor for each group in order; in each the
     first is the preferred leader. Answers the groups' ids. Part of the command that puts their
     owner, which has asked `refuse_groups`."""
     partitions = len(assignment) // replication_factor
@@ -100,7 +105,7 @@ def create_groups(
             CatalogGroup(
                 group_id=first_group + partition,
                 owner=owner,
-                partition=partition,
+                partition=first_partition + partition,
                 generation=1,
                 founding=ids,
                 desired=ids,

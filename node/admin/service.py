@@ -23,11 +23,15 @@ from node.admin.subscriptions import AdminSubscriptions
 from node.admin.topics import AdminTopics
 from node.admin.trace.operations import TraceOperations
 from node.admin.trace.service import AdminTraces
+from node.consume.groups.locator import CoordinatorLocator
 from node.consume.queue.leader.leader_link import FindQueue
 from node.consume.stream.owners import PartitionOwners
+from node.growth.driver import GrowthDriver
+from node.growth.subscriptions import AddedSubscriptions
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.service import MetadataService
+from node.metadata.topology import Topology
 from node.observability.counters import NodeCounters
 from node.read.offsets import Offsets
 from node.storage.disk_watch import DiskRoom
@@ -52,10 +56,13 @@ class AdminService:
         tasks: TaskGroup,
     ) -> None:
         views = PartitionViews(cluster, router)
-        self.topics = AdminTopics(cluster, router, access)
-        self.metadata = MetadataService(cluster, router, access)
-        self.cluster = AdminCluster(cluster, router, access, disk=disk, limits=limits)
         subscription_views = SubscriptionViews(router, find_queue)
+        added = AddedSubscriptions(router, subscription_views.begin, tasks)
+        growth = GrowthDriver(cluster, router, access, added, tasks)
+        self.topics = AdminTopics(cluster, router, access, growth)
+        self.metadata = MetadataService(cluster, router, access)
+        self.topology = Topology(cluster, access)
+        self.cluster = AdminCluster(cluster, router, access, disk=disk, limits=limits)
         moves = MoveChecks(router, access, subscription_views)
         self.operations = AdminOperations(
             cluster, router, access, seen=self.cluster.seen, moves=moves
@@ -69,7 +76,12 @@ class AdminService:
             views=subscription_views,
         )
         consumer_views = ConsumerViews(router, find_queue, owners)
-        self.consumers = AdminConsumers(access=access, router=router, views=consumer_views)
+        self.consumers = AdminConsumers(
+            access=access,
+            router=router,
+            views=consumer_views,
+            groups=CoordinatorLocator(cluster, router),
+        )
         self.records = AdminRecords(
             access=access, router=router, views=RecordViews(router, find_queue)
         )

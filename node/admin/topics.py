@@ -10,11 +10,14 @@ from cluster.controller import commands as c
 from cluster.controller.model import MemberState, OperationKind
 from cluster.controller.plan import assign_groups
 from node.admin.rows import topic_config, topic_info
+from node.growth.driver import GrowthDriver
 from node.metadata import commands as t
+from node.metadata.apply_growth import grown
 from node.metadata.catalog_access import CatalogAccess, full_limit
-from node.metadata.model import REPLICATION_FACTOR, Topic, is_short_name
+from node.metadata.model import REPLICATION_FACTOR, Topic, TopicGrowth, is_short_name
 from node.metadata.partition_router import PartitionRouter, full_name
 from node.metadata.topic_settings import feature_level_of, violations, with_defaults
+from node.partition.commands import COMPACTION_VERSION
 from node.rpc.call import HOLD_S, Call, Deadline
 from node.rpc.errors import RequestRefused
 from node.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
@@ -23,7 +26,10 @@ from quorumq.v1 import admin_pb2 as pb
 
 
 class AdminTopics:
-    def __init__(self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess) -> None:
+    def __init__(
+        self, cluster: Cluster, router: PartitionRouter, access: CatalogAccess, growth: GrowthDriver
+    ) -> None:
+        self._growth = growth
         self._cluster = cluster
         self._router = router
         self._access = access
@@ -38,6 +44,7 @@ class AdminTopics:
         refuse_unknown_fields(config, "config")
         _refuse_violations(violations(config, feature_level_max=self._feature_level))
         await self._access.current(deadline)
+        await self._ensure_version(config)
         catalog = self._access.catalog
         topic, created_id = catalog.topic_by_name(name), ""
         if topic is None:
@@ -55,6 +62,11 @@ class AdminTopics:
         if not request.validate_only:
             await self._leaders(topic, Deadline(min(HOLD_S, deadline.left_s())))
         return pb.CreateTopicResponse(topic=topic_info(topic), already_existed=existed)
+
+    async def _ensure_version(self, config: pb.TopicConfig) -> None:
+        """Older nodes would ignore compaction. Raises RequestRefused."""
+        if config.compaction:
+            await self._router.ensure_cluster_version(COMPACTION_VERSION)
 
     async def _create(self, name: str, config: pb.TopicConfig, deadline: Deadline) -> str:
         """The new topic's id; "" if somebody was quicker."""
@@ -143,12 +155,19 @@ class AdminTopics:
         refuse_unknown_fields(request.config, "config")
         name, topic_id = full_name(request.name), _topic_id(request)
         await self._access.current(deadline)
+        await self._ensure_version(request.config)
+        topic, command, partitions = self._alteration(name, topic_id, request)
+        if partitions > topic.partitions:
+            await self._growth.check(
+                replace(topic, replication_factor=command.replication_factor), partitions
+            )
         if request.validate_only:
-            topic, command = self.alter_command(name, topic_id, request)
-            return pb.AlterTopicResponse(topic=_altered(topic, command))
+            return pb.AlterTopicResponse(topic=_altered(topic, command, partitions))
         reply = await self._access.command(
-            lambda: self.alter_command(name, topic_id, request)[1], t.TopicAltered, deadline
+            lambda: self._alteration(name, topic.topic_id, request)[1], t.TopicAltered, deadline
         )
+        if partitions > topic.partitions:
+            await self._growth.grow(topic, partitions, deadline)
         topic = self._access.topic_here(name, topic_id)
         return pb.AlterTopicResponse(
             topic=topic_info(topic), operation_id=reply.operation_id or self._moving(topic)
@@ -165,8 +184,17 @@ class AdminTopics:
     def alter_command(
         self, name: str, topic_id: str | None, request: pb.AlterTopicRequest
     ) -> tuple[Topic, t.AlterTopic]:
-        """Raises RequestRefused TOPIC_NOT_FOUND, TOPIC_REPLACED, BAD_CONFIG, BAD_REQUEST,
-        NOT_ENOUGH_NODES."""
+        """Returns the command for a change of settings alone. Raises as `_alteration`."""
+        topic, command, partitions = self._alteration(name, topic_id, request)
+        if partitions != topic.partitions:
+            _refuse_violations([("config.partitions", "can be raised only by AlterTopic")])
+        return topic, command
+
+    def _alteration(
+        self, name: str, topic_id: str | None, request: pb.AlterTopicRequest
+    ) -> tuple[Topic, t.AlterTopic, int]:
+        """Also returns the wanted number of partitions. Raises RequestRefused TOPIC_NOT_FOUND,
+        TOPIC_REPLACED, BAD_CONFIG, BAD_REQUEST, NOT_ENOUGH_NODES."""
         topic = self._access.topic_here(name, topic_id)
         old = pb.TopicConfig.FromString(topic.settings)
         old.partitions, old.replication_factor = topic.partitions, topic.replication_factor
@@ -174,8 +202,8 @@ class AdminTopics:
         if not new.HasField("feature_level"):
             new.feature_level = self._feature_level
         wrong = violations(new, feature_level_max=self._feature_level)
-        if new.partitions != topic.partitions or not new.HasField("partitions"):
-            wrong.append(("config.partitions", f"fixed at creation: {topic.partitions}"))
+        if new.partitions < topic.partitions:
+            wrong.append(("config.partitions", f"may only rise, from {topic.partitions}"))
         level = with_defaults(old).feature_level
         if new.feature_level < level:
             wrong.append(("config.feature_level", f"may only rise, from {level}"))
@@ -185,12 +213,13 @@ class AdminTopics:
         active = sum(member.state == MemberState.ACTIVE for member in members)
         if factor > max(active, topic.replication_factor):
             raise RequestRefused("NOT_ENOUGH_NODES", f"{factor} replicas on {active} active nodes")
-        return topic, t.AlterTopic(
+        command = t.AlterTopic(
             topic_id=topic.topic_id,
             settings_version=topic.settings_version,
             settings=_settings(new, self._feature_level),
             replication_factor=factor,
         )
+        return topic, command, new.partitions
 
     # --- delete, list ----------------------------------------------------------------------------
 
@@ -243,8 +272,11 @@ def _refuse_violations(wrong: list[tuple[str, str]]) -> None:
 def _refuse_other_settings(topic: Topic, config: pb.TopicConfig) -> None:
     """Raises RequestRefused ALREADY_EXISTS unless the settings asked for are those that hold.
     A replication factor or feature level that is not given may be any: the default depends on the
-    nodes that there were."""
+    nodes that there were. Any number of partitions that the topic has had is accepted, so that
+    programs which create their topics at startup keep working."""
     asked, there = with_defaults(config), with_defaults(topic_config(topic))
+    if any(len(growth.boundary_offsets) == asked.partitions for growth in topic.growths):
+        asked.partitions = there.partitions
     for name in ("replication_factor", "feature_level"):
         if not config.HasField(name):
             setattr(asked, name, getattr(there, name))
@@ -265,8 +297,11 @@ def _settings(config: pb.TopicConfig, feature_level: int) -> bytes:
     return kept.SerializeToString(deterministic=True)
 
 
-def _altered(topic: Topic, command: t.AlterTopic) -> pb.TopicInfo:
+def _altered(topic: Topic, command: t.AlterTopic, partitions: int) -> pb.TopicInfo:
     """As it would be."""
+    if partitions > topic.partitions:
+        growth = TopicGrowth(partitions=partitions, boundary_offsets=(), next_subscription=0)
+        topic = grown(topic, growth)
     return topic_info(
         replace(topic, settings=command.settings, replication_factor=command.replication_factor)
     )

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import reduce
 
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
 from node.metadata import restore_commands as r
+from node.metadata.apply_growth import grown
 from node.metadata.apply_topics import create_topic, delete_topic
 from node.metadata.commands import DeleteTopic, TopicCreated, TopicReason
 from node.metadata.model import NAMED_PRODUCERS_MAX, NUMBER_MAX, NamedProducer, TopicCounters
@@ -31,6 +33,9 @@ def create_hidden_topic(tables: SecurityTables, command: r.CreateHiddenTopic) ->
         )
     reply = create_topic(tables, command.topic)
     if (topic := tables.topic_by_name(name)) is not None:
+        if command.growths:
+            topic = replace(topic, partitions=len(command.growths[0].boundary_offsets))
+            topic = reduce(grown, command.growths, topic)
         tables.put(
             replace(topic, restored_by=mark, is_hidden=True, created_at_ms=command.created_at_ms)
         )
@@ -50,7 +55,10 @@ def end_hidden_topic(tables: SecurityTables, command: r.EndHiddenTopic) -> Catal
     if topic is None:
         return CatalogRefused(reason=TopicReason.TOPIC_NOT_FOUND, message="the restore was aborted")
     if topic.is_hidden:
-        tables.put(replace(topic, is_hidden=False))
+        # A subscription that the backup caught before it opened in an added partition opens now.
+        number = tables.numbers.next_subscription
+        growths = tuple(replace(growth, next_subscription=number) for growth in topic.growths)
+        tables.put(replace(topic, is_hidden=False, growths=growths))
     return Done()
 
 

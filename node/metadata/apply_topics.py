@@ -93,7 +93,7 @@ def create_topic(tables: SecurityTables, command: CreateTopic) -> CatalogReply:
 def alter_topic(tables: TopicTables, command: AlterTopic) -> CatalogReply:
     topic = tables.topic_by_id(command.topic_id)
     if topic is None:
-        return _unknown_topic(tables, command.topic_id)
+        return unknown_topic(tables, command.topic_id)
     factor = command.replication_factor or topic.replication_factor
     if (topic.settings, topic.replication_factor) == (command.settings, factor):
         return TopicAltered(settings_version=topic.settings_version, operation_id="")
@@ -127,7 +127,7 @@ def delete_topic(tables: TopicTables, command: DeleteTopic) -> CatalogReply:
     if topic is None:
         if tables.was_deleted(command.topic_id):
             return Done()
-        return _unknown_topic(tables, command.topic_id)
+        return unknown_topic(tables, command.topic_id)
     delete_groups(tables, topic)
     for row in tables.objects_of_topic(topic.topic_id):
         tables.drop(row)
@@ -141,7 +141,7 @@ def delete_topic(tables: TopicTables, command: DeleteTopic) -> CatalogReply:
 def create_subscription(tables: TopicTables, command: CreateSubscription) -> CatalogReply:
     topic = tables.topic_by_id(command.topic_id)
     if topic is None:
-        return _unknown_topic(tables, command.topic_id)
+        return unknown_topic(tables, command.topic_id)
     existing = tables.subscription_by_name(topic.number, command.name)
     if existing is not None:
         if (existing.kind, existing.settings) == (command.kind, command.settings):
@@ -295,11 +295,16 @@ def _refuse_topic(tables: SecurityTables, command: CreateTopic) -> CatalogRefuse
         return LONG_SETTINGS
     if tables.topic_count >= TOPICS_MAX:
         return _refused(CatalogReason.QUOTA, f"the cluster has {TOPICS_MAX} topics, the maximum")
-    namespace = namespace_of(command.name)
+    return refuse_over_quota(tables, command.name, command.partitions)
+
+
+def refuse_over_quota(tables: SecurityTables, topic_name: str, added: int) -> CatalogRefused | None:
+    """Returns a refusal if the topic's namespace has no room for the added partitions."""
+    namespace = namespace_of(topic_name)
     quota = tables.namespace_quota(namespace)
     if quota is not None and quota.partitions_max:
         used = tables.partitions_in(namespace)
-        if used + command.partitions > quota.partitions_max:
+        if used + added > quota.partitions_max:
             return _refused(
                 CatalogReason.QUOTA,
                 f"namespace {namespace} has {used} partitions, and its quota is"
@@ -308,7 +313,7 @@ def _refuse_topic(tables: SecurityTables, command: CreateTopic) -> CatalogRefuse
     return None
 
 
-def _unknown_topic(tables: TopicTables, topic_id: str) -> CatalogRefused:
+def unknown_topic(tables: TopicTables, topic_id: str) -> CatalogRefused:
     if tables.was_deleted(topic_id):
         return _refused(TopicReason.TOPIC_REPLACED, f"topic {topic_id} was deleted")
     return _refused(TopicReason.TOPIC_NOT_FOUND, f"there is no topic {topic_id}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from cluster.controller.catalog import Catalog, Handlers
-from node.metadata import apply_objects, apply_restore, apply_security, apply_topics
+from node.metadata import apply_growth, apply_objects, apply_restore, apply_security, apply_topics
 from node.metadata import commands as t
 from node.metadata import object_commands as o
 from node.metadata import restore_commands as r
@@ -21,6 +21,8 @@ class TopicCatalog(SecurityTables, Catalog):
         **Catalog.handlers,
         t.CreateTopic: apply_topics.create_topic,
         t.AlterTopic: apply_topics.alter_topic,
+        t.BeginGrowth: apply_growth.begin_growth,
+        t.FinishGrowth: apply_growth.finish_growth,
         t.DeleteTopic: apply_topics.delete_topic,
         t.CreateSubscription: apply_topics.create_subscription,
         t.AlterSubscription: apply_topics.alter_subscription,

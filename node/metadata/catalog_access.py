@@ -22,6 +22,7 @@ from node.metadata import commands as t
 from node.metadata import object_commands as o
 from node.metadata.catalog import TopicCatalog
 from node.metadata.model import (
+    GROWTHS_MAX,
     SUBSCRIPTIONS_MAX,
     SUBSCRIPTIONS_PER_TOPIC_MAX,
     TOPICS_MAX,
@@ -196,17 +197,11 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
     rows: list[tuple[str, int, int]] = []  # name, value, what there would be
     match command:
         case t.CreateTopic():
-            replicas = command.partitions * command.replication_factor
-            rows = [
-                ("topics", TOPICS_MAX, catalog.topic_count + 1),
-                ("partitions", PARTITIONS_MAX, catalog.partition_count + command.partitions),
-                ("replicas", REPLICAS_MAX, catalog.replica_count + replicas),
-            ]
-            namespace = namespace_of(command.name)
-            quota = catalog.namespace_quota(namespace)
-            if quota is not None and quota.partitions_max:
-                wanted = catalog.partitions_in(namespace) + command.partitions
-                rows.append(("partitions_per_namespace", quota.partitions_max, wanted))
+            rows = [("topics", TOPICS_MAX, catalog.topic_count + 1)]
+            rows += _partition_rows(catalog, command, command.partitions)
+        case t.BeginGrowth() if (topic := catalog.topic_by_id(command.topic_id)) is not None:
+            rows = [("growths_per_topic", GROWTHS_MAX, len(topic.growths) + 1)]
+            rows += _partition_rows(catalog, topic, command.partitions - topic.partitions)
         case t.AlterTopic():
             topic = catalog.topic_by_id(command.topic_id)
             if topic is not None and command.replication_factor:
@@ -242,6 +237,21 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
         if wanted > value:
             return name, value
     return None
+
+
+def _partition_rows(
+    catalog: TopicCatalog, topic: Topic | t.CreateTopic, added: int
+) -> list[tuple[str, int, int]]:
+    rows = [
+        ("partitions", PARTITIONS_MAX, catalog.partition_count + added),
+        ("replicas", REPLICAS_MAX, catalog.replica_count + added * topic.replication_factor),
+    ]
+    namespace = namespace_of(topic.name)
+    quota = catalog.namespace_quota(namespace)
+    if quota is not None and quota.partitions_max:
+        wanted = catalog.partitions_in(namespace) + added
+        rows.append(("partitions_per_namespace", quota.partitions_max, wanted))
+    return rows
 
 
 def _operation_rows(catalog: TopicCatalog) -> list[tuple[str, int, int]]:

@@ -50,6 +50,29 @@ class AlterTopic(CatalogCommand):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class BeginGrowth(CatalogCommand):
+    """Notes that the topic is to have this many partitions, unless it has them or is growing.
+
+    The `assignment` of the added partitions is only checked.
+    """
+
+    topic_id: str
+    partitions: int
+    assignment: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FinishGrowth(CatalogCommand):
+    """Adds the pending partitions, once all others are fenced for `partition_epoch`. A repeat
+    changes nothing."""
+
+    topic_id: str
+    partition_epoch: int
+    boundary_offsets: tuple[int, ...]
+    assignment: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteTopic(CatalogCommand):
     """Its groups go with it. Again: OK."""
 

@@ -27,6 +27,8 @@ SETTINGS_BYTES_MAX = 16 * 1024
 NUMBER_MAX = 2**53 - 1  # what JavaScript can hold
 EPOCH_MAX = 2**31 - 1
 SLOTS_PER_PARTITION = 64
+GROWTHS_MAX = 64  # of one topic
+GROWTH_VERSION = 8  # the machine version from which partitions can be added
 
 _NAME_PART = r"[A-Za-z0-9._-]{1,200}"
 _TOPIC_NAME = re.compile(f"{_NAME_PART}/{_NAME_PART}")
@@ -63,6 +65,19 @@ class TopicCounters:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class TopicGrowth:
+    """Records one addition of partitions, after which the topic had `partitions`.
+
+    There is a boundary offset for each earlier partition, below which are the records of the keys
+    that moved. Subscriptions with numbers below `next_subscription` existed before.
+    """
+
+    partitions: int
+    boundary_offsets: tuple[int, ...]
+    next_subscription: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Topic(GroupOwner):
     """`slot_map`: little-endian u16 partition numbers, one per slot; empty = slot mod
     partitions."""
@@ -76,10 +91,27 @@ class Topic(GroupOwner):
     slot_map: bytes = b""
     restored_by: str = ""  # the mark of the restore that created it
     is_hidden: bool = False  # that restore is not complete yet
+    growths: tuple[TopicGrowth, ...] = ()  # oldest first
+    pending_partitions: int = 0  # the count that an unfinished growth will reach
 
     @property
     def hash_slots(self) -> int:
-        return self.partitions * SLOTS_PER_PARTITION
+        return len(self.slot_map) // 2 or self.partitions * SLOTS_PER_PARTITION
+
+    @property
+    def initial_partitions(self) -> int:
+        return len(self.growths[0].boundary_offsets) if self.growths else self.partitions
+
+    def growth_of(self, partition: int) -> TopicGrowth | None:
+        """Returns the growth that added the partition, or None for an initial one."""
+        for growth in self.growths:
+            if len(growth.boundary_offsets) <= partition < growth.partitions:
+                return growth
+        return None
+
+    def was_added_after(self, partition: int, subscription: Subscription) -> bool:
+        growth = self.growth_of(partition)
+        return growth is not None and subscription.number < growth.next_subscription
 
     def partition_of_slot(self, slot: int) -> int:
         assert 0 <= slot < self.hash_slots, f"slot {slot} of {self.hash_slots}"

@@ -11,7 +11,7 @@ harmless when repeated.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, lru_cache
@@ -32,7 +32,7 @@ from cluster.api import (
 from cluster.controller import commands as c
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.metadata.catalog import TopicCatalog
-from node.metadata.model import Topic, is_topic_name
+from node.metadata.model import GROWTH_VERSION, PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
 from node.partition import commands
 from node.replica import codec
 from node.replica.local import LocalReplica, LocalReplicas
@@ -69,6 +69,8 @@ class PartitionRouter:
         self.node_id = cluster.node_id
         self._cluster = cluster
         self._replicas = replicas
+        self._epoch_waits: dict[int, tuple[int, asyncio.Event]] = {}  # by topic number
+        self.watch_catalog(self._end_epoch_waits)
 
     # --- topics ----------------------------------------------------------------------------------
 
@@ -87,6 +89,66 @@ class PartitionRouter:
                 "TOPIC_REPLACED", f"topic {full} is {topic.topic_id}, not {topic_id}"
             )
         return topic
+
+    async def with_partition(self, topic: Topic, partition: int, deadline: Deadline) -> Topic:
+        """Returns the topic, caught up if the partition may have been added a moment ago. Raises
+        RequestRefused NO_LEADER if the controller cannot tell."""
+        is_possible = partition < PARTITIONS_PER_TOPIC_MAX
+        if partition < topic.partitions or not is_possible:
+            return topic
+        topic = self.catalog.topic(topic.number) or topic
+        if (
+            partition >= topic.partitions
+            and self.catalog.counters.machine_version >= GROWTH_VERSION
+        ):
+            await self._refresh(deadline, f"partition {partition} of {topic.name}")
+        return self.catalog.topic(topic.number) or topic
+
+    async def next_epoch(self, topic: Topic, deadline: Deadline | None = None) -> Topic:
+        """Returns the topic once it has a newer slot map. Raises RequestRefused TOPIC_NOT_FOUND
+        when it is deleted, and NO_LEADER at the deadline."""
+        while (current := self.catalog.topic(topic.number)) is not None:
+            if current.partition_epoch > topic.partition_epoch:
+                return current
+            wait = current.partition_epoch, asyncio.Event()
+            _, changed = self._epoch_waits.setdefault(topic.number, wait)
+            try:
+                async with asyncio.timeout_at(None if deadline is None else deadline.at):
+                    await changed.wait()
+            except TimeoutError:
+                raise growth_unfinished(topic) from None
+        raise topic_deleted()
+
+    async def growths(self, topic: Topic) -> AsyncIterator[tuple[Topic, range]]:
+        """Yields the topic and its added partitions after each growth, until it is deleted."""
+        while True:
+            try:
+                grown = await self.next_epoch(topic)
+            except RequestRefused:
+                return
+            yield grown, range(topic.partitions, grown.partitions)
+            topic = grown
+
+    async def settled(self, topics: Sequence[Topic], deadline: Deadline) -> list[Topic]:
+        """Returns the topics once every growth that began before this call has finished."""
+        if self.catalog.counters.machine_version >= GROWTH_VERSION:
+            await self._refresh(deadline, "the number of partitions")
+        current = [self.catalog.topic(topic.number) or topic for topic in topics]
+        return [
+            await self.next_epoch(topic, deadline) if topic.pending_partitions else topic
+            for topic in current
+        ]
+
+    def watch_catalog(self, changed: Callable[[], None]) -> None:
+        """Calls `changed` after each change of the catalog. It must be quick and must not wait."""
+        self._cluster.on_change(lambda _changes: changed())
+
+    def _end_epoch_waits(self) -> None:
+        for number, (epoch, changed) in list(self._epoch_waits.items()):
+            topic = self.catalog.topic(number)
+            if topic is None or topic.partition_epoch != epoch:
+                del self._epoch_waits[number]
+                changed.set()
 
     async def is_producer_id(self, producer_id: int, deadline: Deadline) -> bool:
         """Whether the controller has given the id out. Raises RequestRefused NO_LEADER."""
@@ -429,6 +491,11 @@ class PartitionRouter:
 def no_partition(topic: Topic, partition: int) -> RequestRefused:
     text = f"topic {topic.name} has partitions 0 to {topic.partitions - 1}, not {partition}"
     return RequestRefused("PARTITION_NOT_FOUND", text)
+
+
+def growth_unfinished(topic: Topic) -> RequestRefused:
+    text = f"partitions are being added to {topic.name}, which waits for a leader"
+    return RequestRefused("NO_LEADER", text)
 
 
 def topic_deleted() -> RequestRefused:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from cluster.controller.commands import CatalogCommand
 from node.metadata.commands import CreateTopic
-from node.metadata.model import NamedProducer
+from node.metadata.model import NamedProducer, TopicGrowth
 from node.metadata.security_model import StoredAcl, StoredQuota, StoredToken, StoredUser
 
 # Older nodes cannot decode these commands, so they may be proposed only from this version on.
@@ -21,6 +21,7 @@ class CreateHiddenTopic(CatalogCommand):
     original_id: str
     topic: CreateTopic
     created_at_ms: int
+    growths: tuple[TopicGrowth, ...] = ()  # which determine the slot map
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,6 +13,7 @@ from node.metadata.topic_settings import with_defaults
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.messaging_pb2 import PartitionGrowth
 
 TOPICS_MAX = 1_000  # in one request
 
@@ -83,12 +84,20 @@ class MetadataService:
             record_bytes_max=config.record_bytes_max,
             batch_bytes_max=config.batch_bytes_max,
             feature_level=config.feature_level,
+            growths=growth_messages(topic),
         )
 
     def _replica_nodes(self, group_id: int) -> list[int]:
         group = self._access.catalog.group(group_id)
         assert group is not None, f"a topic lacks group {group_id}"
         return sorted(dict.fromkeys(replica.node_id for replica in group.replicas))
+
+
+def growth_messages(topic: Topic) -> list[PartitionGrowth]:
+    return [
+        PartitionGrowth(partition_count=growth.partitions, boundary_offsets=growth.boundary_offsets)
+        for growth in topic.growths
+    ]
 
 
 def _unknown(name: str, *, is_fresh: bool) -> pb.TopicMetadata:

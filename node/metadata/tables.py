@@ -44,6 +44,7 @@ class TopicTables(Tables):
         self._topic_by_name = self._topics.unique(lambda row: row.name)
         self._topic_by_id = self._topics.unique(lambda row: row.topic_id)
         self._topics_by_namespace = self._topics.grouped(lambda row: namespace_of(row.name))
+        self._topics_by_growing = self._topics.grouped(lambda row: row.pending_partitions > 0)
         self._deleted_by_id = self._deleted_topics.unique(lambda row: row.topic_id)
         self._subscription_by_id = self._subscriptions.unique(lambda row: row.subscription_id)
         self._subscription_by_name = self._subscriptions.unique(lambda row: (row.topic, row.name))
@@ -100,6 +101,10 @@ class TopicTables(Tables):
     def topics_in(self, namespace: str) -> list[Topic]:
         """Returns the topics of a namespace, in no particular order."""
         return list(self._topics_by_namespace.get(namespace, {}).values())
+
+    def growing_topics(self) -> list[Topic]:
+        """Returns the topics whose growth has begun and not finished."""
+        return list(self._topics_by_growing.get(True, {}).values())
 
     def was_deleted(self, topic_id: str) -> bool:
         """Remembers the last DELETED_TOPICS_MAX only."""

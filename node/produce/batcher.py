@@ -139,7 +139,10 @@ class PartitionBatcher:
         answer_by = max(record.publication.answer_by for record in records)
         deadline = Deadline(answer_by - _ANSWER_MARGIN_S - asyncio.get_running_loop().time())
         request = wire.ProduceRequest(
-            topic=topic.name, topic_id=topic.topic_id, partition=self._partition
+            topic=topic.name,
+            topic_id=topic.topic_id,
+            partition=self._partition,
+            partition_epoch=records[0].publication.partition_epoch,
         )
         received = ReceivedProduce(request, batch)
         for record in records:
@@ -205,6 +208,8 @@ class PartitionBatcher:
 
 
 def _can_merge(first: PendingRecord, other: PendingRecord) -> bool:
+    if first.publication.partition_epoch != other.publication.partition_epoch:
+        return False
     return first.has_dedup_id == other.has_dedup_id and not (first.is_alone or other.is_alone)
 
 

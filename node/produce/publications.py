@@ -27,9 +27,17 @@ Outcome = PublishedRecord | RequestRefused
 class Publication:
     """Collects the outcomes of one call, until `answer_by` in the event loop's time."""
 
-    __slots__ = ("_answered", "_outcomes", "answer_by", "in_flight", "record_count")
+    __slots__ = (
+        "_answered",
+        "_outcomes",
+        "answer_by",
+        "in_flight",
+        "partition_epoch",
+        "record_count",
+    )
 
-    def __init__(self, record_count: int, answer_by: float) -> None:
+    def __init__(self, record_count: int, answer_by: float, partition_epoch: int) -> None:
+        self.partition_epoch = partition_epoch  # of the slot map that routed the records
         self.record_count = record_count
         self.answer_by = answer_by
         self.in_flight: set[int] = set()  # the places of the records that may be stored

@@ -80,13 +80,30 @@ class Publisher:
         deadline = Deadline.of(call)
         await self._router.ensure_cluster_version(PROTOCOLS_VERSION)
         topic = await self._router.topic(name, topic_id, deadline)
+        outcomes = await self._publish(topic, records, encoded, deadline)
+        # Partitions were added. The refused records of a key are its last ones, so order is kept.
+        while stale := [place for place, outcome in enumerate(outcomes) if _is_stale(outcome)]:
+            try:
+                topic = await self._router.next_epoch(topic, deadline)
+                again = await self._publish(
+                    topic, [records[n] for n in stale], [encoded[n] for n in stale], deadline
+                )
+            except RequestRefused as refused:
+                again = [refused] * len(stale)
+            for place, outcome in zip(stale, again, strict=True):
+                outcomes[place] = outcome
+        return outcomes
+
+    async def _publish(
+        self, topic: Topic, records: Sequence[Record], encoded: Sequence[bytes], deadline: Deadline
+    ) -> list[Outcome]:
         if self._is_stopping:
             raise draining()
         if not records:
             return []
         batchers = self._batchers_of(topic, records)
         self._check_room(batchers, encoded)
-        publication = Publication(len(records), deadline.at)
+        publication = Publication(len(records), deadline.at, topic.partition_epoch)
         for place, (batcher, record, data) in enumerate(
             zip(batchers, records, encoded, strict=True)
         ):
@@ -137,3 +154,7 @@ class Publisher:
         ):
             text = "this node holds too many unanswered messages"
             raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS)
+
+
+def _is_stale(outcome: Outcome) -> bool:
+    return isinstance(outcome, RequestRefused) and outcome.reason == "STALE_PARTITIONS"

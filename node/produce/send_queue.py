@@ -46,7 +46,9 @@ _SENT_BYTES_AT_ONCE = 1 << 20
 _SETTLE_S = 1.0
 
 # With these the partition says that no earlier copy is stored either.
-_OF_ALL_COPIES = frozenset({"SEQUENCE_GAP", "EXPECTED_OFFSET", "DEDUP_FULL", "QUOTA"})
+_OF_ALL_COPIES = frozenset(
+    {"SEQUENCE_GAP", "EXPECTED_OFFSET", "DEDUP_FULL", "QUOTA", "STALE_PARTITIONS"}
+)
 
 
 class SendQueue:
@@ -254,7 +256,7 @@ class SendQueue:
         if batch.attempt:
             batch.append = replace(batch.append)  # the log may still hold the earlier copy
         append, term = batch.append, local.store.leader_term
-        append.stamp = local.store.stamp()
+        append.stamp, append.partition_epoch = local.store.stamp(), batch.partition_epoch
         append.grants = local.store.grants(append) if local.store.granters else ()
         try:
             future = local.group.propose(codec.encode_append(append), append, expected_term=term)
@@ -280,6 +282,7 @@ class SendQueue:
             ProducedBatch(
                 topic=batch.topic,
                 partition=batch.partition,
+                partition_epoch=batch.partition_epoch,
                 group_id=self.group_id,
                 batch=bytes(append.batch),
                 append=append,

@@ -17,16 +17,16 @@ from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topic_settings import settings_of
 from node.observability.counters import NodeCounters
-from node.partition.commands import ProducerSequence
+from node.partition.commands import ProducerSequence, SequenceRules
 from node.produce.batch import Budget, ProducedBatch
+from node.produce.keyed_requests import KeyedRequest, KeyedRequests, KeyedShares
 from node.produce.links import Links
 from node.produce.send_queue import SendQueue
-from node.produce.split_answer import Answer, SplitAnswer
+from node.produce.split_answer import Answer
 from node.produce.stream import ProduceSession, StreamRequest
-from node.records.batches import PartitionShare, split_by_partition
 from node.records.ingest import ENVELOPE_BYTES_MAX, NUMBER_MAX
 from node.rpc.call import HOLD_S, Call, Deadline, Send
-from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request, refused_of
+from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request
 from node.rpc.produce_request import ReceivedProduce
 from node.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
@@ -61,7 +61,7 @@ class ProduceService:
     ) -> None:
         self._router = router
         self._counters = counters
-        self._random = random
+        self._keyed = KeyedRequests(router, random, self._send)
         self._limits = limits
         self._new_queue = partial(
             SendQueue,
@@ -124,6 +124,33 @@ class ProduceService:
             raise RequestRefused.from_error(response.error)
         return response
 
+    async def enqueue(
+        self, received: ReceivedProduce, deadline: Deadline
+    ) -> asyncio.Future[wire.ProduceResponse]:
+        """Returns when the batch has its place in its partition's queue, for which it waits until
+        the deadline. The future's response holds any later error. Raises RequestRefused."""
+        loop = asyncio.get_running_loop()
+        begun_at, size = loop.time(), len(received.batch or b"")
+        topic = await self._topic(received, deadline)
+        answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
+        batches = self._batches(
+            received,
+            topic,
+            answer=lambda response: None if answered.done() else answered.set_result(response),
+            finished=partial(self._budget.give, size),
+            begun_at=begun_at,
+        )
+        while (full := self._full_budget(batches, size)) is not None:
+            try:
+                async with asyncio.timeout_at(deadline.at):
+                    await full.given()
+            except TimeoutError:
+                self._counters.throttled_requests += 1
+                text = "this node holds as many unanswered bytes as it may"
+                raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS) from None
+        self._start(batches, size, answer_by=deadline.at)
+        return answered
+
     async def produce_stream(
         self,
         requests: AsyncIterator[ReceivedProduce],
@@ -180,6 +207,7 @@ class ProduceService:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 await self._budget.empty()
+        self._keyed.stop(draining())
         for queue in list(self._queues.values()):
             queue.refuse_all(draining())
 
@@ -239,7 +267,11 @@ class ProduceService:
             raise bad_request(
                 "producer.producer_id", f"{producer_id} was never given out: see OpenProducer"
             )
-        return topic
+        if request.HasField("partition"):
+            if request.partition >= topic.partitions:
+                topic = await self._router.with_partition(topic, request.partition, deadline)
+            return topic
+        return await self._keyed.admit(topic, deadline)
 
     def _batches(
         self,
@@ -254,12 +286,13 @@ class ProduceService:
         request, batch, leader_term = received
         if batch is None:
             raise bad_request("batch", "is required")
-        check_request(request, topic)
+        check_request(request)
         _check_size(len(batch), topic)
         if request.HasField("partition"):
             whole = ProducedBatch(
                 topic=topic,
                 partition=request.partition,
+                partition_epoch=request.partition_epoch,
                 group_id=self._router.group_id(topic, request.partition),
                 batch=batch,
                 answer=answer,
@@ -273,59 +306,20 @@ class ProduceService:
                     request.producer.producer_id,
                     request.producer.epoch,
                     request.producer.base_sequence,
+                    SequenceRules(request.producer.sequence_rules),
                 )
             if request.HasField("expected_next_offset"):
                 whole.expected_next_offset = request.expected_next_offset
             return [whole]
-        return self._shared_out(
-            received, topic, answer=answer, finished=finished, begun_at=begun_at
-        )
-
-    def _shared_out(
-        self,
-        received: ReceivedProduce,
-        topic: Topic,
-        *,
-        answer: Answer,
-        finished: Callable[[], None],
-        begun_at: float,
-    ) -> list[ProducedBatch]:
-        """By partition, which the client did not choose. Raises RequestRefused."""
-        request, batch, _ = received
-        assert batch is not None
-        shares = self._split(topic, batch)
-        split = SplitAnswer(
-            [share.places for share in shares],
+        keyed = KeyedRequest(
+            topic=topic,
+            batch=batch,
             request_id=request.request_id,
             answer=answer,
             finished=finished,
+            begun_at=begun_at,
         )
-        return [
-            ProducedBatch(
-                topic=topic,
-                partition=share.partition,
-                group_id=topic.group_ids[share.partition],
-                batch=share.batch,
-                answer=partial(split.answered, number),
-                finished=split.finished,
-                begun_at=begun_at,
-                request_id=request.request_id,
-                result_count=len(share.places),
-            )
-            for number, share in enumerate(shares)
-        ]
-
-    def _split(self, topic: Topic, batch: bytes | memoryview) -> list[PartitionShare]:
-        try:
-            return split_by_partition(
-                batch,
-                hash_slots=topic.hash_slots,
-                partition_of_slot=topic.partition_of_slot,
-                keyless_partition=self._random.randrange(0, topic.partitions),
-                uncompressed_bytes_max=settings_of(topic).limits.batch_bytes_max,
-            )
-        except Exception as error:
-            raise refused_of(error) from error
+        return self._keyed.split(keyed)
 
     def _full_budget(self, batches: list[ProducedBatch], size: int) -> Budget | None:
         """One that has no room for the request. Raises RequestRefused when the node stops."""
@@ -341,12 +335,17 @@ class ProduceService:
 
     def _start(self, batches: list[ProducedBatch], size: int, *, answer_by: float) -> None:
         self._budget.take(size)
+        if isinstance(batches, KeyedShares):
+            self._keyed.track(batches, answer_by)
         for batch in batches:
             batch.answer_by = answer_by
-            queue = self._queues.get(batch.group_id)
-            if queue is None:
-                queue = self._queues[batch.group_id] = self._new_queue(batch.group_id)
-            queue.add(batch)
+            self._send(batch)
+
+    def _send(self, batch: ProducedBatch) -> None:
+        queue = self._queues.get(batch.group_id)
+        if queue is None:
+            queue = self._queues[batch.group_id] = self._new_queue(batch.group_id)
+        queue.add(batch)
 
     def _drop(self, batches: list[ProducedBatch]) -> None:
         """Nobody waits for the answer any more."""
@@ -366,18 +365,12 @@ class ProduceService:
             asyncio.get_running_loop().call_soon(queue.leadership_changed)
 
 
-def check_request(request: wire.ProduceRequest, topic: Topic) -> None:
+def check_request(request: wire.ProduceRequest) -> None:
     """What is wrong whatever the batch holds. Raises RequestRefused."""
     if not request.HasField("partition"):
         for field in ("producer", "expected_next_offset"):
             if request.HasField(field):
                 raise bad_request("partition", f"is required with {field}")
-    elif 0 < request.partition_epoch < topic.partition_epoch:
-        raise RequestRefused(
-            "STALE_PARTITIONS",
-            f"the partition was chosen by epoch {request.partition_epoch} of the slot map of topic"
-            f" {topic.name}, it has epoch {topic.partition_epoch} now: ask for its metadata again",
-        )
     if request.request_id > NUMBER_MAX:
         raise bad_request("request_id", f"{request.request_id} is above 2^53-1")
     if request.HasField("producer"):

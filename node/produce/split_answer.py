@@ -54,7 +54,8 @@ class SplitAnswer:
         """The batch with this number, counted from 0."""
         self._responses[number] = response
         if len(self._responses) == len(self._places):
-            self._answer(self._combined())
+            responses = [self._responses[number] for number in range(len(self._places))]
+            self._answer(combined_answer(self._places, responses, self._request_id))
 
     def finished(self) -> None:
         """One more of the batches is."""
@@ -62,36 +63,41 @@ class SplitAnswer:
         if not self._unfinished:
             self._finished()
 
-    def _combined(self) -> wire.ProduceResponse:
-        """One result for each record. When nothing at all was stored, the answer is one error, the
-        one that promises least."""
-        responses = [self._responses[number] for number in range(len(self._places))]
-        first = next(r for r, places in zip(responses, self._places, strict=True) if not places[0])
-        if all(response.HasField("error") for response in responses):
-            combined = wire.ProduceResponse()
-            errors = (response.error for response in responses)
-            worst = min(errors, key=lambda error: (error.outcome_known, error.retriable))
-            combined.error.CopyFrom(worst)
-        else:
-            combined = self._with_results(responses)
-            combined.base_offset = combined.results[0].offset
-            combined.append_time_ms = combined.results[0].append_time_ms
-            combined.duplicate = all(response.duplicate for response in responses)
-        combined.request_id = self._request_id
-        combined.partition = first.partition
-        combined.record_count = sum(map(len, self._places))
-        last = responses[-1]
-        if last.HasField("leader") and all(r.partition == first.partition for r in responses):
-            combined.leader.CopyFrom(last.leader)
-        return combined
 
-    def _with_results(self, responses: Sequence[wire.ProduceResponse]) -> wire.ProduceResponse:
-        """In the order of the request."""
-        in_order = [b""] * sum(map(len, self._places))
-        for response, places in zip(responses, self._places, strict=True):
-            for place, result in zip(places, _encoded_results(response, len(places)), strict=True):
-                in_order[place] = result
-        return wire.ProduceResponse.FromString(b"".join(in_order))
+def combined_answer(
+    shares: Sequence[Sequence[int]], responses: Sequence[wire.ProduceResponse], request_id: int
+) -> wire.ProduceResponse:
+    """One result for each record. When nothing at all was stored, the answer is one error, the
+    one that promises least."""
+    first = next(r for r, places in zip(responses, shares, strict=True) if not places[0])
+    if all(response.HasField("error") for response in responses):
+        combined = wire.ProduceResponse()
+        errors = (response.error for response in responses)
+        worst = min(errors, key=lambda error: (error.outcome_known, error.retriable))
+        combined.error.CopyFrom(worst)
+    else:
+        combined = _with_results(shares, responses)
+        combined.base_offset = combined.results[0].offset
+        combined.append_time_ms = combined.results[0].append_time_ms
+        combined.duplicate = all(response.duplicate for response in responses)
+    combined.request_id = request_id
+    combined.partition = first.partition
+    combined.record_count = sum(map(len, shares))
+    last = responses[-1]
+    if last.HasField("leader") and all(r.partition == first.partition for r in responses):
+        combined.leader.CopyFrom(last.leader)
+    return combined
+
+
+def _with_results(
+    shares: Sequence[Sequence[int]], responses: Sequence[wire.ProduceResponse]
+) -> wire.ProduceResponse:
+    """In the order of the request."""
+    in_order = [b""] * sum(map(len, shares))
+    for response, places in zip(responses, shares, strict=True):
+        for place, result in zip(places, _encoded_results(response, len(places)), strict=True):
+            in_order[place] = result
+    return wire.ProduceResponse.FromString(b"".join(in_order))
 
 
 def _encoded_results(response: wire.ProduceResponse, count: int) -> list[bytes]:

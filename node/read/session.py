@@ -19,14 +19,17 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from cluster.tasks import TaskGroup
-from node.metadata.model import Topic
+from node.metadata.model import GROWTH_VERSION, Topic
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.service import growth_messages
 from node.observability.counters import NodeCounters
 from node.read.budget import BudgetShare, ReadBudget
+from node.read.growth import HeldCursors
 from node.read.local import Cursor, LocalSource, cut_delivery
 from node.read.offsets import Offsets
 from node.read.relay import RelaySource, relay_request
 from node.read.request import Taken
+from node.records.sparse import delivered_offsets
 from node.replica.local import LocalReplica
 from node.rpc.call import HOLD_S, Deadline
 from node.rpc.errors import RequestRefused, refused_of
@@ -81,6 +84,8 @@ class ReadSession:
         self._turn_bytes = 0  # of batches
         self._cursors: dict[int, Cursor] = {}  # by partition
         self._unplaced: list[Cursor] = []
+        self._held = None if request.partitions else HeldCursors(self._cursors)
+        self._announcement: wire.ReadResponse | None = None  # of added partitions
         self._local: dict[int, LocalSource] = {}  # by partition
         self._ready: dict[Source, None] = {}
         self._news: dict[int, wire.ReadResponse] = {}  # to be sent before all else, by partition
@@ -103,6 +108,8 @@ class ReadSession:
         router, topic = self._router, self._topic
         for partition in sorted(wanted, key=lambda at: router.lacks_leader(topic, at.partition)):
             self._begin(partition)
+        if self._request.follow and (self._held is not None or self._request.partition_epoch):
+            self._tasks.start(self._follow_growth(), name="growth")
         speak_at, review_at = loop.time() + HEARTBEAT_S, loop.time() + _REVIEW_S
         refuse_until = loop.time() + _REFUSE_S
         try:
@@ -160,6 +167,22 @@ class ReadSession:
             self._tasks.start(self._ask_where(cursor, wanted), name=f"begin {cursor.partition}")
         else:
             self._unplaced.append(cursor)
+
+    async def _follow_growth(self) -> None:
+        self._announce_growth()
+        async for topic, added in self._router.growths(self._topic):
+            self._topic = topic
+            self._announce_growth()
+            for partition in added if self._held is not None else ():
+                self._begin(pb.ReadPartition(partition=partition))
+            self._wake_up()
+
+    def _announce_growth(self) -> None:
+        epoch = self._topic.partition_epoch
+        if 0 < self._request.partition_epoch < epoch:
+            added = pb.PartitionsAdded(partition_epoch=epoch, growths=growth_messages(self._topic))
+            self._announcement = wire.ReadResponse(partitions_added=added)
+            self._wake_up()
 
     def _is_within(self, cursor: Cursor) -> bool:
         """Its start is known here to be no offset beyond the end: 0, or one that was applied."""
@@ -229,12 +252,14 @@ class ReadSession:
 
     def _place(self) -> None:
         """Give every cursor that has none a source."""
+        if self._held is not None:
+            self._unplaced += self._held.release()
         if not self._unplaced:
             return
         cursors, self._unplaced = self._unplaced, []
         elsewhere: dict[int, list[Cursor]] = {}
         for cursor in cursors:
-            if cursor.has_ended:
+            if cursor.has_ended or (self._held and self._held.hold(self._topic, cursor)):
                 continue
             local = self._serving_replica(cursor)
             if local is not None:
@@ -334,6 +359,9 @@ class ReadSession:
 
     def _turn(self) -> deque[wire.ReadResponse] | None:
         """What is sent next: trouble, else something of a source. None: nothing may be now."""
+        if self._announcement is not None:
+            announcement, self._announcement = self._announcement, None
+            return deque([announcement])
         if self._news:
             news, self._news = self._news, {}
             return deque(news.values())
@@ -359,7 +387,7 @@ class ReadSession:
 
     def _taken_from(self, source: Source) -> list[wire.ReadResponse]:
         try:
-            taken = source.take()
+            taken = self._take_for_relay(source) if self._is_forwarded else source.take()
         except (CorruptEntry, CorruptRow) as error:
             assert isinstance(source, LocalSource), f"{source} reads no storage"
             self._corrupt(source, error)
@@ -367,6 +395,20 @@ class ReadSession:
         if source.has_more:
             self._ready[source] = None  # behind all others
         return [sent for response in taken for sent in self._send(response)]
+
+    def _take_for_relay(self, source: Source) -> list[wire.ReadResponse]:
+        """Reports a gap at the end by a delivery without a batch, which only nodes understand.
+        Their readers may be waiting for the partition to pass the boundary of a growth."""
+        assert isinstance(source, LocalSource), "a forwarded Read is not forwarded again"
+        cursor, before = source.cursor, source.cursor.next_offset
+        taken = source.take()
+        at = cursor.next_offset
+        if at == before or (taken and taken[-1].delivery.next_offset in (0, at)):
+            return taken
+        if self._router.catalog.counters.machine_version < GROWTH_VERSION:
+            return taken
+        gap = wire.Delivery(partition=cursor.partition, base_offset=at, next_offset=at)
+        return [*taken, wire.ReadResponse(delivery=gap)]
 
     def _send(self, response: wire.ReadResponse) -> list[wire.ReadResponse]:
         """The response as far as the limits allow it, counted."""
@@ -391,12 +433,14 @@ class ReadSession:
         cursor = self._cursors[delivery.partition]
         if cursor.has_ended:
             return []
+        if delivery.base_offset == delivery.next_offset:  # see _take_for_relay
+            cursor.next_offset = max(cursor.next_offset, delivery.next_offset)
+            return [response] if self._is_forwarded else []
         base_offset, size = delivery.base_offset, len(delivery.batch)
-        # Nothing makes holes in a batch yet, so offsets count its records.
-        count = delivery.next_offset - base_offset
         if self._records_left is not None:
-            if count > self._records_left:
-                end = base_offset + self._records_left
+            offsets = delivered_offsets(delivery)
+            if (count := len(offsets)) > self._records_left:
+                end = offsets[self._records_left]
                 cut = cut_delivery(delivery, first=base_offset, end=end, taken=self._taken)
                 return [sent for piece in cut for sent in self._send(piece)]
             self._records_left -= count

@@ -189,7 +189,7 @@ class Tracer:
         name = _dead_letter_topic(row)
         if (target := self._catalog.topic_by_name(name)) is None:
             return own.LinkResponse(has_gaps=bool(name))
-        group_id = target.group_ids[request.partition % target.partitions]
+        group_id = target.group_ids[request.partition % target.initial_partitions]
         operation = self._operations.letter
         answer = await ask_briefly(self._router, group_id, operation, request, self._deadline)
         if isinstance(answer, RequestRefused):
@@ -219,7 +219,7 @@ class Tracer:
             source = self._catalog.topic(row.topic)
             is_source = _dead_letter_topic(row) == topic.name
             if is_source and source is not None and self._call.may_list(source.name, row.name):
-                feeding = source.group_ids[trace.partition :: topic.partitions]
+                feeding = source.group_ids[trace.partition :: topic.initial_partitions]
                 groups.update(dict.fromkeys(feeding, source))
             if number % _SUBSCRIPTIONS_PER_TURN == 0:
                 await asyncio.sleep(0)
@@ -254,7 +254,9 @@ class Tracer:
         target = self._catalog.topic_by_name(name)
         if not name:
             delivery.notes.append("The subscription has no dead-letter topic and will drop it.")
-        elif target is None or self._router.lacks_leader(target, partition % target.partitions):
+        elif target is None or self._router.lacks_leader(
+            target, partition % target.initial_partitions
+        ):
             text = f"The dead-letter topic {'has no leader' if target else 'does not exist'}."
             delivery.waits.add(reason=pb.WAIT_REASON_DEAD_LETTER_TOPIC_UNAVAILABLE, message=text)
 

@@ -126,7 +126,8 @@ class DeadLetterMover:
             first_number=row.first_number,
             batch=batch_of(records),
         )
-        group_id = target.group_ids[local.partition % target.partitions]
+        # A repeat is recognized only by the same partition, so added ones are not used.
+        group_id = target.group_ids[local.partition % target.initial_partitions]
         return (await self._router.ask(group_id, self._operation, request, deadline)).next_number
 
     async def _store_here(

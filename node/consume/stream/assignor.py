@@ -78,6 +78,12 @@ class ConsumerGroup:
             self._share_out()
         return self.share_of(session_id)
 
+    def grow(self, partitions: int) -> None:
+        """Shares out the partitions that the topic has gained, if any."""
+        if partitions > self._partitions:
+            self._partitions = partitions
+            self._share_out()
+
     def left(self, session_id: str) -> None:
         if self._members.pop(session_id, None) is not None:
             self._share_out()

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 
@@ -20,6 +21,7 @@ from cluster.tasks import TaskGroup
 from node.consume.consumer_stream import ConsumerStream
 from node.read.local import cut_delivery
 from node.read.request import Taken
+from node.records.sparse import delivered_offsets
 from node.rpc.errors import RequestRefused
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import errors_pb2
@@ -32,13 +34,13 @@ _FILL_S = 0.05
 _STORE_S = 0.5
 
 
-_Batches = deque[tuple[int, int, int]]
+_Batches = deque[tuple[Sequence[int], int]]
 
 
 @dataclass(slots=True, eq=False)
 class OwnedPartition:
     """What the consumer has. All below `next_offset` was sent; `is_ending`: nothing more will be.
-    `held`: first and next offset and bytes of what it has not asked to commit; `sent`: of what is
+    `held`: the offsets and bytes of what it has not asked to commit; `sent`: of what is
     not committed. `unstored`: how many records it has asked to commit that are not. `is_late`: it
     is read no further until a commit is stored. `position`: all below it is committed.
     `arrived_offset`: all below it came on an older stream of the consumer."""
@@ -74,11 +76,12 @@ class OwnedPartition:
 def _take_below(position: int, batches: _Batches) -> tuple[int, int]:
     """Records and bytes that are below it."""
     records = size = 0
-    while batches and position > batches[0][0]:
-        first, next_offset, batch_bytes = batches.popleft()
-        records += min(position, next_offset) - first
-        if position < next_offset:
-            batches.appendleft((position, next_offset, batch_bytes))
+    while batches and position > batches[0][0][0]:
+        offsets, batch_bytes = batches.popleft()
+        below = len(offsets) if position > offsets[-1] else bisect_left(offsets, position)
+        records += below
+        if below < len(offsets):
+            batches.appendleft((offsets[below:], batch_bytes))
         else:
             size += batch_bytes
     return records, size
@@ -228,34 +231,37 @@ class StreamFeed:
     async def _deliver(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
         """As it was stored, as long as the window takes all of it."""
         self._tell(owned, None)
-        at, end, size = delivery.base_offset, delivery.next_offset, len(delivery.batch)
-        while at < end:
+        offsets, size, done = delivered_offsets(delivery), len(delivery.batch), 0
+        while done < len(offsets):
             await self._stream.room()
             if 0 < owned.unstored >= self.window_records:
                 await self._commits_stored(owned)
-            count = await self._room(end - at, size)  # last: a window that was closed stays empty
+            # Last: a window that was closed stays empty.
+            count = await self._room(len(offsets) - done, size)
             if owned.is_ending:
                 return
-            if at < owned.position:  # it had come on an older stream, and is committed by now
-                at = owned.next_offset = min(owned.position, end)
+            first, end = offsets[done], offsets[done + count - 1] + 1
+            if first < owned.position:  # it had come on an older stream, and is committed by now
+                owned.next_offset = min(owned.position, delivery.next_offset)
+                done = bisect_left(offsets, owned.position)
                 continue
-            if count == end - delivery.base_offset:
+            if count == len(offsets):
                 self._send(owned, delivery)
             else:
-                for piece in cut_delivery(delivery, first=at, end=at + count, taken=self._taken):
+                for piece in cut_delivery(delivery, first=first, end=end, taken=self._taken):
                     if piece.HasField("delivery"):
                         self._send(owned, piece.delivery)
                     else:
                         self._skip(owned, piece.record_skipped)
-            at += count
+            done += count
 
     def _send(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
-        first, next_offset, size = delivery.base_offset, delivery.next_offset, len(delivery.batch)
+        offsets, size = delivered_offsets(delivery), len(delivery.batch)
         delivery.generation = owned.generation
-        owned.held.append((first, next_offset, size))
-        owned.sent.append((first, next_offset, size))
-        owned.next_offset = next_offset
-        self._held_records += next_offset - first
+        owned.held.append((offsets, size))
+        owned.sent.append((offsets, size))
+        owned.next_offset = delivery.next_offset
+        self._held_records += len(offsets)
         self._held_bytes += size
         self._count_sent(delivery)
         self._stream.say(delivery=delivery)

@@ -15,6 +15,8 @@ from collections.abc import Iterator
 from cluster.tasks import TaskGroup
 from node.consume.passing_time import passing_ms
 from node.consume.stream.assignor import ConsumerGroup
+from node.growth.order import GrowthOrder
+from node.metadata.group_records import active_group
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition.commands import AssignPartition, PartitionAssigned
 from node.replica.local import LocalReplica
@@ -36,7 +38,8 @@ _KICKED_MAX = 1_000  # consumers that were perhaps not told yet
 class PartitionOwners:
     """One per node. The operations are asked by consumers' sessions (session.py)."""
 
-    def __init__(self, router: PartitionRouter, tasks: TaskGroup) -> None:
+    def __init__(self, router: PartitionRouter, tasks: TaskGroup, order: GrowthOrder) -> None:
+        self._order = order
         self._router = router
         self._tasks = tasks
         self._silent_ms: dict[tuple[object, ...], int] = {}
@@ -80,6 +83,7 @@ class PartitionOwners:
         self._refuse_kicked(local, request.session_id)
         key = (local.group_id, term, request.subscription_id)
         members = self._members.setdefault(key, ConsumerGroup(topic.partitions))
+        members.grow(topic.partitions)
         if request.is_leaving:
             members.left(request.session_id)
             return own.ShareResponse(leader_term=term)
@@ -101,11 +105,15 @@ class PartitionOwners:
     ) -> own.TakePartitionResponse:
         if not request.is_coming_back:
             await self._router.ensure_machine_version(local, MACHINE_VERSION_NEEDED)
+            if await self._awaits_older_partitions(local, request.subscription_id):
+                return own.TakePartitionResponse()
         while True:
             positions = local.store.machine.positions
             owner = positions.owners.get(request.subscription_id)
             is_its_own = owner is not None and owner.session_id == request.session_id
             if not is_its_own and (owner is not None or request.is_coming_back):
+                return own.TakePartitionResponse()
+            if not is_its_own and self._has_group(local, request.subscription_id):
                 return own.TakePartitionResponse()
             known = positions.get(request.subscription_id)
             if known is None and self._may_begin(local, request.subscription_id):
@@ -125,6 +133,20 @@ class PartitionOwners:
             return own.TakePartitionResponse(
                 generation=assigned.generation, stream=assigned.stream, position=assigned.position
             )
+
+    def _has_group(self, local: LocalReplica, subscription_id: str) -> bool:
+        """Returns whether a consumer group has taken the subscription since the session opened."""
+        catalog = self._router.catalog
+        topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
+        return bool(topic and row and active_group(catalog, topic, row))
+
+    async def _awaits_older_partitions(self, local: LocalReplica, subscription_id: str) -> bool:
+        """A position beyond the first record shows that the wait has ended before."""
+        machine = local.store.machine
+        known = machine.positions.get(subscription_id)
+        if known is not None and known.position > machine.first_offset:
+            return False
+        return not await self._order.may_begin(local, subscription_id)
 
     def _may_begin(self, local: LocalReplica, subscription_id: str) -> bool:
         """Whether the subscription is being created: whoever does so says where it begins here."""

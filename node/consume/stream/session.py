@@ -87,6 +87,7 @@ class StreamSession:
         self._is_taken = asyncio.Event()  # nothing is being taken
         self._is_taken.set()
         self._troubled: dict[int, None] = {}  # partitions of which the consumer was told trouble
+        self._is_all_paused = False  # which includes partitions that are added later
         self._heard_at = asyncio.get_running_loop().time()
         self._tasks = TaskGroup("consume stream")
         self._commits = StreamCommits(stream, self._feed, self._tasks, self._commit_one)
@@ -108,6 +109,7 @@ class StreamSession:
             sharing = tasks.start(self._follow_share(), name="share")
             tasks.start(self._take_all(requests, sharing), name="requests")
             tasks.start(self._take_share(), name="take")
+            tasks.start(self._follow_growth(), name="growth")
             tasks.start(self._feed.run(tasks), name="feed")
             tasks.start(self._keep_alive(), name="alive")
             tasks.start(self._heartbeats.relay_forever(), name="relay")
@@ -163,6 +165,8 @@ class StreamSession:
                 )
             case "pause" | "resume" as command:
                 known = range(self._topic.partitions)
+                if not getattr(request, command).partitions:
+                    self._is_all_paused = command == "pause"
                 partitions = getattr(request, command).partitions or known
                 feed.pause((p for p in partitions if p in known), is_paused=command == "pause")
             case "heartbeat":
@@ -229,9 +233,16 @@ class StreamSession:
                     self._sharing_term = answer.leader_term
                     continue
                 self._say_well(self._coordinator)
-                self._share = tuple(answer.partitions)
+                # The coordinator may hear of added partitions before this node does.
+                self._share = tuple(p for p in answer.partitions if p < self._topic.partitions)
                 self._balance()
             await asyncio.sleep(_ALIVE_S)
+
+    async def _follow_growth(self) -> None:
+        async for topic, added in self._router.growths(self._topic):
+            self._topic = topic
+            if self._is_all_paused:
+                self._feed.pause(added, is_paused=True)
 
     async def _restore_coordinator(self) -> None:
         """Moves back towards partition 0, whose leader may be known only to other nodes."""

@@ -3,6 +3,7 @@
 Six of the methods that the library calls changed on the wire. Read, ListOffsets, Commit and
 GetPositions are recognized and translated. ProduceStream requests are identical in all versions, so
 they get responses that every version can read. An ambiguous CreateSubscription is rejected.
+GetMetadata is adapted for all releases of the library that do not expect topics to grow.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ def with_legacy_clients(handlers: Mapping[str, Handler]) -> dict[str, Handler]:
         (methods.COMMIT.path, messages.decode_commit, service.commit),
         (methods.GET_POSITIONS.path, messages.decode_get_positions, service.get_positions),
         (methods.CREATE_SUBSCRIPTION.path, None, service.create_subscription),
+        (methods.GET_METADATA.path, None, service.get_metadata),
         (methods.PRODUCE_STREAM.path, None, service.produce_stream),
     ]
     for path, decode, function in overrides:
@@ -56,8 +58,12 @@ def with_legacy_clients(handlers: Mapping[str, Handler]) -> dict[str, Handler]:
 def _may_be_legacy(context: _Context) -> bool:
     """The legacy library uses grpc.aio with its default user agent, and sends no cluster id."""
     headers = {name: value for name, value in context.invocation_metadata() or ()}
-    is_asyncio = str(headers.get("user-agent")).startswith("grpc-python-asyncio/")
-    return is_asyncio and CLUSTER_ID_HEADER not in headers
+    return _is_asyncio(context) and CLUSTER_ID_HEADER not in headers
+
+
+def _is_asyncio(context: _Context) -> bool:
+    headers = {name: value for name, value in context.invocation_metadata() or ()}
+    return str(headers.get("user-agent")).startswith("grpc-python-asyncio/")
 
 
 class _LegacyService:
@@ -109,6 +115,17 @@ class _LegacyService:
         ):
             raise bad_request("start", _AMBIGUOUS_START)
         return await self._functions[methods.CREATE_SUBSCRIPTION.path](request, context)
+
+    async def get_metadata(self, request: admin_pb2.GetMetadataRequest, context: _Context) -> Any:
+        """An open client of 0.1.0 fails on a newer slot map and on the leader of a partition that
+        it does not know. One that starts later takes the map whatever its epoch is."""
+        response = await self._functions[methods.GET_METADATA.path](request, context)
+        for topic in response.topics:
+            if topic.growths and not request.accept_growth and _is_asyncio(context):
+                topic.partition_epoch = 0
+                for added in topic.partitions[len(topic.growths[0].boundary_offsets) :]:
+                    added.ClearField("leader")
+        return response
 
     async def _exists(
         self, request: admin_pb2.CreateSubscriptionRequest, context: _Context

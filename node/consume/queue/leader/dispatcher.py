@@ -23,6 +23,7 @@ from cluster.interfaces import StorageError
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import TURN_US
+from node.growth.order import GrowthOrder, QueueHold
 from node.metadata.subscription_settings import QueueSettings
 from node.partition.commands import Append, Deliver, Delivered, Stamp
 from node.replica import codec
@@ -54,7 +55,9 @@ class Dispatcher:
         reader: BatchReader,
         gave_up: Callable[[Dispatcher, QueueLeader], None],
         damaged: Callable[[LocalReplica, StorageError], None],
+        order: GrowthOrder,
     ) -> None:
+        self._order = order
         self.local = local
         self.term = local.store.leader_term
         self.has_ended = False
@@ -208,16 +211,18 @@ class Dispatcher:
             if (leader := self._queues.get(number)) is not None:
                 self._gave_up(self, leader)
 
+        wake, order = partial(self._use, number), self._order
         self._queues[number] = QueueLeader(
             queue,
             self._reader,
             topic_id=self._topic_id,
             settings=present,
             random=self._random,
-            wake=partial(self._use, number),
+            wake=wake,
             wake_later=partial(self._use, number, later=True),
             gave_up=gave_up,
             damaged=lambda error: self._damaged(self.local, error),
+            hold=QueueHold(order, self.local, queue, wake) if order.is_added(self.local) else None,
         )
         self._use(number)
         if queue.dead_letters:

@@ -30,6 +30,7 @@ from node.consume.queue.scheduling.backlog import BacklogIndex
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.deadlines import Deadlines
 from node.consume.queue.scheduling.scheduler import LeaseScheduler, TurnPlan
+from node.growth.order import QueueHold
 from node.metadata.subscription_settings import QueueSettings
 from node.partition.commands import SESSIONS_MAX, Append, Stamp
 from node.partition.queue import Queue
@@ -61,7 +62,9 @@ class QueueLeader:
         wake_later: Callable[[], None],
         gave_up: Callable[[], None],
         damaged: Callable[[StorageError], None],
+        hold: QueueHold | None,
     ) -> None:
+        self._hold = hold  # only in a partition that was added to its topic
         self.queue = queue
         self.settings = settings
         self._turn_settings = settings()  # as of the last turn
@@ -167,6 +170,7 @@ class QueueLeader:
             if number not in self._closing:
                 self._closing[number] = self.queue.sessions[number].timeout_ms > 0
                 self.wake()
+        self._update_hold()
         if self._isolation.is_active or self.settings() != self._turn_settings:
             self.wake()
         selector = self._consumers.selector
@@ -341,7 +345,16 @@ class QueueLeader:
     @property
     def has_records(self) -> bool:
         """Some that may be leased now; others may be waiting for them."""
-        return self._scheduler.has_records
+        return not self._update_hold() and self._scheduler.has_records
+
+    def _update_hold(self) -> bool:
+        """Returns whether an ordered queue must first finish the topic's older partitions."""
+        if self._hold is None:
+            return False
+        settings = self.settings()
+        is_ordered = settings.ordered_by_key or settings.single_active_consumer
+        self._scheduler.is_held = is_held = is_ordered and self._hold.is_held()
+        return is_held
 
     def classify_all(self) -> None:
         """Lets the next turns classify new records even while consumers have enough to do."""
@@ -360,6 +373,7 @@ class QueueLeader:
         """Leases that are to ride on an Append of this queue's partition, see its `grants`."""
         if not self._consumers:
             return []
+        self._update_hold()
         settings = self.settings()
         consumers = self._consumers.begin_entry(
             index, single_active=settings.single_active_consumer
@@ -413,7 +427,7 @@ class QueueLeader:
             extended=tuple(said.extended),
             extended_ranges=tuple(said.extended_ranges),
             closed=tuple(n for number, lost in self._closing.items() for n in (number, int(lost))),
-            is_only_partition=bool(self._closing) and self._store.is_only_partition,
+            is_only_partition=bool(self._closing) and self._is_only_partition,
             expired=expired,
             disconnected=self._disconnected(expired) if expired else (),
             dropped=plan.dropped,
@@ -426,6 +440,10 @@ class QueueLeader:
             lease_total_ms_max=settings.lease_total_ms_max if said.extended else 0,
             undelivered=tuple(said.undelivered),
         )
+
+    @property
+    def _is_only_partition(self) -> bool:
+        return self._store.is_only_partition and not self._store.machine.fence.epoch
 
     def _add_retry_rules(
         self, turn: QueueTurn, settings: QueueSettings, said: SettlementBatch
@@ -528,6 +546,7 @@ class QueueLeader:
         settled: list[int],
         late_acks: dict[int, int],
     ) -> TurnPlan:
+        self._update_hold()
         consumers = self._consumers
         selector = consumers.begin_entry(index, single_active=settings.single_active_consumer)
         calls = [call for call in self._calls.under_way if call in self._renewing]

@@ -22,6 +22,7 @@ from node.consume.queue.leader.leader_link import LeaderLink
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.consume.queue.scheduling.budget import WorkBudget
+from node.growth.order import GrowthOrder
 from node.metadata.partition_router import PartitionRouter
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
@@ -57,6 +58,7 @@ class DispatcherRegistry:
         self._random = random
         self._tasks = tasks
         self._gave_up = gave_up
+        self.growth_order = GrowthOrder(router, tasks)
         self._budget = WorkBudget()
         self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
@@ -78,7 +80,17 @@ class DispatcherRegistry:
         if not is_known and not self._router.catalog.is_deleted(subscription_id):
             text = f"node {self._router.node_id} has not heard of the subscription yet"
             raise RequestRefused("NO_LEADER", text)
+        if self._is_opening(dispatcher.local, subscription_id):
+            raise RequestRefused("NO_LEADER", "the partition was just added, and is not ready yet")
         return dispatcher.local, dispatcher.queue(subscription_id)
+
+    def _is_opening(self, local: LocalReplica, subscription_id: str) -> bool:
+        """Returns whether node/growth/subscriptions.py has yet to open the queue here."""
+        if local.store.machine.queues.get(subscription_id) is not None:
+            return False
+        catalog = self._router.catalog
+        topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
+        return topic is not None and row is not None and topic.was_added_after(local.partition, row)
 
     def _dispatcher(self, local: LocalReplica) -> Dispatcher:
         known = self._dispatchers.get(local.group_id)
@@ -93,6 +105,7 @@ class DispatcherRegistry:
                 reader=BatchReader(local.store, self._budget, self._batches),
                 gave_up=self._gave_up,
                 damaged=self._damaged,
+                order=self.growth_order,
             )
         return known
 

@@ -64,6 +64,9 @@ class CreditAllocator:
             self._update_partitions()
         self.rebalance(freed=(partition, settled) if settled > 0 else None)
 
+    def add_partitions(self, partitions: Iterable[int]) -> None:
+        self._parking_order += partitions
+
     def leader_lost(self, partition: int) -> None:
         self.window.leader_lost(partition)
         self._starved.pop(partition, None)

@@ -23,6 +23,7 @@ class LongPoll:
         self._records_max = request.records_max
         self._candidates: dict[int, bool] = {}  # by partition: whether the pool offered it
         self._woken = asyncio.Event()
+        self._is_waiting = False
 
     @property
     def is_covered(self) -> bool:
@@ -33,6 +34,11 @@ class LongPoll:
         """Returns when a leader of its partitions does not send supply reports."""
         while self.is_covered:
             await self._pool.report_lost.wait()
+
+    def add_partitions(self, partitions: Iterable[int]) -> None:
+        self.partitions = self.partitions.union(partitions)
+        if self._is_waiting and not self._candidates:
+            self._pool.add(self)
 
     def offer(self, partition: int, records: int, ways: int) -> int:
         self.wake(partition, is_offered=True)
@@ -53,12 +59,14 @@ class LongPoll:
             return None
         if not self._candidates:
             self._woken.clear()
+            self._is_waiting = True
             self._pool.add(self)
             try:
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
                         await self._woken.wait()
             finally:
+                self._is_waiting = False
                 self._pool.remove(self)
         partition = next(iter(self._candidates), None)
         return None if partition is None else (partition, self._candidates.pop(partition))

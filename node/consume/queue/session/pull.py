@@ -65,6 +65,7 @@ class _Search:
     deadline: Deadline
     by_priority: bool
     is_single_attempt: bool
+    follows_growth: bool
     leasing_group_id: int = 0  # where the request may hold records
     troubles: dict[int, RequestRefused] = field(default_factory=dict)
     unreported: list[int] = field(default_factory=list)  # led by a release without supply reports
@@ -130,6 +131,7 @@ class PullService:
         *,
         caller: str,
         is_single_attempt: bool,
+        follows_growth: bool,
         wait_s: float,
         deadline: Deadline,
     ) -> wire.PullResponse:
@@ -149,7 +151,9 @@ class PullService:
         draw, start = divmod(zlib.crc32(request.consumer.session_id.encode()), len(partitions))
         order = [*partitions[start:], *partitions[:start]]
         by_priority = draw % LOW_PRIORITY_EVERY > 0
-        search = _Search(topic, order, look, deadline, by_priority, is_single_attempt)
+        search = _Search(
+            topic, order, look, deadline, by_priority, is_single_attempt, follows_growth
+        )
         try:
             given = await self._lease(search, request, wait_until)
         except (asyncio.CancelledError, RequestRefused):
@@ -226,6 +230,8 @@ class PullService:
         given = own.PullPartitionResponse()
         async with TaskGroup("pull") as tasks:
             tasks.start(self._look_periodically(search, poll), name="look")
+            if search.follows_growth:
+                tasks.start(self._follow_growth(search, poll), name="growth")
             for partition in search.unreported:
                 tasks.start(self._wait_at_leader(search, poll, partition), name=str(partition))
             while (candidate := await poll.next_partition(until)) is not None:
@@ -236,6 +242,11 @@ class PullService:
                     break
             tasks.cancel()
         return given
+
+    async def _follow_growth(self, search: _Search, poll: LongPoll) -> None:
+        async for topic, added in self._router.growths(search.topic):
+            search.topic, search.partitions = topic, [*search.partitions, *added]
+            poll.add_partitions(added)
 
     async def _look_periodically(self, search: _Search, poll: LongPoll) -> None:
         """Renews the caller's leases, and finds what supply reports leave out: errors, records too
@@ -271,12 +282,13 @@ class PullService:
         """Returns the partitions where the request already holds records, or else those that have
         some, most urgent first. Raises RequestRefused if no partition answers."""
         operation, deadline = self._renew if search.look.caller else self._look, search.deadline
-        group_ids = [search.topic.group_ids[partition] for partition in search.partitions]
+        partitions = search.partitions  # A growth replaces the list.
+        group_ids = [search.topic.group_ids[partition] for partition in partitions]
         while True:
             # The records of the others do not wait long for a partition that has no leader.
             within = Deadline(min(_PATIENCE_S, deadline.left_s() / 2))
             answers = await self._router.ask_all(group_ids, operation, search.look, within)
-            pairs = list(zip(search.partitions, answers, strict=True))
+            pairs = list(zip(partitions, answers, strict=True))
             search.troubles = {p: one for p, one in pairs if isinstance(one, RequestRefused)}
             found = {p: one for p, one in pairs if isinstance(one, own.PullLookResponse)}
             if found:

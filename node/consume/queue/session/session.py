@@ -94,13 +94,15 @@ class ConsumeSession:
             self._window, pool, consumer, partitions, announce=self._announce_spare_credit
         )
         arrived = () if is_new else opened.last_lease_ids
-        last_lease_ids = {last.partition: last.lease_id for last in arrived}
+        self._last_lease_ids = last_lease_ids = {last.partition: last.lease_id for last in arrived}
         self._partitions = {
             partition: ServedPartition(
                 partition, topic.group_ids[partition], last_lease_ids.get(partition, 0)
             )
             for partition in partitions
         }
+        self._follows_growth = not opened.partitions
+        self._is_all_paused = False  # which includes partitions that are added later
         self._links: dict[int, NodeLink] = {}  # by node id
         self._link_tasks: dict[int, asyncio.Task[None]] = {}  # by node id
         self._settles: dict[int, pb.Settle] = {}  # without an answer, numbered
@@ -125,6 +127,7 @@ class ConsumeSession:
             for served in self._partitions.values():
                 self._place(served)
             tasks.start(self._start_credit(), name="start")
+            tasks.start(self._follow_growth(), name="growth")
             try:
                 await self._stream.write_all()
             finally:
@@ -161,6 +164,8 @@ class ConsumeSession:
                     self._window.size = request.set_window.window_bytes
                 self._credit.rebalance()
             case "pause" | "resume" as command:
+                if not getattr(request, command).partitions:
+                    self._is_all_paused = command == "pause"
                 named = getattr(request, command).partitions or self._partitions
                 self._credit.pause(self._partitions.keys() & named, command == "pause")
             case "commit":
@@ -304,6 +309,19 @@ class ConsumeSession:
                     await self._answer()
         if not self._is_closing:
             self._credit.start()
+
+    async def _follow_growth(self) -> None:
+        async for topic, added in self._router.growths(self._topic):
+            self._topic = topic
+            if not self._follows_growth or self._is_closing:
+                continue
+            self._credit.add_partitions(added)
+            self._credit.pause(added, self._is_all_paused)
+            for partition in added:
+                lease_id = self._last_lease_ids.get(partition, 0)
+                served = ServedPartition(partition, topic.group_ids[partition], lease_id)
+                self._partitions[partition] = served
+                self._place(served)
 
     def _place(self, served: ServedPartition) -> None:
         self._tasks.start(self._attach(served), name=f"attach {served.partition}")

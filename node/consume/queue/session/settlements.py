@@ -110,7 +110,13 @@ class SettlementForwarder:
     ) -> list[pb.SettlementResult]:
         """One result for each range or receipt, in order; a settlement without any has one. Raises
         RequestRefused for what is malformed: then nothing was done."""
-        plan = self.plan(topic, subscription_id, settlements)
+        try:
+            plan = self.plan(topic, subscription_id, settlements)
+        except RequestRefused as refused:
+            if refused.reason != "PARTITION_NOT_FOUND":
+                raise
+            topic = await self._router.with_partition(topic, topic.partitions, deadline)
+            plan = self.plan(topic, subscription_id, settlements)
         await self.forward(topic, plan, deadline)
         return plan.results
 

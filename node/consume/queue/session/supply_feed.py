@@ -39,12 +39,11 @@ class DemandPools:
         feed = self._feeds.get(subscription_id)
         if feed is None:
             feed = _SupplyFeed(self._router, self._open_link, subscription_id)
-            self._tasks.start(self._run(subscription_id, feed), name=f"supply {subscription_id}")
+            self._tasks.start(
+                self._run(topic, subscription_id, feed), name=f"supply {subscription_id}"
+            )
             self._feeds[subscription_id] = feed
-        for partition in partitions:
-            if topic.group_ids[partition] not in feed.partitions:
-                feed.partitions[topic.group_ids[partition]] = partition
-                feed.changed.set()
+        feed.add(topic, partitions)
         if not feed.users:
             feed.changed.set()
         feed.users += 1
@@ -68,8 +67,9 @@ class DemandPools:
         feed.next_look_at = now + _LOOK_S
         return False
 
-    async def _run(self, subscription_id: str, feed: _SupplyFeed) -> None:
+    async def _run(self, topic: Topic, subscription_id: str, feed: _SupplyFeed) -> None:
         async with TaskGroup("supply") as links:
+            links.start(feed.follow_growth(topic), name="growth")
             try:
                 await feed.run(links)
             finally:
@@ -99,6 +99,18 @@ class _SupplyFeed:
         self._watched: dict[int, Leadership] = {}  # by partition
         self._links: dict[int, NodeLink] = {}  # by node
         self._claim_timer: asyncio.TimerHandle | None = None
+
+    def add(self, topic: Topic, partitions: Sequence[int]) -> None:
+        for partition in partitions:
+            if topic.group_ids[partition] not in self.partitions:
+                self.partitions[topic.group_ids[partition]] = partition
+                self.changed.set()
+
+    async def follow_growth(self, topic: Topic) -> None:
+        """Watches every added partition, since a user may take one on without joining again."""
+        self.add(topic, range(topic.initial_partitions, topic.partitions))
+        async for grown, added in self._router.growths(topic):
+            self.add(grown, added)
 
     async def run(self, links: TaskGroup) -> None:
         """Returns when the pool has had no users for a while."""
