@@ -22,6 +22,6 @@ ENV PATH=/opt/quorumq/bin:$PATH \
 USER 10001:10001
 WORKDIR /var/lib/quorumq
 VOLUME /var/lib/quorumq
-EXPOSE 9400 9460 9480 9500 9600
+EXPOSE 9092 9400 9460 9480 9500 9600
 ENTRYPOINT ["quorumq"]
 CMD ["serve"]

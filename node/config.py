@@ -103,9 +103,9 @@ def _parse_log_level(value: object) -> str:
 
 def _parse_switch(value: object) -> bool:
     word = str(value).strip().lower()  # TOML reads `true` as a boolean.
-    if word not in ("true", "false"):
+    if word not in ("true", "false", "1", "0"):
         raise ValueRefused(f"{value!r} is neither true nor false")
-    return word == "true"
+    return word in ("true", "1")
 
 
 def _parse_account(value: object) -> str:
@@ -217,7 +217,9 @@ class NodeConfig:
     )
 
     # --- Kafka protocol
-    kafka_listen: str = _endpoint("", "Listen address for Kafka clients.", shown="disabled")
+    kafka_listen: str = _endpoint(
+        "", "Listen address for Kafka clients. Set it on all nodes.", shown="disabled"
+    )
     kafka_advertise: str = _endpoint(
         "",
         "Address that Kafka clients are told to use for this node. They must be able to reach it.",

@@ -65,6 +65,12 @@ _NODE_ENVIRONMENT = {
     help="Require TLS and authentication, with a new CA and root token. Saved in --data-dir.",
 )
 @click.option(
+    "--kafka",
+    is_flag=True,
+    help=f"Serve Kafka clients, from port {dev_directory.KAFKA_DEFAULT_PORT} on, or from 40 above"
+    " another --port.",
+)
+@click.option(
     "--set",
     "settings",
     multiple=True,
@@ -76,6 +82,7 @@ def command(
     data_dir: Path | None,
     port: int | None,
     secure: bool,
+    kafka: bool,
     settings: tuple[str, ...],
 ) -> None:
     """Run a development cluster on 127.0.0.1 until interrupted.
@@ -86,6 +93,8 @@ def command(
     SIGUSR1 to this command restarts the node.
     """
     overrides = dict(parse_pairs(settings, option="--set"))
+    if not kafka:
+        overrides.setdefault("kafka_listen", "")
     try:
         with dev_directory.locked_directory(data_dir) as directory:
             layout = dev_directory.resolve_layout(directory, nodes, port, secure=secure)
@@ -270,6 +279,7 @@ class DevSupervisor:
             ),
             *self._console_lines(),
             *self._sqs_lines(),
+            *self._kafka_lines(),
             "\nIn another terminal:\n",
         ]
         if first.client_endpoint != f"127.0.0.1:{DEFAULT_PORT}" or os.getenv("QUORUMQ_SERVERS"):
@@ -310,6 +320,23 @@ class DevSupervisor:
             yield "\nCreate their credentials with: quorumq token create USER --access-key"
         else:
             yield "  AWS_ACCESS_KEY_ID=dummy AWS_SECRET_ACCESS_KEY=dummy"
+
+    def _kafka_lines(self) -> Iterator[str]:
+        first = self._nodes[0]
+        if not first.kafka_endpoint:
+            return
+        yield "\nFor Kafka clients:\n"
+        yield f"  bootstrap.servers={','.join(node.kafka_endpoint for node in self._nodes)}"
+        ca_file = first.settings.get("tls_ca_file")
+        if first.settings.get("auth_mode") == "required":
+            yield f"  security.protocol={'SASL_SSL' if ca_file else 'SASL_PLAINTEXT'}"
+            yield "  sasl.mechanism=PLAIN"
+        elif ca_file:
+            yield "  security.protocol=SSL"
+        if ca_file:
+            yield f"  ssl.ca.location={ca_file}"
+        if token_file := first.settings.get("auth_root_token_file"):
+            yield f"\nLog in as a user, or as :token with the password in {token_file}"
 
 
 def _report(text: str) -> None:

@@ -19,7 +19,8 @@ DEFAULT_PORT = 9400
 NODES_MAX = 15
 _PORT_OFFSETS = {"listen": 0, "peer_listen": 100, "metrics_listen": 200}
 # A cluster also starts if the port of an optional listener is taken.
-OPTIONAL_PORT_OFFSETS = {"http_listen": 80, "sqs_listen": 60}
+OPTIONAL_PORT_OFFSETS = {"http_listen": 80, "sqs_listen": 60, "kafka_listen": 40}
+KAFKA_DEFAULT_PORT = 9092
 PORT_MAX = 65_535 - max(_PORT_OFFSETS.values()) - NODES_MAX
 _LAYOUT_FILE = "dev.json"
 
@@ -42,6 +43,8 @@ class DevLayout:
 
     def optional_port(self, setting: str, node_id: int) -> int:
         """Returns the preferred port of an optional listener. Nothing stored depends on it."""
+        if setting == "kafka_listen" and self.port == DEFAULT_PORT:
+            return KAFKA_DEFAULT_PORT + node_id - 1
         return self.port + OPTIONAL_PORT_OFFSETS[setting] + node_id - 1
 
 

@@ -93,8 +93,9 @@ class Topology:
         for partition, group_id in enumerate(topic.group_ids):
             if (group := self._catalog.group(group_id)) is not None:
                 present = tuple(map(group.node_of, group.observed.voters or group.founding))
-                if sorted(present) != sorted(group.desired_nodes()):
-                    found[partition] = PartitionMove(present, group.desired_nodes())
+                desired = group.desired_nodes()
+                if sorted(present) != sorted(desired):
+                    found[partition] = PartitionMove(present, desired)
         return found
 
     async def await_leaders(self, topic: Topic, deadline: Deadline) -> None:

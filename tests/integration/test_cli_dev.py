@@ -16,6 +16,7 @@ from pathlib import Path
 
 import aiohttp
 import pytest
+from confluent_kafka.admin import AdminClient
 
 from node.cli import root
 from node.cli.dev_directory import DEFAULT_PORT, OPTIONAL_PORT_OFFSETS, PORT_MAX, DevLayout
@@ -64,7 +65,7 @@ async def test_default_ports_match_the_client_library() -> None:
 
 async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
     (tmp_path / "cluster.py").write_text("raise SystemExit('imported from the working directory')")
-    async with dev(f"--port={port}", cwd=tmp_path) as (process, banner):
+    async with dev(f"--port={port}", "--kafka", cwd=tmp_path) as (process, banner):
         directory = Path(re.findall(r"logs: (\S+)", banner)[0])
         async with await connect(f"127.0.0.1:{port}") as client:
             await client.admin.create_topic("t")
@@ -74,6 +75,10 @@ async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
             assert (page.status, page.content_type) == (200, "text/html")
         assert f"AWS_ENDPOINT_URL_SQS=http://127.0.0.1:{port + 60}\n" in banner
         assert await lists_queues(f"http://127.0.0.1:{port + 60}")
+        assert f"bootstrap.servers=127.0.0.1:{port + 40}\n" in banner
+        kafka = AdminClient({"bootstrap.servers": f"127.0.0.1:{port + 40}"})
+        assert list((await asyncio.to_thread(kafka.list_topics, timeout=30)).topics) == ["t"]
+        del kafka
         assert directory.exists()
         process.send_signal(signal.SIGINT)
         assert await process.wait() == 0
@@ -105,6 +110,7 @@ async def test_optional_listeners_move_if_their_port_is_taken_and_can_be_disable
     ):
         assert "Console" not in banner
         assert "SQS" not in banner
+        assert "Kafka" not in banner
         assert is_free(port + 60)
         assert is_free(port + 80)
         process.send_signal(signal.SIGINT)

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import socket
 import subprocess
 from pathlib import Path
 
 import pytest
 import yaml
+from kafka.protocol.metadata import MetadataRequest, MetadataResponse
 
 import quorumq
 from node.tls.directory import TlsDirectory
@@ -116,9 +118,19 @@ def check_sqs(network, address, *, tls):
     assert (b"MissingAuthenticationToken" if tls else b"<ListQueuesResponse") in answer
 
 
+def kafka_brokers(address):
+    request = MetadataRequest(topics=[], version=1)
+    request.with_header()
+    with socket.create_connection(address, timeout=30) as connection:
+        connection.sendall(request.encode(header=True, framed=True))
+        with connection.makefile("rb") as answer:
+            frame = answer.read(int.from_bytes(answer.read(4)))
+    return [(b.host, b.port) for b in MetadataResponse.decode(frame, 1, header=True).brokers]
+
+
 @pytest.mark.parametrize("tls", [False, True], ids=["plaintext", "tls"])
 async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls):
-    overlays = ["compose.sqs.yaml", *["compose.tls.yaml"] * tls]
+    overlays = ["compose.sqs.yaml", "compose.kafka.yaml", *["compose.tls.yaml"] * tls]
     services = compose_services(network.folder, "compose.yaml", *overlays)
     environment, mounts = {}, []
     if tls:
@@ -147,6 +159,9 @@ async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls)
     for port in (9480, 9481, 9482):
         check_console(network, f"127.0.0.1:{port}", tls=tls, host=f"localhost:{port}")
         check_sqs(network, f"127.0.0.1:{port - 20}", tls=tls)
+    if not tls:
+        ports = [("127.0.0.1", port) for port in (9092, 9093, 9094)]
+        wait_until(lambda: network.call(kafka_brokers, ports[1]) == ports, "the Kafka addresses")
     assert "Uid:\t10001\t" in Path(f"/proc/{nodes['node-1'].process.pid}/status").read_text()
     assert nodes["node-1"].stop(40) == 0
     assert round_trip(host)[0] == 90
@@ -164,16 +179,20 @@ async def test_the_chart_passes_lint_and_names_this_release(tmp_path):
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == quorumq.__version__
 
 
-async def test_the_chart_opens_the_sqs_port_only_on_request(tmp_path):
-    for values in ([], ["--set=sqs=null"]):
-        assert "9460" not in succeeded(helm_offline(tmp_path, "template", CHART, *values))
-    manifests = succeeded(helm_offline(tmp_path, "template", "quorumq", CHART, WITH_SQS))
+@pytest.mark.parametrize(("name", "port"), [("sqs", 9460), ("kafka", 9092)])
+async def test_the_chart_opens_a_protocol_port_only_on_request(tmp_path, name, port):
+    for values in ([], [f"--set={name}=null"]):
+        assert str(port) not in succeeded(helm_offline(tmp_path, "template", CHART, *values))
+    enabled = f"--set={name}.enabled=true"
+    manifests = succeeded(helm_offline(tmp_path, "template", "quorumq", CHART, enabled))
     found = {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(manifests)}
     (container,) = found["StatefulSet", "quorumq"]["spec"]["template"]["spec"]["containers"]
-    assert {"name": "QUORUMQ_SQS_LISTEN", "value": "0.0.0.0:9460"} in container["env"]
-    assert {"name": "sqs", "containerPort": 9460} in container["ports"]
+    assert {"name": f"QUORUMQ_{name.upper()}_LISTEN", "value": f"0.0.0.0:{port}"} in container[
+        "env"
+    ]
+    assert {"name": name, "containerPort": port} in container["ports"]
     ports = found["Service", "quorumq"]["spec"]["ports"]
-    assert {"name": "sqs", "port": 9460, "targetPort": "sqs"} in ports
+    assert {"name": name, "port": port, "targetPort": name} in ports
 
 
 @pytest.mark.parametrize(

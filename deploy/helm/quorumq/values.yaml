@@ -45,6 +45,10 @@ http:
 sqs:
   enabled: false
 
+# The Kafka protocol, on port 9092 of the Service and of each pod. `settings` takes kafka_advertise.
+kafka:
+  enabled: false
+
 # Other node settings from docs/configuration.md, such as `log_level: debug`.
 settings: {}
 extraEnv: []

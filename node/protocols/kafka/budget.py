@@ -5,7 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-SERVING_BYTES_MAX = 48 << 20
+from node.auth.quotas import Traffic
+
+PRODUCING_BYTES_MAX = 48 << 20
+OTHER_BYTES_MAX = 16 << 20
+SMALL_REQUEST_BYTES = 64 << 10  # A connection may always have one such request in progress.
 RECEIVING_BYTES_MAX = 128 << 20
 # Fetches wait above the first bound. Above the second, connections are closed at once.
 SENDING_BYTES_HIGH, SENDING_BYTES_MAX = 48 << 20, 128 << 20
@@ -23,7 +27,7 @@ class BudgetHolder(Protocol):
 
 
 class TransitBytes:
-    """Counts bytes that wait for clients. At its limit, the oldest transfer loses its connection."""
+    """Counts bytes that wait for clients. At its limit, the oldest transfer is aborted."""
 
     def __init__(self, bytes_max: int) -> None:
         self.total = 0
@@ -52,24 +56,38 @@ class TransitBytes:
 
 
 class ConnectionBudget:
-    """Makes produce requests wait for earlier ones, and fetches for responses to be read."""
+    """Makes large requests wait for earlier ones, and fetches for responses to be read.
+
+    Produce requests have a pool of their own, so that requests that wait long cannot delay them.
+    """
 
     def __init__(self) -> None:
-        self.serving = 0  # These are the bytes of requests whose handlers run.
         self.receiving = TransitBytes(RECEIVING_BYTES_MAX)
         self.sending = TransitBytes(SENDING_BYTES_MAX)
+        self._producing = self._other = 0  # These are the bytes of requests whose handlers run.
         self._waiting: dict[BudgetHolder, None] = {}
 
-    def admits(self, holder: BudgetHolder, *, is_download: bool) -> bool:
+    def admits(self, holder: BudgetHolder, traffic: Traffic | None, size: int) -> bool:
         """Returns whether a request may start. If not, a later `wake` advances the connection."""
-        if self.serving < SERVING_BYTES_MAX and not (is_download and self._is_congested):
+        if traffic is Traffic.PRODUCE:
+            has_room = self._producing < PRODUCING_BYTES_MAX
+        else:
+            has_room = size <= SMALL_REQUEST_BYTES or self._other < OTHER_BYTES_MAX
+        if has_room and not (traffic is Traffic.CONSUME and self._is_congested):
             return True
         self._waiting[holder] = None
         return False
 
+    def count(self, traffic: Traffic | None, size: int) -> None:
+        """Adds a request that starts, or with a negative size removes one that has ended."""
+        if traffic is Traffic.PRODUCE:
+            self._producing += size
+        elif abs(size) > SMALL_REQUEST_BYTES:
+            self._other += size
+
     def wake(self) -> None:
         """Advances the waiting connections in order of arrival."""
-        if self._waiting and self.serving < SERVING_BYTES_MAX:
+        if self._waiting:
             waiting, self._waiting = self._waiting, {}
             for holder in waiting:
                 holder.advance()

@@ -9,11 +9,11 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
@@ -31,11 +31,12 @@ from node.protocols.kafka.framing import FrameBuffer
 from node.protocols.kafka.login import KafkaLogin
 from node.protocols.kafka.request_check import MalformedRequest
 from node.protocols.kafka.routes import CloseConnection, KafkaRoute
-from node.rpc.errors import RequestRefused, refused_of
+from node.rpc.errors import refused_of
 
 logger = logging.getLogger(__name__)
 
-REQUEST_BYTES_MAX = 64 << 20
+PRODUCE_BYTES_MAX = 64 << 20
+REQUEST_BYTES_MAX = 8 << 20
 LOGIN_BYTES_MAX = 32 << 10
 LOGIN_S_MAX = 30.0
 IN_FLIGHT_MAX = 64
@@ -43,6 +44,7 @@ IN_FLIGHT_BYTES_MAX = 16 << 20
 # Reading goes on this far behind a request that must wait, to notice that the client has gone.
 _READ_AHEAD_BYTES = 64 << 10
 _LOG_INTERVAL_S = 10.0
+_CLOSED = "CONNECTION_CLOSED"
 
 # While a connection is within this context, its listener does not treat it as idle.
 MarkBusy = Callable[[asyncio.Transport], AbstractContextManager[None]]
@@ -64,12 +66,17 @@ class ConnectionParts:
 
 @dataclass(slots=True)
 class _Exchange:
-    size: int
+    size: int = 0
+    traffic: Traffic | None = None
     overlaps: bool = False
     cancellable: asyncio.Task[None] | None = None
     is_done: bool = False
     is_last: bool = False
     frame: list[Buffer] | None = None
+
+
+T = TypeVar("T")
+_Serve = Callable[[_Exchange, T], Coroutine[Any, Any, None]]
 
 
 class KafkaConnection(asyncio.Protocol):
@@ -85,6 +92,8 @@ class KafkaConnection(asyncio.Protocol):
         self._unread_bytes = 0
         self._is_reading = self._is_writing = self._takes_requests = True
         self._known_origin: Origin | None = None
+        self._pauses: Iterator[float] | None = None  # These precede the next request.
+        self._pause_timer: asyncio.TimerHandle | None = None
         revoked = partial(self.abort, "its credentials are no longer valid")
         self._login = KafkaLogin(shared.callers, self._origin, revoked)
         self._transport: asyncio.Transport
@@ -105,6 +114,8 @@ class KafkaConnection(asyncio.Protocol):
         self._login_timer.cancel()
         self._login.end()
         self._shared.budget.forget(self)
+        if self._pause_timer is not None:
+            self._refuse_more()  # Closed connections are not counted, so they must not linger.
         self._is_writing = True
         for exchange in self._exchanges:
             if exchange.cancellable is not None:
@@ -151,71 +162,99 @@ class KafkaConnection(asyncio.Protocol):
             if not (self._exchanges or is_blocked):
                 self._refuse_more()
                 shared.connections.pop(self, None)
-            return
-        if not (self._takes_requests or self._exchanges):
+        elif not (self._takes_requests or self._exchanges):
             self._transport.close()
         elif self._is_reading == (is_blocked and self._input.size >= _READ_AHEAD_BYTES):
             self._is_reading = not self._is_reading
-            (
-                self._transport.resume_reading
-                if self._is_reading
-                else self._transport.pause_reading
-            )()
+            if self._is_reading:
+                self._transport.resume_reading()
+            else:
+                self._transport.pause_reading()
         shared.budget.receiving.hold(self, self._input.size)
 
     def _start_requests(self) -> bool:
         """Returns whether a request is waiting for its turn. Raises MalformedRequest."""
+        login = self._login
         while (head := self._input.head()) is not None:
             size, key = head
-            if not self._may_start(self._shared.routes.get(key)):
+            route = None if login.expects_bare_message else self._shared.routes.get(key)
+            traffic = None if route is None else route.traffic
+            if not self._has_turn(route):
                 return True
-            limit = REQUEST_BYTES_MAX if self._login.is_trusted else LOGIN_BYTES_MAX
+            limit = PRODUCE_BYTES_MAX if traffic is Traffic.PRODUCE else REQUEST_BYTES_MAX
+            limit = limit if login.is_trusted else LOGIN_BYTES_MAX
             if not 0 < size <= limit:
                 raise MalformedRequest(f"a request of {size} bytes is not within 1 to {limit}")
+            if not (login.is_complete or route is None or route.precedes_login):
+                self._run(_Exchange(), self._log_in, route)
+                return True
+            if self._is_paused(traffic) or not self._shared.budget.admits(self, traffic, size):
+                return True
             if (frame := self._input.take(size)) is None:
                 break
             self._shared.budget.receiving.hold(self, 0)
+            self._pauses = None
             self._start(frame)
         return False
 
-    def _may_start(self, route: KafkaRoute | None) -> bool:
-        if not self._is_writing:
+    def _has_turn(self, route: KafkaRoute | None) -> bool:
+        return self._is_writing and (
+            not self._exchanges
+            or (
+                route is not None
+                and route.overlaps
+                and self._exchanges[-1].overlaps
+                and len(self._exchanges) < IN_FLIGHT_MAX
+                and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX
+            )
+        )
+
+    def _is_paused(self, traffic: Traffic | None) -> bool:
+        """Delays a request that exceeds a quota before it is read, while it costs no memory."""
+        if traffic is None or not self._shared.callers.has_quota(self._login.context, traffic):
             return False
-        if self._exchanges and not (
-            route is not None
-            and route.overlaps
-            and self._exchanges[-1].overlaps
-            and len(self._exchanges) < IN_FLIGHT_MAX
-            and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX
-        ):
-            return False
-        if route is None or route.traffic is None:
-            return True
-        return self._shared.budget.admits(self, is_download=route.traffic is Traffic.CONSUME)
+        if self._pause_timer is None:
+            if self._pauses is None:
+                self._pauses = self._shared.callers.quota_pauses(self._login.context, traffic)
+            if (pause_s := next(self._pauses, None)) is not None:
+                self._pause_timer = asyncio.get_running_loop().call_later(pause_s, self._end_pause)
+        return self._pause_timer is not None
+
+    def _end_pause(self) -> None:
+        self._pause_timer = None
+        self.advance()
 
     def _start(self, frame: memoryview) -> None:
-        exchange, login, shared = _Exchange(len(frame)), self._login, self._shared
-        if login.expects_bare_message:
-            task = shared.tasks.start(self._serve_bare(exchange, bytes(frame)), name="SASL")
-        else:
-            request = parse_request(frame, shared.routes)
-            route = request.route
-            if route.cancels_on_close and self.closed.done():
-                return
-            # A request that may have to wait before its handler runs could be overtaken.
-            exchange.overlaps = (
-                route.overlaps
-                and login.is_complete
-                and not (route.traffic and shared.callers.has_quota(login.context, route.traffic))
-            )
-            task = shared.tasks.start(self._serve(exchange, request), name="request")
-            exchange.cancellable = task if route.cancels_on_close else None
+        if self._login.expects_bare_message:
+            self._run(_Exchange(len(frame)), self._serve_bare, bytes(frame))
+            return
+        request = parse_request(frame, self._shared.routes)
+        route, context = request.route, self._login.context
+        if route.cancels_on_close and self.closed.done():
+            return
+        # With a quota, each request must have been charged before the next one is let in.
+        is_metered = route.traffic and self._shared.callers.has_quota(context, route.traffic)
+        exchange = _Exchange(len(frame), route.traffic, route.overlaps and not is_metered)
+        task = self._run(exchange, self._serve, request)
+        exchange.cancellable = task if route.cancels_on_close else None
+
+    def _run(self, exchange: _Exchange, serve: _Serve[T], argument: T) -> asyncio.Task[None]:
+        task = self._shared.tasks.start(serve(exchange, argument), name="request")
+        task.add_done_callback(partial(self._finish, exchange))
         if not self._exchanges:
             self._busy.enter_context(self._mark_busy(self._transport))
         self._exchanges.append(exchange)
         self._in_flight_bytes += exchange.size
-        shared.budget.serving += exchange.size
-        task.add_done_callback(partial(self._finish, exchange))
+        self._shared.budget.count(exchange.traffic, exchange.size)
+        return task
+
+    async def _log_in(self, exchange: _Exchange, route: KafkaRoute) -> None:
+        try:
+            await self._login.complete_without_sasl()
+        except CloseConnection as failure:
+            exchange.is_last = True
+            self._shared.counted.count(route.name, _CLOSED)
+            self._log(f"{route.name}: {failure}")
 
     async def _serve(self, exchange: _Exchange, request: ParsedRequest) -> None:
         route, login = request.route, self._login
@@ -225,18 +264,12 @@ class KafkaConnection(asyncio.Protocol):
         )
         error_name = ""
         try:
-            if not (login.is_complete or route.precedes_login):
-                await login.complete_without_sasl()
-                call.context = login.new_context()
-            if route.traffic is not None and not exchange.overlaps:
-                for pause_s in self._shared.callers.quota_pauses(call.context, route.traffic):
-                    await asyncio.sleep(pause_s)
             response = await self._handler(route)(call, request.body)
             if response is not None:
                 exchange.frame = encode_response(request, response, throttle_ms())
             exchange.is_last = login.has_failed
         except Exception as failure:
-            error_name, exchange.is_last = "CONNECTION_CLOSED", True
+            error_name, exchange.is_last = _CLOSED, True
             is_ours = isinstance(failure, CloseConnection | MalformedRequest)
             self._log(f"{route.name}: {failure if is_ours else refused_of(failure)}")
         finally:
@@ -253,10 +286,10 @@ class KafkaConnection(asyncio.Protocol):
     async def _serve_bare(self, exchange: _Exchange, message: bytes) -> None:
         try:
             answer = await self._login.step(message)
-        except RequestRefused as refused:
+        except Exception as failure:
             exchange.is_last = True
             self._shared.counted.count("SaslAuthenticate", "SASL_AUTHENTICATION_FAILED")
-            self._log(refused.error.message)
+            self._log(refused_of(failure).error.message)
         else:
             exchange.frame = [len(answer).to_bytes(4, "big"), answer]
             self._shared.counted.count("SaslAuthenticate")
@@ -265,7 +298,7 @@ class KafkaConnection(asyncio.Protocol):
         exchange.is_done, exchange.cancellable = True, None
         exchange.is_last |= task.cancelled()
         budget = self._shared.budget
-        budget.serving -= exchange.size
+        budget.count(exchange.traffic, -exchange.size)
         output: list[Buffer] = []
         is_last = False
         while self._exchanges and self._exchanges[0].is_done:

@@ -2,7 +2,7 @@
 
 Every node serves every partition, so the leader is only the cheapest choice. A client asks again at
 once when it loses a connection, but then only about once a second. The first answer after a failure
-therefore waits briefly for the election, and never names a node that this one knows to be gone.
+therefore waits briefly for the election, and names no leader that this node knows to be gone.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
 
 ELECTION_WAIT_S = 0.5
+# If the answer that names a new leader also drops the old one, librdkafka waits for its next scan.
+LOST_BROKER_S = 5.0
 CREATIONS_MAX = 20  # The client asks again for the other topics of its request.
 _CREATION_MS = 5_000
 _ROWS_PER_TURN = 1_000
@@ -44,10 +46,27 @@ class MetadataRequests(KafkaModule):
         self._topology = parts.api.admin.topology
         self._options = parts.options
         self._brokers = parts.brokers
+        self._tasks = parts.tasks
         self._answers = 0
+        self._listed_until: dict[int, float] = {}  # by node id
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(MetadataRequest, 0, 12, self._metadata)
+
+    def start(self) -> None:
+        self._tasks.start(self._watch_brokers(), name="brokers")
+
+    async def _watch_brokers(self) -> None:
+        while True:
+            self._listed_brokers()
+            await asyncio.sleep(1.0)
+
+    def _listed_brokers(self) -> list[BrokerAddress]:
+        """Returns the nodes that are reachable, or were until a moment ago."""
+        now, known = asyncio.get_running_loop().time(), self._listed_until
+        self._listed_until = {node_id: until for node_id, until in known.items() if until > now}
+        self._listed_until.update(dict.fromkeys(self._brokers.live(), now + LOST_BROKER_S))
+        return [b for b in self._brokers.all().values() if b.node_id in self._listed_until]
 
     async def _metadata(self, call: KafkaCall, request: Any) -> Any:
         election = Deadline(ELECTION_WAIT_S)
@@ -77,10 +96,9 @@ class MetadataRequests(KafkaModule):
             if (work := work + 1) >= _ROWS_PER_TURN:
                 work = 0
                 await asyncio.sleep(0)
+        listed = brokers.values() if is_cut_off else self._listed_brokers()
         return MetadataResponse(
-            brokers=[
-                MetadataResponse.MetadataResponseBroker(**b._asdict()) for b in brokers.values()
-            ],
+            brokers=[MetadataResponse.MetadataResponseBroker(**b._asdict()) for b in listed],
             cluster_id=self._topology.cluster_id,
             controller_id=self._brokers.controller(brokers),
             topics=rows,

@@ -109,7 +109,7 @@ def changed_config(
             setattr(new, field, max(number, least) if 0 <= number <= _NUMBER_MAX else 0)
         elif name in _DURATIONS:
             # Nodes of older releases refuse these fields, so a default is left out.
-            new.ClearField(_DURATIONS[name])  # type: ignore[arg-type]
+            new.ClearField(_DURATIONS[name])
             if value != DEFAULTS[name]:
                 setattr(new, _DURATIONS[name], min(_parse_number(name, value), _NUMBER_MAX))
         else:

@@ -32,3 +32,6 @@ spec:
     {{- if (.Values.sqs).enabled }}
     - {name: sqs, port: 9460, targetPort: sqs}
     {{- end }}
+    {{- if (.Values.kafka).enabled }}
+    - {name: kafka, port: 9092, targetPort: kafka}
+    {{- end }}

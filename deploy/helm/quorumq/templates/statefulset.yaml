@@ -95,6 +95,9 @@ spec:
             {{- if (.Values.sqs).enabled }}
             - {name: sqs, containerPort: 9460}
             {{- end }}
+            {{- if (.Values.kafka).enabled }}
+            - {name: kafka, containerPort: 9092}
+            {{- end }}
           # /healthz succeeds while a node waits for its peers, which a restart would not help.
           startupProbe:
             httpGet:

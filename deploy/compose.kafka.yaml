@@ -1,0 +1,21 @@
+# Adds the Kafka protocol to compose.yaml, with or without compose.tls.yaml. See docs/deployment.md.
+#
+#   docker compose -f deploy/compose.yaml -f deploy/compose.kafka.yaml up --build --wait
+#
+# Kafka clients connect to the advertised addresses, which here are those on the host.
+services:
+  node-1:
+    environment:
+      QUORUMQ_KAFKA_LISTEN: 0.0.0.0:9092
+      QUORUMQ_KAFKA_ADVERTISE: 127.0.0.1:9092
+    ports: ["127.0.0.1:9092:9092"]
+  node-2:
+    environment:
+      QUORUMQ_KAFKA_LISTEN: 0.0.0.0:9092
+      QUORUMQ_KAFKA_ADVERTISE: 127.0.0.1:9093
+    ports: ["127.0.0.1:9093:9092"]
+  node-3:
+    environment:
+      QUORUMQ_KAFKA_LISTEN: 0.0.0.0:9092
+      QUORUMQ_KAFKA_ADVERTISE: 127.0.0.1:9094
+    ports: ["127.0.0.1:9094:9092"]
