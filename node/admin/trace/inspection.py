@@ -10,6 +10,7 @@ from node.admin.trace.waits import Subject, is_excluded, queue_waits
 from node.consume.dead_letters.provenance import append_of, details_of, is_from, redrive_of
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.metadata.catalog import TopicCatalog
+from node.metadata.group_records import group_owner
 from node.metadata.model import Subscription, SubscriptionKind
 from node.metadata.subscription_settings import queue_settings
 from node.metadata.topic_settings import settings_of
@@ -175,11 +176,13 @@ class Inspection:
         delivery.position = machine.first_offset if known is None else known.position
         if (owner := machine.positions.owners.get(subscription_id)) is not None:
             delivery.holder.session_id = owner.session_id
+        elif member_id := group_owner(self._catalog, subscription_id, self._local.partition):
+            delivery.holder.session_id = member_id
         if delivery.position > self._offset:
             delivery.state = pb.TRACE_STATE_PASSED
             return
         delivery.state = pb.TRACE_STATE_WAITING
-        if owner is None:
+        if not delivery.holder.session_id:
             text = "No consumer owns the partition. Readers that commit by themselves are not seen."
             delivery.waits.add(reason=pb.WAIT_REASON_NO_CONSUMER, message=text)
         else:
