@@ -43,6 +43,7 @@ def cli() -> None:
 @click.option(
     "--nemesis", default="", help=f"Faults, as NAME[:TARGET],… Names: {', '.join(nemeses.names())}"
 )
+@click.option("--in-turn", is_flag=True, help="Inject one fault at a time, in rotation.")
 @click.option("--nodes", type=click.IntRange(1, 9), default=5, show_default=True)
 @click.option("--seconds", type=click.FloatRange(min=1), default=60.0, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True)
@@ -68,6 +69,7 @@ def cli() -> None:
 def run_command(
     workload: str,
     nemesis: str,
+    in_turn: bool,
     nodes: int,
     seconds: float,
     seed: int,
@@ -87,6 +89,7 @@ def run_command(
         nemeses=[name for name in nemesis.split(",") if name],
         seconds=seconds,
         seed=seed,
+        in_turn=in_turn,
         nodes=nodes,
         settings=dict(setting.split("=", 1) for setting in settings),
         workload_options=WorkloadOptions(

@@ -12,6 +12,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
+from itertools import cycle
 from pathlib import Path
 from random import Random
 
@@ -44,6 +45,7 @@ class RunOptions:
     nodes: int = 5
     settings: Mapping[str, str] = field(default_factory=dict)
     workload_options: WorkloadOptions = field(default_factory=WorkloadOptions)
+    in_turn: bool = False  # one fault at a time
     secure: bool = False
     keep_data: bool = False
     variant: Variant | None = None  # a wrong one, instead of quorumq as it is
@@ -147,30 +149,47 @@ class _Run:
         await together(*(workload.finish() for workload in self._workloads))
 
     async def _break_things(self) -> None:
-        """Each nemesis takes its own turns, so faults overlap. Returns when all are healed."""
+        """Each nemesis takes its own turns, so faults overlap, unless they are to come in turn.
+        Returns when all are healed."""
         async with asyncio.TaskGroup() as tasks:
-            for nemesis in self._nemeses:
-                tasks.create_task(self._take_turns(nemesis))
+            if self._options.in_turn and self._nemeses:
+                tasks.create_task(self._rotate())
+            else:
+                for nemesis in self._nemeses:
+                    tasks.create_task(self._take_turns(nemesis))
             await asyncio.sleep(self._options.seconds)
             self._calm.set()
 
     async def _take_turns(self, nemesis: Nemesis) -> None:
         try:
-            await self._break_and_heal(nemesis)
+            while not await self._is_calm_after(nemesis.random.uniform(*CALM_S)):
+                await self._break_and_heal(nemesis)
         except NodeFailed as error:
             self._failures.append(f"after {nemesis.name}: {error}")
 
-    async def _break_and_heal(self, nemesis: Nemesis) -> None:
-        while not await self._is_calm_after(nemesis.random.uniform(*CALM_S)):
-            self._recorder.write(NEMESIS, "invoke", nemesis.name, None)
+    async def _rotate(self) -> None:
+        """Lets the cluster recover between faults. Each one occurs, even if that takes longer."""
+        for turn, nemesis in enumerate(cycle(self._nemeses)):
+            is_late = await self._is_calm_after(nemesis.random.uniform(*CALM_S))
+            if is_late and turn >= len(self._nemeses):
+                return
             try:
-                done = await nemesis.inject()
-                self._recorder.write(NEMESIS, "ok", nemesis.name, done)
-                await self._is_calm_after(nemesis.random.uniform(*nemesis.lasts_s))
-            finally:
-                self._recorder.write(NEMESIS, "invoke", "heal", nemesis.name)
-                await nemesis.heal()
-                self._recorder.write(NEMESIS, "ok", "heal", nemesis.name)
+                await self._break_and_heal(nemesis)
+                await self._cluster.wait_ready(self._cluster.nodes)
+            except NodeFailed as error:
+                self._failures.append(f"after {nemesis.name}: {error}")
+                return
+
+    async def _break_and_heal(self, nemesis: Nemesis) -> None:
+        self._recorder.write(NEMESIS, "invoke", nemesis.name, None)
+        try:
+            done = await nemesis.inject()
+            self._recorder.write(NEMESIS, "ok", nemesis.name, done)
+            await self._is_calm_after(nemesis.random.uniform(*nemesis.lasts_s))
+        finally:
+            self._recorder.write(NEMESIS, "invoke", "heal", nemesis.name)
+            await nemesis.heal()
+            self._recorder.write(NEMESIS, "ok", "heal", nemesis.name)
 
     async def _is_calm_after(self, seconds: float) -> bool:
         """Waits so long, or until it is time to end."""
@@ -207,6 +226,7 @@ def _about(options: RunOptions) -> dict[str, object]:
         "client": ",".join(clients),
         "secure": options.secure,
         "nemeses": options.nemeses,
+        "in_turn": options.in_turn,
         "nodes": options.nodes,
         "seconds": options.seconds,
         "seed": options.seed,

@@ -35,8 +35,8 @@ class Mix:
 STUBS = ("--client", "stubs")
 SECURE = ("--secure",)
 KAFKA = ("--client", "confluent-kafka")
-# With random targets, three overlapping faults would rarely leave a majority.
-THREE_FAULTS = "kill:one,partition,power-loss:minority"
+# If these overlapped, the cluster would rarely be available and the clients would achieve little.
+THREE_FAULTS, IN_TURN = "kill:leaders,partition,power-loss-all", "--in-turn"
 FIVE_REPLICAS = ("--replication-factor", "5")
 SOON_DEAD = ("--set", "dead_after_ms=3000")  # an empty node takes the place of the one before then
 SUITES = {
@@ -49,7 +49,7 @@ SUITES = {
             Mix("queue", "kill:leaders", SECURE),
             Mix("keys", "partition,pause"),
             Mix("sqs", "kill:leader,partition", seconds=20),
-            Mix("log,groups,compaction,growth", THREE_FAULTS, (*KAFKA, "--rate", "800"), 30),
+            Mix("log,groups,compaction,growth", THREE_FAULTS, (*KAFKA, IN_TURN, "--rate=600"), 30),
         ),
     ),
     "full": (
@@ -77,11 +77,10 @@ SUITES = {
             Mix("groups", "kill,partition"),
             Mix("sqs", "kill:leader,partition", SECURE),
             Mix("log,groups", "kill,partition", KAFKA),
-            Mix("log,groups", "power-loss-all", KAFKA),
-            Mix("compaction", THREE_FAULTS, KAFKA),
-            Mix("compaction", "kill,partition"),
-            Mix("growth,growth-groups", "kill,partition"),
-            Mix("compaction,growth,growth-groups", "power-loss-all"),
+            Mix("log,groups", THREE_FAULTS, (*KAFKA, IN_TURN)),
+            Mix("compaction", THREE_FAULTS, (*KAFKA, IN_TURN, "--rate=300")),
+            Mix("growth,growth-groups", THREE_FAULTS, (IN_TURN, "--rate=300")),
+            Mix("compaction,growth,growth-groups", "kill,partition", ("--rate=450",)),
         ),
     ),
 }

@@ -174,6 +174,9 @@ class KafkaLogClient:
                     return records
                 else:
                     raise failure_of(error)
+            # The client reports no end while writes continue.
+            if records and records[-1][0] + 1 >= self._known_end(partition):
+                return records
         raise TimeoutError(f"the end of partition {partition} was not reached")
 
     async def close(self) -> None:
@@ -187,6 +190,11 @@ class KafkaLogClient:
         settings = {"auto.offset.reset": "error", "enable.partition.eof": reports_end}
         self._consumer = Consumer(consumer_settings(self._bootstrap, "unused") | settings)
         self._consumer.assign([TopicPartition(self._topic, *start) for start in starts.items()])
+
+    def _known_end(self, partition: int) -> int:
+        assert self._consumer is not None, "assign comes first"
+        where = TopicPartition(self._topic, partition)
+        return self._consumer.get_watermark_offsets(where, cached=True)[1]
 
     def _poll(self) -> list[Message]:
         assert self._consumer is not None, "assign comes first"

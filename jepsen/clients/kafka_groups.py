@@ -65,6 +65,7 @@ class KafkaSession:
         if self._has_failed:
             await self.close()
         else:
+            self._is_closed = True
             await self._thread.close(self._destroy)
 
     def _destroy(self) -> None:

@@ -87,6 +87,9 @@ class QueueWorkload(Workload):
             record["key"] = self.random.randrange(self.keys)
         return record
 
+    def _acknowledged(self, producer: int, partition: int) -> None:
+        """Lets a subclass follow where records are stored."""
+
     async def _enqueue(self) -> None:
         producer = self.recorder.new_process()
         async with self._enqueuer() as enqueuer:
@@ -104,6 +107,7 @@ class QueueWorkload(Workload):
                         delay_ms=delay_ms,
                         is_tombstone="tombstone_ms" in record,
                     )
+                    self._acknowledged(producer, partition)
                     return {**record, "partition": partition, "offset": offset}
 
                 await self.operate(process, "enqueue", record, enqueue)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from itertools import groupby
@@ -20,15 +21,15 @@ KEYS = 200
 RUN_LENGTH = 8  # Consecutive records share a key, so that a producer has several in flight.
 PAUSE_S = (2.0, 6.0)  # between growths; it rises with the number of partitions
 GROW_TIMEOUT_S = 10.0
-LAST_GROWTH_S = 40.0
+REOPENING_S, FOLLOWING_S, LAST_GROWTH_S = 2.0, 8.0, 45.0
 LOOK_S = 0.1
 
 
 class GrowthWorkload(QueueWorkload):
     """Consumes through a queue that is ordered by key. Sessions end only because of faults.
 
-    The topic grows once more after the last fault, so that even a run that was mostly unavailable
-    uses a new partition.
+    If the faults kept open clients from using an added partition, the topic grows again after
+    the last fault.
     """
 
     client = LIBRARY
@@ -40,7 +41,8 @@ class GrowthWorkload(QueueWorkload):
     async def set_up(self) -> None:
         self.partitions = FIRST_PARTITIONS
         self._ending = asyncio.Event()
-        self._highest_delivered = self._highest_read = 0
+        self._partitions_at_opening: dict[int, int] = {}  # by process or producer
+        self._waiting_roles = {"producer", "consumer", "reader"}
         await super().set_up()
 
     async def run(self) -> None:
@@ -62,9 +64,16 @@ class GrowthWorkload(QueueWorkload):
     async def _receive(self, process: int, session: SessionClient, lease_ms: int) -> list[int]:
         assert isinstance(session, LibrarySession)
         values = await super()._receive(process, session, lease_ms)
-        partitions = [session.held(value).partition for value in values]
-        self._highest_delivered = max([self._highest_delivered, *partitions])
+        self._note_use("consumer", process, [session.held(value).partition for value in values])
         return values
+
+    def _acknowledged(self, producer: int, partition: int) -> None:
+        self._note_use("producer", producer, [partition])
+
+    def _note_use(self, role: str, client: int, partitions: list[int]) -> None:
+        first_added = self._partitions_at_opening.setdefault(client, self.partitions)
+        if any(partition >= first_added for partition in partitions):
+            self._waiting_roles.discard(role)
 
     async def _keep_growing(self) -> None:
         while not self._ending.is_set():
@@ -74,18 +83,21 @@ class GrowthWorkload(QueueWorkload):
             if not self._ending.is_set() and self.partitions < PARTITIONS_MAX:
                 self.partitions += (added := self.random.randint(1, 2))
                 await self._grow(self.partitions - added)
-        first_added = self.partitions
-        self.partitions += 2
         with suppress(TimeoutError):  # The checker decides whether enough has happened.
             async with asyncio.timeout(LAST_GROWTH_S):
-                while not await self._grow(first_added):  # noqa: ASYNC110
-                    await asyncio.sleep(LOOK_S)
-                while min(self._highest_delivered, self._highest_read) < first_added:  # noqa: ASYNC110
-                    await asyncio.sleep(LOOK_S)
+                await self._grow_until_followed()
         super().stop()
 
-    async def _grow(self, first_added: int) -> bool:
-        """Returns whether the topic certainly has `self.partitions` partitions now."""
+    async def _grow_until_followed(self) -> None:
+        due = time.monotonic() + REOPENING_S
+        while self._waiting_roles:
+            if time.monotonic() > due:
+                self.partitions += 2
+                await self._grow(self.partitions - 2)
+                due = time.monotonic() + FOLLOWING_S
+            await asyncio.sleep(LOOK_S)
+
+    async def _grow(self, first_added: int) -> None:
         wanted = {"from": first_added, "to": self.partitions}
 
         async def grow() -> dict[str, int]:
@@ -96,11 +108,8 @@ class GrowthWorkload(QueueWorkload):
                 await client.admin.alter_topic(self.topic, partitions=self.partitions)
             return wanted
 
-        try:
+        with suppress(ProcessEnded):
             await self.operate(self.recorder.new_process(), "grow", wanted, grow)
-        except ProcessEnded:
-            return False
-        return True
 
     async def _follow(self) -> None:
         """Reads the whole topic from its beginning."""
@@ -111,7 +120,7 @@ class GrowthWorkload(QueueWorkload):
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_TIMEOUT_S):
                     records = await reader.getmany()
-            self._highest_read = max([self._highest_read, *(r.partition for r in records)])
+            self._note_use("reader", process, [record.partition for record in records])
             return [
                 ["poll", {partition: [[r.offset, int(r.value or b"")] for r in run]}]
                 for partition, run in groupby(records, lambda record: record.partition)
