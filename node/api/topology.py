@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection
 
 from node.api.admission import AS_REFUSALS, Admission
@@ -16,6 +17,8 @@ from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 
 __all__ = ["BYTES_LIMIT", "PartitionPlace", "Topic", "TopologyApi", "with_defaults"]
+
+_NAMES_PER_TURN = 500
 
 
 class TopologyApi:
@@ -56,7 +59,12 @@ class TopologyApi:
         """
         with AS_REFUSALS, await self._admission.admit("GetMetadata", context):
             is_fresh = not names or await self._topology.catch_up(Deadline(within_s))
-            return {name: self._find(name, context, is_fresh=is_fresh) for name in names}
+            found = {}
+            for count, name in enumerate(names, 1):
+                found[name] = self._find(name, context, is_fresh=is_fresh)
+                if count % _NAMES_PER_TURN == 0:
+                    await asyncio.sleep(0)
+            return found
 
     def _find(
         self, name: str, context: RequestContext, *, is_fresh: bool

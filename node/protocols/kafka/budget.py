@@ -10,7 +10,7 @@ from node.auth.quotas import Traffic
 PRODUCING_BYTES_MAX = 48 << 20
 OTHER_BYTES_MAX = 16 << 20
 SMALL_REQUEST_BYTES = 64 << 10  # A connection may always have one such request in progress.
-RECEIVING_BYTES_MAX = 128 << 20
+RECEIVING_BYTES_MAX = 96 << 20
 # Fetches wait above the first bound. Above the second, connections are closed at once.
 SENDING_BYTES_HIGH, SENDING_BYTES_MAX = 48 << 20, 128 << 20
 STALLED_S = 5.0

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
 from kafka.protocol import admin as wire
 
+from node.api.topology import Topic
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
-from node.protocols.kafka.routes import CloseConnection, KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
 from node.protocols.kafka.topic_configs import (
     DEFAULTS,
     POLICY,
@@ -19,10 +20,9 @@ from node.protocols.kafka.topic_configs import (
     policies_of,
     shown_configs,
 )
-from node.protocols.kafka.topic_lookup import find_topic, outcomes
+from node.protocols.kafka.topic_lookup import find_topic, find_topics, outcomes
+from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
-
-RESOURCES_MAX = 10_000  # Each one adds ten entries to the response.
 
 _TOPIC, _BROKER = 2, 4
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
@@ -42,6 +42,7 @@ class ConfigRequests(KafkaModule):
         self._admin = parts.api.admin
         self._topology = parts.api.admin.topology
         self._options = parts.options
+        self._broker_name = str(parts.options.node_id)
 
     def routes(self) -> Iterable[KafkaRoute]:
         replace = partial(self._alter_configs, wire.AlterConfigsResponse, _replacements)
@@ -51,27 +52,33 @@ class ConfigRequests(KafkaModule):
         yield KafkaRoute(wire.IncrementalAlterConfigsRequest, 0, 1, amend)
 
     async def _describe_configs(self, call: KafkaCall, request: Any) -> Any:
-        if len(request.resources) > RESOURCES_MAX:
-            raise CloseConnection(f"the request has more than {RESOURCES_MAX} resources")
-        describe = partial(self._describe, call, request.include_synonyms)
+        # Repeats are dropped, so that the number of topics bounds the size of the response.
+        resources = list({_key(resource): resource for resource in request.resources}.values())
+        names = (one.resource_name for one in resources if one.resource_type == _TOPIC)
+        topics = await find_topics(self._topology, call, names)
+        describe = partial(self._describe, topics, request.include_synonyms)
         return wire.DescribeConfigsResponse(
             results=[
                 _Described(**_identity(resource), **fields)
-                async for resource, fields in outcomes(call, request.resources, describe, key=None)
+                async for resource, fields in outcomes(call, resources, describe, key=_key)
             ]
         )
 
-    async def _describe(self, call: KafkaCall, with_synonyms: bool, asked: Any) -> dict[str, Any]:
+    async def _describe(
+        self, topics: Mapping[str, Topic | RequestRefused], with_synonyms: bool, asked: Any
+    ) -> dict[str, Any]:
         if asked.resource_type == _TOPIC:
-            topic = await find_topic(self._topology, call, asked.resource_name)
+            if isinstance(topic := topics[asked.resource_name], RequestRefused):
+                raise topic
             shown = shown_configs(
                 pb.TopicConfig.FromString(topic.settings), topic.replication_factor
             )
-        elif asked.resource_type == _BROKER:
+        elif asked.resource_type == _BROKER and asked.resource_name in ("", self._broker_name):
             # The empty name stands for cluster-wide overrides, of which there are none.
             shown = self._broker_configs() if asked.resource_name else []
         else:
-            raise KafkaRefused(KafkaCode.INVALID_REQUEST, "only topics and brokers have configs")
+            text = f"only topics and broker {self._broker_name} have configs here"
+            raise KafkaRefused(KafkaCode.INVALID_REQUEST, text)
         keys = asked.configuration_keys
         return {
             "configs": [
@@ -84,7 +91,7 @@ class ConfigRequests(KafkaModule):
     def _broker_configs(self) -> list[ShownConfig]:
         values = {
             "auto.create.topics.enable": str(self._options.creates_topics).lower(),
-            "broker.id": str(self._options.node_id),
+            "broker.id": self._broker_name,
             "delete.topic.enable": "true",
             "log.cleanup.policy": DEFAULTS[POLICY],
             "log.retention.bytes": DEFAULTS["retention.bytes"],
@@ -98,7 +105,7 @@ class ConfigRequests(KafkaModule):
         self, response: Any, changes: _Changes, call: KafkaCall, request: Any
     ) -> Any:
         alter = partial(self._alter, call, changes, request.validate_only)
-        results = outcomes(call, request.resources, alter, key=lambda r: (*_identity(r).values(),))
+        results = outcomes(call, request.resources, alter, key=_key)
         return response(
             responses=[
                 response.AlterConfigsResourceResponse(**_identity(resource), **fields)
@@ -131,6 +138,10 @@ class ConfigRequests(KafkaModule):
 
 def config_source(config: ShownConfig) -> int:
     return _FROM_DEFAULT if config.is_default else _FROM_TOPIC
+
+
+def _key(resource: Any) -> tuple[int, str]:
+    return resource.resource_type, resource.resource_name
 
 
 def _identity(resource: Any) -> dict[str, Any]:

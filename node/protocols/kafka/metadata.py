@@ -21,7 +21,7 @@ from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.names import topic_name, topic_uuid
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
 from node.protocols.kafka.topic_configs import new_config
-from node.protocols.kafka.topic_lookup import names_by_uuid, visible_topics
+from node.protocols.kafka.topic_lookup import find_topics, names_by_uuid, visible_topics
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
@@ -119,18 +119,8 @@ class MetadataRequests(KafkaModule):
         return names
 
     async def _find(self, call: KafkaCall, names: Iterable[str]) -> dict[str, Topic | KafkaCode]:
-        found: dict[str, Topic | KafkaCode] = {}
-        valid = {}
-        for name in names:
-            found[name] = KafkaCode.INVALID_TOPIC_EXCEPTION
-            try:
-                valid[topic_name(name)] = name
-            except RequestRefused:
-                continue
-        topics = await self._topology.find_topics(valid, call.context, within_s=ELECTION_WAIT_S)
-        for full_name, topic in topics.items():
-            found[valid[full_name]] = topic if isinstance(topic, Topic) else _code(topic)
-        return found
+        found = await find_topics(self._topology, call, names, within_s=ELECTION_WAIT_S)
+        return {name: one if isinstance(one, Topic) else _code(one) for name, one in found.items()}
 
     async def _create_missing(
         self, call: KafkaCall, found: Mapping[str, Topic | KafkaCode]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Sequence
 from typing import Any, TypeVar
 from uuid import UUID
 
@@ -12,19 +12,42 @@ from node.api.topology import Topic, TopologyApi
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
 from node.protocols.kafka.names import kafka_name, topic_name, topic_uuid
+from node.protocols.kafka.routes import CloseConnection
 from node.rpc.errors import RequestRefused
 
 T = TypeVar("T")
 
 CATCH_UP_S = 1.0
+NAMES_MAX = 10_000  # A cluster has no more topics than this.
+_NAMES_PER_TURN = 500
 # Kafka treats a timeout of 0 as a request to return early, and still makes the change.
 _TIMEOUT_MS_MIN, _TIMEOUT_MS_MAX = 5_000, 120_000
 
 
+async def find_topics(
+    topology: TopologyApi, call: KafkaCall, names: Iterable[str], *, within_s: float = CATCH_UP_S
+) -> dict[str, Topic | RequestRefused]:
+    """Returns each topic by its Kafka name, or why the caller cannot have it."""
+    full_names: dict[str, str | RequestRefused] = {}
+    for count, name in enumerate(names, 1):
+        if count > NAMES_MAX:
+            raise CloseConnection(f"the request names more than {NAMES_MAX} topics")
+        try:
+            full_names[name] = topic_name(name)
+        except RequestRefused as refused:
+            full_names[name] = refused.with_traceback(None)
+        if count % _NAMES_PER_TURN == 0:
+            await asyncio.sleep(0)
+    valid = [name for name in full_names.values() if isinstance(name, str)]
+    topics = await topology.find_topics(valid, call.context, within_s=within_s)
+    return {
+        name: topics[full] if isinstance(full, str) else full for name, full in full_names.items()
+    }
+
+
 async def find_topic(topology: TopologyApi, call: KafkaCall, name: str) -> Topic:
     """Returns the topic of a Kafka name. Raises RequestRefused."""
-    full_name = topic_name(name)
-    found = (await topology.find_topics([full_name], call.context, within_s=CATCH_UP_S))[full_name]
+    found = (await find_topics(topology, call, [name]))[name]
     if isinstance(found, RequestRefused):
         raise found
     return found
@@ -46,18 +69,18 @@ async def outcomes(
     items: Sequence[T],
     serve: Callable[[T], Awaitable[dict[str, Any] | None]],
     *,
-    key: Callable[[T], Hashable] | None,
+    key: Callable[[T], Hashable],
     timeout_ms: int = 30_000,
 ) -> AsyncIterator[tuple[T, dict[str, Any]]]:
     """Serves the items in turn, and yields each with the fields of its result.
 
-    Items with an equal `key` are refused together, as Kafka does for changes.
+    Items with an equal `key` are refused together, as in Kafka.
     """
     call.limit_time(min(max(timeout_ms, _TIMEOUT_MS_MIN), _TIMEOUT_MS_MAX))
-    counts = Counter(map(key, items)) if key else None
-    for item in {key(item): item for item in items}.values() if key else items:
+    counts = Counter(map(key, items))
+    for item in {key(item): item for item in items}.values():
         try:
-            if key and counts and counts[key(item)] > 1:
+            if counts[key(item)] > 1:
                 raise KafkaRefused(KafkaCode.INVALID_REQUEST, "the request names this twice")
             if not call.context.time_remaining():
                 raise KafkaRefused(KafkaCode.REQUEST_TIMED_OUT, "the request ran out of time")

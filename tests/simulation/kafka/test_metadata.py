@@ -3,12 +3,14 @@
 import asyncio
 from uuid import UUID
 
+import pytest
 from kafka.protocol.admin import DescribeClusterRequest, ListPartitionReassignmentsRequest
 from kafka.protocol.metadata import MetadataRequest
 
 from node.api.context import RequestContext
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.metadata import LOST_BROKER_S
+from node.protocols.kafka.topic_lookup import NAMES_MAX
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.kafka.harness import simulate
 
@@ -91,6 +93,8 @@ def test_names_and_ids_of_topics():
         response = await client.call(MetadataRequest(topics=ids), 12)
         found = {topic.name: topic.error_code for topic in response.topics}
         assert found == {"_schemas": 0, None: KafkaCode.UNKNOWN_TOPIC_ID}
+        with pytest.raises(ConnectionError):
+            await metadata(client, *["orders"] * (NAMES_MAX + 1))
 
     simulate(scenario, nodes=1)
 
