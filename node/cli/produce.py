@@ -164,6 +164,12 @@ _delivery = options(
     " such as \\t and \\x1f.",
 )
 @click.option(
+    "--tombstones",
+    is_flag=True,
+    help="Take each line as a key, and send it without a value. This deletes the key from a"
+    " compacted topic.",
+)
+@click.option(
     "--header",
     "headers",
     multiple=True,

@@ -32,6 +32,7 @@ class ProduceSettings:
     encoding: str | None = None
     keep_partitions: bool = False
     drop_reserved_headers: bool = False
+    tombstones: bool = False
     topic_partitions: int = 1
 
     def __post_init__(self) -> None:
@@ -45,9 +46,16 @@ class ProduceSettings:
             raise click.UsageError("--keep-partitions cannot be used with --partition")
         if self.input_format == "raw" and self.encoding is not None:
             raise click.UsageError("--encoding cannot be used with --input raw")
+        if self.tombstones and (is_jsonl or self.key is not None or self.key_separator is not None):
+            raise click.UsageError(
+                "--tombstones takes each line as a key, so it cannot be used with --key,"
+                " --key-separator or --input jsonl"
+            )
 
-    def keyed(self, line: bytes) -> tuple[bytes | None, bytes]:
+    def keyed(self, line: bytes) -> tuple[bytes | None, bytes | None]:
         """Returns the key and the value of a line."""
+        if self.tombstones:
+            return line, None
         if self.key_separator is None:
             return self.key, line
         before, separator, after = line.partition(self.key_separator)
@@ -89,7 +97,7 @@ class TextLineSender:
                 f"line {number} does not contain the key separator {separator!r};"
                 " such lines are stored without a key"
             )
-        if self._checks_line_ends and value.find(b"\r") >= 0:
+        if self._checks_line_ends and (line if value is None else value).find(b"\r") >= 0:
             self._checks_line_ends = False
             failures.warn(
                 f"line {number} contains a carriage return, which is stored as data because the"
@@ -104,7 +112,7 @@ class TextLineSender:
             partition=settings.partition,
             options=settings.options,
         )
-        return future, len(value)
+        return future, len(value or b"")
 
     def _check_encoding(self, line: bytes, number: int) -> None:
         try:

@@ -53,6 +53,11 @@ _with_settings = options(
         type=Milliseconds(0),
         help="Maximum age of records, in milliseconds or with a unit (7d). 0 means unlimited.",
     ),
+    click.option(
+        "--compaction/--no-compaction",
+        default=None,
+        help="Keep only the latest record of each key. Every record then needs a key.",
+    ),
     config_option(pb.TopicConfig),
 )
 
@@ -67,7 +72,7 @@ def command() -> None:
 @click.option(
     "--partitions",
     type=int,
-    help="Number of partitions, which cannot be changed later. Default: 1.",
+    help="Number of partitions, which can be raised later but not lowered. Default: 1.",
 )
 @_with_settings
 @click.pass_context
@@ -125,6 +130,11 @@ def describe(ctx: click.Context, name: str) -> None:
 
 @command.command("alter")
 @click.argument("name", shell_complete=complete_topic)
+@click.option(
+    "--partitions",
+    type=int,
+    help="Add partitions until the topic has this many. They cannot be removed again.",
+)
 @_with_settings
 @click.option(
     "--reset",
@@ -136,7 +146,7 @@ def describe(ctx: click.Context, name: str) -> None:
 def alter(
     ctx: click.Context, /, name: str, more: tuple[str, ...], reset: tuple[str, ...], **given: Any
 ) -> None:
-    """Change settings of a topic."""
+    """Change the settings of a topic, or add partitions."""
     wanted = changes_given(pb.TopicConfig, more, given, reset)
 
     async def work(client: Client) -> pb.AlterTopicResponse:

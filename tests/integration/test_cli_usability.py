@@ -15,6 +15,7 @@ from node.local_cluster import LocalCluster
 from quorumq import Client, Header, Record, RecordOptions
 from quorumq.v1 import records_pb2
 from tests.integration.command import quorumq
+from tests.integration.watching import until_none
 
 HEADERS = [
     *(Header("h", v) for v in (b"text", b"\xff", "NaN", math.inf, 1.0, 2**63 - 1, True, None)),
@@ -133,3 +134,25 @@ async def test_a_failed_bench_cleans_up(cluster: LocalCluster, client: Client) -
     ended = await quorumq(cluster, "bench", "--size", "8MB")
     assert ended.err.startswith("error: RECORD_TOO_LARGE: ")
     assert await client.admin.list_topics() == []
+
+
+async def test_a_topic_is_compacted_and_gets_more_partitions(cluster, client):
+    await client.admin.create_topic("profiles")
+    lines = b"ada=1\nbob=1\nada=2\n"
+    await quorumq(cluster, "produce", "profiles", "--key-separator", "=", given=lines)
+    await quorumq(cluster, "produce", "profiles", "--tombstones", given=b"bob\r\n")
+    altered = await quorumq(cluster, "topic", "alter", "profiles", "--compaction", "-o", "json")
+    assert altered.json["compaction"] is True
+
+    async def superseded():
+        return [record for record in await stored(client, "profiles") if record.value == b"1"]
+
+    await until_none(superseded)
+    kept = [
+        (record.offset, record.key, record.value) for record in await stored(client, "profiles")
+    ]
+    assert kept == [(2, b"ada", b"2"), (3, b"bob", None)]
+    altered = await quorumq(
+        cluster, "topic", "alter", "profiles", "--partitions", "2", "-o", "json"
+    )
+    assert altered.json["partitions"] == 2

@@ -97,6 +97,30 @@ async def test_topics_and_subscriptions_are_created_edited_and_deleted(console, 
     assert "shop/cart" not in [topic.name for topic in await client.admin.list_topics()]
 
 
+async def test_a_topic_is_compacted_and_gets_more_partitions(console, client):
+    await client.admin.create_topic("profiles")
+    for value in (b"first", b"second"):
+        await client.send("profiles", value, key=b"ada")
+    await console.open("topics/profiles/records")
+    await console.press("Edit")
+    await console.dialog.get_by_label("Compact by key").check()
+    await console.submit("Save", {"Tombstone retention": "2 h"})
+    await console.shows("Retention latest of each key")
+    await console.press("Publish record")
+    await console.dialog.get_by_label("Format").select_option("tombstone")
+    await console.submit("Publish", {"Key": "ada"})
+    await expect(console.row("null")).to_contain_text("ada")
+
+    await console.press("Add partitions")
+    await console.submit("Add", {"Partitions in total": "1"})
+    await expect(console.dialog.get_by_role("alert")).to_contain_text("Enter more than 1.")
+    await console.photograph("add-partitions")
+    await console.submit("Add", {"Partitions in total": "3"})
+    await console.shows("3 partitions · 3 replicas")
+    config = (await client.admin.describe_topic("profiles")).topic.config
+    assert (config.compaction, config.tombstone_retention_ms) == (True, 7_200_000)
+
+
 async def test_records_are_published_searched_and_shown_in_each_format(console, client):
     await client.admin.create_topic("events", partitions=2)
     async with client.producer("events") as producer:

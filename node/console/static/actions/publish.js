@@ -13,11 +13,22 @@ export function publishRecord(topic) {
     title: `Publish to ${shortName(topic)}`,
     explanation: "This is a real record: every subscription of the topic receives it.",
     fields: [
-      { name: "value", label: "Value", type: "lines", placeholder: '{"hello": "world"}' },
+      {
+        name: "value",
+        label: "Value",
+        type: "lines",
+        placeholder: '{"hello": "world"}',
+        applies: (inputs) => inputs.format !== "tombstone",
+      },
       {
         name: "format",
         label: "Format",
-        options: { text: "Text", json: "JSON, checked before sending", hex: "Hex bytes" },
+        options: {
+          text: "Text",
+          json: "JSON, checked before sending",
+          hex: "Hex bytes",
+          tombstone: "Tombstone, which deletes the key from a compacted topic",
+        },
       },
       { name: "key", label: "Key", placeholder: "None" },
       {
@@ -55,7 +66,9 @@ export function publishRecord(topic) {
     async run({ value = "", format, headers = "", partition, ...rest }) {
       const record = {
         ...rest,
-        value_base64: toBase64(bytesOf(value, format)),
+        ...(format === "tombstone"
+          ? { value: null }
+          : { value_base64: toBase64(bytesOf(value, format)) }),
         headers: parseHeaders(headers),
       };
       const [result] = (await request("POST", recordsPath(topic), { records: [record], partition }))

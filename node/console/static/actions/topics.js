@@ -3,7 +3,7 @@
 import { openForm } from "../components/form.js";
 import { changesOf } from "../components/settings.js";
 import { admin } from "../lib/api.js";
-import { shortName } from "../lib/format.js";
+import { plural, shortName } from "../lib/format.js";
 import { href, navigate, topicHref } from "../lib/router.js";
 
 /** @type {import("../components/form.js").Field[]} */
@@ -13,7 +13,7 @@ export const TOPIC_FIELDS = [
     label: "Partitions",
     type: "integer",
     placeholder: "1",
-    help: "1 to 1,000. It cannot be changed later.",
+    help: "1 to 1,000. Partitions can be added later, but not removed.",
   },
   {
     name: "replication_factor",
@@ -41,6 +41,28 @@ export const TOPIC_FIELDS = [
     label: "Delete consumed records",
     type: "switch",
     help: "Records are deleted once every subscription has finished them.",
+  },
+  {
+    name: "compaction",
+    label: "Compact by key",
+    type: "switch",
+    help: "Only the latest record of each key is kept. Every record needs a key.",
+  },
+  {
+    name: "compaction_lag_ms",
+    label: "Compaction lag",
+    type: "duration",
+    placeholder: "None",
+    help: "Compaction keeps every record for at least this long.",
+    applies: (inputs) => inputs.compaction === true,
+  },
+  {
+    name: "tombstone_retention_ms",
+    label: "Tombstone retention",
+    type: "duration",
+    placeholder: "1 d",
+    help: "How long readers have to see that a key was deleted.",
+    applies: (inputs) => inputs.compaction === true,
   },
   {
     name: "record_bytes_max",
@@ -120,7 +142,7 @@ export function editTopic({ name, topic_id, config }) {
   openForm({
     title: `Edit ${shortName(name)}`,
     explanation:
-      "An empty field returns to its default. Lowering the retention deletes records for good.",
+      "An empty field returns to its default. Lowering the retention or enabling compaction deletes records for good.",
     fields: TOPIC_FIELDS.filter((field) => field.name !== "partitions"),
     initial: config,
     submit: "Save",
@@ -128,6 +150,30 @@ export function editTopic({ name, topic_id, config }) {
       const changes = changesOf(values, config);
       if (changes) await admin("AlterTopic", { name, topic_id, ...changes });
       return changes ? "Saved the settings." : "Nothing was changed.";
+    },
+  });
+}
+
+/** @param {Api.TopicInfo} topic */
+export function addPartitions({ name, topic_id, config: { partitions = 1 } }) {
+  openForm({
+    title: `Add partitions to ${shortName(name)}`,
+    explanation:
+      "Partitions cannot be removed again. The quorumq libraries keep the order of each key; Kafka clients hash keys themselves and do not.",
+    fields: [
+      {
+        name: "partitions",
+        label: "Partitions in total",
+        type: "integer",
+        required: true,
+        help: `The topic has ${plural(partitions, "partition")}, and can have 1,000.`,
+      },
+    ],
+    submit: "Add",
+    async run(config) {
+      if (config.partitions <= partitions) throw new Error(`Enter more than ${partitions}.`);
+      await admin("AlterTopic", { name, topic_id, config, update_mask: "partitions" });
+      return `The topic has ${plural(config.partitions, "partition")}.`;
     },
   });
 }

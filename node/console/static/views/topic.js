@@ -1,6 +1,6 @@
 import { publishRecord } from "../actions/publish.js";
 import { createSubscription } from "../actions/subscriptions.js";
-import { deleteTopic, editTopic, TOPIC_FIELDS } from "../actions/topics.js";
+import { addPartitions, deleteTopic, editTopic, TOPIC_FIELDS } from "../actions/topics.js";
 import { chart } from "../components/chart.js";
 import { button, card, knownTab, Page, tabs, tiles } from "../components/page.js";
 import { settingsTable } from "../components/settings.js";
@@ -60,6 +60,7 @@ export function Topic({ name, tab: wanted }) {
     figures?.is_dead_letter_topic &&
       html`<a class="button" href=${href(["dead-letters", name])}>Dead letters</a>`,
     button("Edit", () => editTopic(topic), { allowed }),
+    button("Add partitions", () => addPartitions(topic), { allowed }),
     button("Delete", () => deleteTopic(topic), { kind: "destructive", allowed }),
     button("Publish record", () => publishRecord(name), {
       kind: "primary",

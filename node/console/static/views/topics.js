@@ -12,11 +12,12 @@ import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
 /** @param {Api.TopicConfig} config */
-export function retentionText({ retention_ms, retention_bytes, retention_consumed }) {
+export function retentionText({ retention_ms, retention_bytes, retention_consumed, compaction }) {
   const limits = [
     retention_ms && duration(retention_ms),
     retention_bytes && size(retention_bytes),
     retention_consumed && "until consumed",
+    compaction && "latest of each key",
   ];
   return limits.filter(Boolean).join(", ") || "unlimited";
 }
