@@ -51,6 +51,7 @@ LIMITS = {
     "topics_max": topic_model.TOPICS_MAX,
     "partitions_max": model.PARTITIONS_MAX,
     "partitions_per_topic_max": topic_model.PARTITIONS_PER_TOPIC_MAX,
+    "growths_per_topic_max": topic_model.GROWTHS_MAX,
     "replicas_max": model.REPLICAS_MAX,
     "replication_factor_max": model.REPLICATION_FACTOR_MAX,
     "subscriptions_max": topic_model.SUBSCRIPTIONS_MAX,

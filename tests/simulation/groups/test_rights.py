@@ -12,21 +12,21 @@ async def test_a_consumer_may_use_a_group_that_others_cannot_see_or_disturb(setu
     alice = await setup.user("alice", f"consume {TOPIC}")
     bob = await setup.user("bob", f"consume {OTHER}", f"consume {TOPIC} his-own")
     member = SimulatedMember(setup.cluster, "billing", TOPIC, context=alice)
-    stranger = SimulatedMember(setup.cluster, "billing", OTHER, context=bob)
+    outsider = SimulatedMember(setup.cluster, "billing", OTHER, context=bob)
     await member.enter()
     await member.commit(0)
     with fails("TOPIC_AUTHORIZATION_FAILED"):
         await member.commit(0, topic=OTHER)
-    stranger.claim = member.claim
-    for call in (stranger.join, stranger.heartbeat, stranger.leave, stranger.describe):
+    outsider.claim = member.claim
+    for call in (outsider.join, outsider.heartbeat, outsider.leave, outsider.describe):
         with refused("PERMISSION_DENIED"):
             await call()
     with fails("TOPIC_AUTHORIZATION_FAILED"):
-        await stranger.committed((TOPIC, 0))
-    assert (await member.listed(), await stranger.listed()) == (["billing"], [])
+        await outsider.committed((TOPIC, 0))
+    assert (await member.listed(), await outsider.listed()) == (["billing"], [])
     await member.leave()
-    stranger = SimulatedMember(setup.cluster, "billing", OTHER, context=bob)
-    for request in (stranger.join(), stranger.commit(0), stranger.committed()):
+    outsider = SimulatedMember(setup.cluster, "billing", OTHER, context=bob)
+    for request in (outsider.join(), outsider.commit(0), outsider.committed()):
         with refused("PERMISSION_DENIED"):
             await request
     with refused("PERMISSION_DENIED"):
