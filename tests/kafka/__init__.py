@@ -1,0 +1,1 @@
+"""Tests the Kafka protocol on real nodes with real Kafka clients and tools."""

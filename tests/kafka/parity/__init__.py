@@ -1,0 +1,1 @@
+"""Sends the same requests to Apache Kafka and to quorumq, and compares the responses."""

@@ -1,0 +1,37 @@
+"""Checks the example and the tables of docs/kafka.md."""
+
+from __future__ import annotations
+
+import re
+
+from confluent_kafka.admin import ConfigResource
+from kafka.protocol.api_key import ApiKey
+
+from tests.client_harness.examples import run_example
+from tests.kafka.confluent import result
+from tests.kafka.wire import api_versions
+from tests.tidy.source import ROOT
+
+PAGE = (ROOT / "docs/kafka.md").read_text(encoding="utf-8")
+
+
+async def test_the_example_prints_the_documented_output(cluster) -> None:
+    ((source, expected),) = re.findall(r"```python\n(.*?)```\n\n```text\n(.*?)```", PAGE, re.DOTALL)
+    assert "127.0.0.1:9092" in source
+    source = source.replace("127.0.0.1:9092", cluster.kafka_bootstrap)
+    assert await run_example(source, {}) == expected
+
+
+def test_the_table_of_versions_is_what_a_node_advertises(cluster) -> None:
+    section = PAGE.split("## API versions")[1].split("\n## ")[0]
+    rows = re.findall(r"^\| (\w+) \| (\d+)(?:\u2013(\d+))? \|$", section, re.MULTILINE)
+    documented = {ApiKey[api]: (int(low), int(high or low)) for api, low, high in rows}
+    assert documented == api_versions(cluster.nodes[1].kafka_endpoint)
+
+
+def test_a_new_topic_has_the_documented_defaults(kafka, name) -> None:
+    rows = re.findall(r"^\| `([a-z.]+)` \| `?([\w-]+)`? \|", PAGE, re.MULTILINE)
+    assert len(rows) == 6
+    kafka.create(name)
+    configs = result(kafka.admin.describe_configs([ConfigResource("topic", name)]))
+    assert [(key, configs[key].value) for key, _ in rows] == rows
