@@ -16,7 +16,7 @@ GENERATOR := clients/python/hatch_build.py
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint released format test stress test-install test-compatibility \
   stress-simulated stress-real jepsen fuzz adapters test-clients test-languages test-operations \
-  test-sqs test-benchmarks \
+  test-sqs test-kafka test-kafka-parity test-benchmarks \
   soak demo cluster wheels lock clean
 
 help: ## List these targets
@@ -137,6 +137,15 @@ test-sqs: setup ## Test the SQS protocol with AWS SDKs and Celery (needs Go and 
 	$(MAKE) --no-print-directory -C tests/sqs lint programs
 	$(PYTEST_REAL_NODES) tests/sqs
 
+test-kafka: CLUSTERS = 2
+test-kafka: setup ## Test the Kafka protocol with real clients and tools (needs Go, Java, Maven and kcat)
+	$(MAKE) --no-print-directory -C tests/kafka lint programs
+	$(PYTEST_REAL_NODES) --ignore tests/kafka/parity tests/kafka
+
+# Apache Kafka is installed from Maven Central into .cache/programs.
+test-kafka-parity: setup ## Compare responses with those of Apache Kafka (needs Java and Maven)
+	$(PY) -m pytest -q tests/kafka/parity
+
 soak: setup ## Check resource use over an accelerated week of traffic
 	$(PY) -m bench soak
 
@@ -167,4 +176,5 @@ clean: ## Remove .venv, generated code and caches
 	$(call in_libraries,clean)
 	$(MAKE) --no-print-directory -C node/console clean
 	$(MAKE) --no-print-directory -C tests/sqs clean
+	$(MAKE) --no-print-directory -C tests/kafka clean
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
