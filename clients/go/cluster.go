@@ -215,7 +215,7 @@ func (c *cluster) tlsMismatch(strict bool) (mismatch *Error) {
 
 // topic returns the current metadata of a topic.
 func (c *cluster) topic(ctx context.Context, name string) (*pb.TopicMetadata, error) {
-	reply, err := c.admin.GetMetadata(ctx, &pb.GetMetadataRequest{Topics: []string{name}})
+	reply, err := c.admin.GetMetadata(ctx, &pb.GetMetadataRequest{Topics: []string{name}, AcceptGrowth: true})
 	if err != nil {
 		return nil, err
 	}

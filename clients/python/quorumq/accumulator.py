@@ -73,12 +73,20 @@ class Accumulator:
         self._add_queues()
         # Queues expire their batches from the front. A stable sort keeps the order of each key.
         for batch in sorted(batches, key=lambda batch: batch.created_at):
-            if batch.gave_up:
+            if batch.error is not None:  # It timed out in doubt, and is now known not to be stored.
+                batch.failed(batch.error)
                 continue
             queue_of = partial(self._queue_by_hash, batch.queue in self._by_id.values())
             for piece in batch.reroute(queue_of, compress=self._compress):
                 piece.queue.sealed.append(piece)
                 self._delivery.offer(piece.queue)
+
+    async def look_for(self, partition: int) -> None:
+        """Fetches the metadata if the partition is unknown. The queues of new partitions take
+        records at once, and Delivery holds them back until it has switched to the new slot map."""
+        if partition >= len(self.queues):
+            await self._connection.refresh(self._route)
+            self._add_queues()
 
     def _queue_by_hash(self, has_id: bool, hashed: bytes) -> PartitionQueue:
         if has_id:

@@ -360,6 +360,8 @@ class Producer:
     ) -> RecordMetadata:
         """`send`, waiting for room before and for the acknowledgement after. Raises what went
         wrong."""
+        if type(partition) is int and self.name is None and self._accumulator and not self.closed:
+            await self._accumulator.look_for(partition)
         while (to := self._accumulator) is not None and self._refusal is None and to.room <= 0:
             await self.ready()
         return await self.send(

@@ -190,7 +190,8 @@ export class Cluster implements NodeContext {
   }
 
   async #metadata(node: Node, topics: string[], timeoutMs: number, signal?: AbortSignal): Promise<GetMetadataResponse> {
-    const response = await node.unary(AdminService.method.getMetadata, { topics }, timeoutMs, signal);
+    const request = { topics, acceptGrowth: true };
+    const response = await node.unary(AdminService.method.getMetadata, request, timeoutMs, signal);
     node.checkCluster(response);
     const listed = response.nodes.map((listed) => listed.clientEndpoint).filter(Boolean);
     for (const endpoint of listed) this.#node(endpoint);

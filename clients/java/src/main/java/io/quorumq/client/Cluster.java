@@ -67,7 +67,7 @@ final class Cluster {
   /** Returns a request whose response has the metadata of one existing topic. */
   Request<GetMetadataRequest, GetMetadataResponse> metadata(String topic) {
     return metadata(
-        GetMetadataRequest.newBuilder().addTopics(topic),
+        GetMetadataRequest.newBuilder().addTopics(topic).setAcceptGrowth(true),
         response -> response.getTopicsList().stream().map(found -> topicError(topic, found)));
   }
 
