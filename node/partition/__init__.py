@@ -9,6 +9,7 @@ queues.py     queue subscriptions; queue.py implements one, with its input in qu
               data structures in queue_rows.py and offset_bits.py
 suspects.py   which records a lost consumer is charged for
 redrives.py   dead letters that go back, where they leave and where they arrive
+compacted.py  which records key compaction has removed; compaction_progress.py: how far it has come
 state.py      a frozen copy of it all, in segments
 retention.py  what is due: which records are too old or too many; delayed_batches.py finds the
               exceptions

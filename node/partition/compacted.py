@@ -73,6 +73,10 @@ class CompactedOffsets:
     def __bool__(self) -> bool:
         return bool(self._pieces)
 
+    @property
+    def is_full(self) -> bool:
+        return self._size_bytes >= STATE_BYTES_MAX
+
     def bits(self, base: int, count: int) -> int:
         """Returns which of `count` offsets from `base` on are removed."""
         pieces, found = self._pieces, 0
@@ -135,7 +139,7 @@ class CompactedOffsets:
         """Adds new offsets of the chunk at `base`. Returns False if the set is at its limit."""
         at = self._overlapping(base, base + CHUNK_OFFSETS)
         known = self._pieces[at.start] if at else None
-        if known is None and self._size_bytes >= STATE_BYTES_MAX:
+        if known is None and self.is_full:
             return False
         if known is not None:
             bits |= _unpack(known.packed, known.records)

@@ -143,10 +143,8 @@ def ingest(
     content = records.records
     records.ClearField("records")
     refuse_unknown(records, "of the record list", len(text))
-    _check_sizes(merged.record_count, opaque, len(text), limits)
+    _check_records(merged.record_count, opaque, len(text), limits)
     _refuse_repeated(content, merged.record_count, len(text))
-    if limits.requires_keys:
-        _check_keys(opaque)
     timestamps = content.timestamp_ms[:]
     content.ClearField("timestamp_ms")  # what plain records have is not measured below
     content.ClearField("value")
@@ -346,11 +344,13 @@ def _opaque_records(batch: bytes | memoryview) -> wire.OpaqueRecordList:
     return parse(wire.OpaqueRecordBatch, batch).records
 
 
-def _check_sizes(record_count: int, opaque: Opaque, text_bytes: int, limits: BatchLimits) -> None:
+def _check_records(record_count: int, opaque: Opaque, text_bytes: int, limits: BatchLimits) -> None:
     """`text_bytes` bounds the size of the record list from above: mostly that is enough."""
     count = len(opaque().records)
     if count != record_count:
         raise _malformed(f"record_count is {record_count}, there are {count}")
+    if limits.requires_keys:
+        _check_keys(opaque)
     if text_bytes > limits.record_bytes_max:
         sizes = list(map(len, opaque().records))
         if max(sizes) > limits.record_bytes_max:

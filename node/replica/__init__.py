@@ -1,1 +1,1 @@
-"""Manages the partition replicas on this node: applied state, command codec and maintenance."""
+"""Manages the partition replicas on this node: applied state, codec, maintenance and compaction."""

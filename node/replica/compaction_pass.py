@@ -68,7 +68,7 @@ class CompactionPass:
             end = await self._map_keys(first)
             await self._sweep(end)
             outcome.scanned_offset, outcome.clean_offset = end, min(end, self._clean_limit)
-            if self._was_refused:  # a queue was opened or moved back meanwhile
+            if self._was_refused:  # a queue was opened or moved back, or the state is full
                 await self._submit(EndCompaction(UNSTAMPED, self._end, 0, has_held_records=True))
                 return
             await self._submit(outcome)

@@ -40,7 +40,7 @@ class _PassAbandoned(Exception):
     """The pass must not continue. The next one starts from the replicated progress."""
 
 
-class Compactor:
+class KeyCompactor:
     """`settings_of` and `queues_of` take a topic's number, and the latter returns the ids of its
     queue subscriptions. `damaged` starts the repair of a replica."""
 
@@ -128,6 +128,12 @@ class Compactor:
         except (RaftRefused, ProposalLost, ProposalOutcomeUnknown, TimeoutError) as error:
             raise _PassAbandoned(repr(error)) from error
         assert isinstance(reply, RecordsCompacted), f"{reply!r} to a step of compaction"
+        if reply.held_records and local.store.machine.compacted.is_full:
+            logger.warning(
+                "group %d: compaction keeps newer records, because the set of removed offsets has"
+                " reached its limit",
+                local.group_id,
+            )
         return reply
 
 

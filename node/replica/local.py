@@ -99,6 +99,11 @@ class LocalReplicas:
         cluster.on_change(self._catalog_changed)
         cluster.watch_leaders(self._leader_changed)
 
+    @property
+    def is_catalog_current(self) -> bool:
+        """False while the catalog of a restarted node may still show the past."""
+        return self._is_current
+
     def get(self, group_id: int) -> LocalReplica | None:
         return self._replicas.get(group_id)
 

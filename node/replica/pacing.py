@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-ROW_WORK = 30  # to read an index row and its entry; a record counts as 1
+ROW_WORK = 60  # to read an index row and its entry; a record counts as 1
 _BYTES_PER_WORK = 500
 _STEP_WORK = 4_000
 _PAUSE_S = 0.003

@@ -64,11 +64,17 @@ class CompactionSweeper:
                 except BatchRefused as error:
                     logger.error("group %d: a batch cannot be rewritten: %s", local.group_id, error)
 
+    @property
+    def _has_room(self) -> bool:
+        return self._engine.room_bytes >= _ROOM_BYTES_MIN
+
     async def _sweep(self, local: LocalReplica) -> None:
         mark, compacted = local.store.reclaim_mark, local.store.machine.compacted
         mark.load()
         serial = compacted.serial
-        can_resume = mark.offset != OFFSET_MAX and mark.blocked_index < local.log.first_index
+        can_resume = mark.offset != OFFSET_MAX and (
+            mark.blocked_index < local.log.first_index if mark.blocked_index else self._has_room
+        )
         if serial < mark.serial or (serial == mark.serial and not can_resume):
             return  # a lower serial means that the replica is still replaying its log
         resume_offset, blocked_index = OFFSET_MAX, 0
@@ -78,7 +84,7 @@ class CompactionSweeper:
                     await asyncio.sleep(_PRESSURE_PAUSE_S)
                 if local.group.failure is not None:
                     return  # it may have been deleted, so nothing of it may be written
-                may_rewrite = self._engine.room_bytes >= _ROOM_BYTES_MIN
+                may_rewrite = self._has_room
                 rows, blocked = _next_rows(local, offset, end)
                 work = self._reclaim(local, rows, may_rewrite=may_rewrite)
                 if not may_rewrite:

@@ -9,4 +9,5 @@ tail_cache.py     its newest entries, in memory
 record_index.py   where in the log the records of a partition are
 checkpoints.py    the state of a group's machine
 reclaim.py        the room of what was deleted; finished_entries.py: what need not stay
+reclaim_mark.py   how far the space of compacted records has been freed
 """

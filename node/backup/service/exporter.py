@@ -248,6 +248,8 @@ def _batch(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow)
         return local.store.batch(row)
     entry = local.log.entry(row.entry_index, snapshot)
     if entry is None:
+        if local.store.machine.compacted.skip(row.base_offset) >= row.next_offset:
+            return b""  # a checkpoint may delete the entry before the sweep deletes its row
         raise CorruptEntry(f"entry {row.entry_index} is missing", index=row.entry_index)
     return codec.batch_of(entry.data)
 

@@ -7,8 +7,14 @@ import asyncio
 import pytest
 
 from node.replica import compaction_pass
-from tests.simulation.compaction.harness import CompactedTopic, play
+from quorumq import methods
+from quorumq.errors import QuorumqError
+from quorumq.v1 import messaging_pb2 as pb
+from tests.simulation.admin_harness import ask
+from tests.simulation.compaction.harness import CompactedTopic, merged, play
+from tests.simulation.consuming_harness import create_queue, settlement
 from tests.simulation.damage import damage_entry, entry_of
+from tests.simulation.reading_harness import leading_node
 
 
 async def check_snapshot(topic: CompactedTopic, node_id: int) -> None:
@@ -61,6 +67,49 @@ def test_replicas_agree_after_crashes_and_catch_ups(
 
     monkeypatch.setattr(compaction_pass, "KEYS_MAX", 25)
     play(scenario, seed=seed, tombstone_retention_ms=1_000)
+
+
+async def work_off(topic: CompactedTopic, acked: set[int]) -> None:
+    """Pulls from the queue for ever. It acknowledges most leases and lets the others expire."""
+    cluster, random = topic.cluster, topic.cluster.random
+    pull = pb.PullRequest(topic="t", subscription="q", max_records=30, wait_ms=200, lease_ms=1_000)
+    while True:
+        node_id = random.choice([node.node_id for node in cluster.nodes.values() if node.is_up])
+        pull.request_id = str(random.random())
+        try:
+            leases = (await ask(cluster, node_id, methods.PULL, pull)).deliveries
+            leases = [lease for lease in leases if random.random() < 0.8]
+            acked.update(merged(leases))
+            ack = pb.AckRequest(topic="t", subscription="q", settlements=map(settlement, leases))
+            if leases:
+                await ask(cluster, node_id, methods.ACK, ack)
+        except QuorumqError:
+            await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.longer) for seed in range(1, 4))]
+)
+def test_a_queue_receives_every_record_while_nodes_crash(seed: int) -> None:
+    async def scenario(topic: CompactedTopic) -> None:
+        cluster, acked = topic.cluster, set[int]()
+        await create_queue(cluster, ordered_by_key=seed % 2 == 1, failed_attempts_max=0)
+        worker = asyncio.get_running_loop().create_task(work_off(topic, acked))
+        for _ in range(4):
+            await topic.write_randomly(10, keys=30)
+            await asyncio.sleep(cluster.random.uniform(0, 1.5))
+            assert set(range(topic.end)) - set(await topic.read()) <= acked
+            node = leading_node(cluster)
+            await node.crash()
+            await topic.write_randomly(10, keys=30)
+            node.start()
+            await cluster.until(lambda: len(cluster.replicas(topic.group_id)) == 3, "a restart")
+        await cluster.until(lambda: len(acked) == topic.end, "all records")
+        await topic.becomes(topic.latest())
+        worker.cancel()
+        await asyncio.wait([worker])
+
+    play(scenario, seed=seed)
 
 
 def test_a_damaged_rewritten_entry_is_repaired() -> None:

@@ -7,6 +7,8 @@ import asyncio
 import pytest
 
 from node.replica.sweeper import CompactionSweeper
+from node.rpc import backup_methods
+from node.v1 import backup_pb2 as backup
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
@@ -123,4 +125,35 @@ def test_every_reader_sees_exactly_the_survivors(
 
     if not is_rewritten:
         monkeypatch.setattr(CompactionSweeper, "run", lambda _: asyncio.Event().wait())
+    play(scenario)
+
+
+def test_a_backup_passes_rows_whose_entries_a_checkpoint_has_deleted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(topic: CompactedTopic) -> None:
+        cluster = topic.cluster
+        for _ in range(3):
+            await topic.write_keys("a")
+        await topic.becomes([2])
+        leader = cluster.leader(topic.group_id)
+        first_index = leader.store.index.find(0).entry_index
+        await cluster.until(lambda: leader.log.entry(first_index) is None, "a deleted entry")
+        place = backup.BackupPlace(
+            topic_id=cluster.brokers()[0].catalog.topic(leader.topic).topic_id
+        )
+        capture = backup.CapturePartitionRequest(place=place, capture_id="c")
+        assert (
+            await ask(cluster, 1, backup_methods.CAPTURE_PARTITION, capture)
+        ).compacted_records == 2
+        export = backup.ExportRecordsRequest(place=place, capture_id="c", end_offset=3)
+        page = (await ask(cluster, 1, backup_methods.EXPORT_RECORDS, export)).batches
+        batches = backup.BackupBatches.FromString(page).batches
+        assert [(one.base_offset, bool(one.batch)) for one in batches] == [
+            (0, False),
+            (1, False),
+            (2, True),
+        ]
+
+    monkeypatch.setattr(CompactionSweeper, "run", lambda _: asyncio.Event().wait())
     play(scenario)
