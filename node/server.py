@@ -13,6 +13,7 @@ import random
 import secrets
 import signal
 import time
+from functools import partial
 from importlib.metadata import version
 from typing import Any
 
@@ -44,6 +45,7 @@ from node.broker import Broker, BrokerOptions
 from node.config import NodeConfig
 from node.listeners import ListenerParts, OptionalListeners
 from node.metadata.catalog_access import shown
+from node.metadata.endpoints import await_advertised
 from node.metadata.topic_settings import FEATURE_LEVEL
 from node.observability import logs
 from node.observability.counters import NodeCounters, watch_loop
@@ -185,7 +187,10 @@ class Node:
             return
         await self._serve_clients(services)
         self._tasks.start(watch.run(), name="disk watch")
-        self._tasks.start(self._health.follow(broker.cluster), name="health")
+        advertised = partial(
+            await_advertised, broker.router.catalog, config.node_id, config.protocol_endpoints
+        )
+        self._tasks.start(self._health.follow(broker.cluster, advertised), name="health")
         logger.info("this node serves clients at %s", config.listen)
 
     def _broker(self, folder: DataFolder, identity: Identity) -> Broker:

@@ -23,6 +23,7 @@ from node.v1.objects_pb2 import NodeDefinition
 logger = logging.getLogger(__name__)
 
 CHECK_EVERY_S = 1.0
+_STARTING_S, _STARTING_CHECK_S = 3.0, 0.05
 
 
 def endpoints_of(catalog: TopicTables, node_id: int) -> dict[str, str]:
@@ -33,7 +34,7 @@ def endpoints_of(catalog: TopicTables, node_id: int) -> dict[str, str]:
 
 async def advertise(objects: ObjectStore, node_id: int, endpoints: Mapping[str, str]) -> NoReturn:
     """Keeps this node's entry equal to `endpoints`, and deletes the entries of removed nodes."""
-    catalog = objects.catalog
+    catalog, starting = objects.catalog, Deadline(_STARTING_S)
     while True:
         if objects.is_enabled and catalog.member(node_id):
             try:
@@ -44,7 +45,17 @@ async def advertise(objects: ObjectStore, node_id: int, endpoints: Mapping[str, 
                     await objects.delete(find, Deadline(HOLD_S))
             except RequestRefused as refused:
                 logger.debug("cannot advertise the protocol listeners yet: %s", refused)
-        await asyncio.sleep(CHECK_EVERY_S)
+        is_awaited = starting.left_s() and endpoints and _update(catalog, node_id, endpoints, 0)
+        await asyncio.sleep(_STARTING_CHECK_S if is_awaited else CHECK_EVERY_S)
+
+
+async def await_advertised(
+    catalog: TopicTables, node_id: int, endpoints: Mapping[str, str]
+) -> None:
+    """Waits for this node's entry, but briefly, because an old cluster cannot store one."""
+    deadline = Deadline(_STARTING_S)
+    while endpoints and _update(catalog, node_id, endpoints, 0) and deadline.left_s():  # noqa: ASYNC110
+        await asyncio.sleep(_STARTING_CHECK_S)
 
 
 def _update(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 
 import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -42,10 +43,14 @@ class Health:
         health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
         add_reflection(server, (*_SERVICES, SERVICE_NAME))
 
-    async def follow(self, cluster: Cluster) -> None:
+    async def follow(
+        self, cluster: Cluster, advertised: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
         """Say at any time what is so, from the cluster's founding on."""
         await self._servicer.set("", _SERVING)
         await cluster.controller.shows(1)
+        if advertised is not None:
+            await advertised()  # Other nodes can send Kafka clients here only after that.
         while True:
             leader = cluster.leader_of(CONTROLLER_GROUP_ID)
             await self._say(leader is not None and cluster.follows_controller)
