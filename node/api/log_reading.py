@@ -9,6 +9,7 @@ from functools import partial
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
 from node.api.rules import AccessRule
+from node.api.ticket import Ticket
 from node.auth.permissions import Action
 from node.auth.quotas import Traffic
 from node.metadata.model import Topic
@@ -17,12 +18,13 @@ from node.read.fetch import ASK_S, FetchService
 from node.read.fetch import FetchedPartition as FetchedPartition
 from node.read.newest import NewestRecords
 from node.rpc.call import Deadline
-from node.rpc.errors import RequestRefused
+from node.rpc.errors import RequestRefused, bad_request
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
 _READ = AccessRule(Action.CONSUME)
 _DESCRIBE = AccessRule(Action.DESCRIBE, via_subscription=True)
+_STEP_PARTITIONS = 500
 
 
 class LogReadingApi:
@@ -54,22 +56,7 @@ class LogReadingApi:
         Setting `woken` ends the wait. Raises RequestRefused if the whole call is refused.
         """
         with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
-            deadline = Deadline(ASK_S)
-            topics: dict[str, Topic] = {}
-            refusals: dict[str, RequestRefused] = {}
-            for one in partitions:
-                if one.refused is None and one.name not in topics and one.name not in refusals:
-                    try:
-                        await self._admission.authorize(
-                            ticket, pb.ReadRequest(topic=one.name), _READ
-                        )
-                        name = context.qualify(one.name)
-                        topics[one.name] = await self._router.topic(name, None, deadline)
-                    except RequestRefused as refused:
-                        refusals[one.name] = refused
-                one.refused = one.refused or refusals.get(one.name)
-                if one.refused is None:
-                    await self._resolve(one, topics[one.name], deadline)
+            await self._resolve_all(partitions, ticket)
             wait = partial(self._service.wait, min_bytes=min_bytes, wait_s=wait_s, woken=woken)
             await ticket.guard(partial(wait, partitions, context))
 
@@ -89,10 +76,34 @@ class LogReadingApi:
         if context.authorizer is not None:
             self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
 
-    async def _resolve(self, one: FetchedPartition, topic: Topic, deadline: Deadline) -> None:
+    async def _resolve_all(self, partitions: Sequence[FetchedPartition], ticket: Ticket) -> None:
+        deadline = Deadline(ASK_S)
+        topics: dict[str, Topic | RequestRefused] = {}
+        groups: set[int] = set()
+        for count, one in enumerate(partitions, 1):
+            if count % _STEP_PARTITIONS == 0:
+                await asyncio.sleep(0)
+            if one.refused is not None:
+                continue
+            if (topic := topics.get(one.name)) is None:
+                topic = topics[one.name] = await self._topic(one.name, ticket, deadline)
+            if isinstance(topic, RequestRefused):
+                one.refused = topic
+                continue
+            try:
+                if one.partition >= topic.partitions:
+                    topic = await self._router.with_partition(topic, one.partition, deadline)
+                one.topic, one.group_id = topic, self._router.group_id(topic, one.partition)
+                if one.group_id in groups:
+                    raise bad_request("partitions", f"{one.partition} is asked for twice")
+                groups.add(one.group_id)
+            except RequestRefused as refused:
+                one.refused = refused.with_traceback(None)
+
+    async def _topic(self, name: str, ticket: Ticket, deadline: Deadline) -> Topic | RequestRefused:
+        request = pb.ReadRequest(topic=name)
         try:
-            if one.partition >= topic.partitions:
-                topic = await self._router.with_partition(topic, one.partition, deadline)
-            one.topic, one.group_id = topic, self._router.group_id(topic, one.partition)
+            await self._admission.authorize(ticket, request, _READ)
+            return await self._router.topic(request.topic, None, deadline)
         except RequestRefused as refused:
-            one.refused = refused
+            return refused

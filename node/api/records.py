@@ -7,10 +7,8 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-import zstandard
-
 from node.records.compression import decompressed
-from node.records.ingest import CODEC_ZSTD
+from node.records.ingest import CODEC_ZSTD as CODEC_ZSTD
 from node.records.ingest import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
 from node.records.ingest import HEADERS_MAX as HEADERS_MAX
 from node.records.ingest import HEADERS_PER_BATCH_MAX as HEADERS_PER_BATCH_MAX
@@ -22,7 +20,6 @@ from quorumq.v1 import records_pb2 as pb
 
 # Producers may not use header names that begin like this.
 RESERVED_HEADER_PREFIX = "quorumq-"
-_RECORDS_TAG = b"\x22"  # RecordBatch.records
 
 
 class DeliveredRecord(NamedTuple):
@@ -58,17 +55,6 @@ def encode_batch(records: Sequence[pb.Record]) -> bytes:
     """Returns the batch that publishes these records."""
     batch = pb.RecordBatch(record_count=len(records), records=pb.RecordList(records=records))
     return batch.SerializeToString()
-
-
-def batch_of_list(record_list: bytes, record_count: int, *, compress: bool) -> bytes:
-    """Returns the batch that publishes a serialized RecordList, without parsing it."""
-    batch = wire.OpaqueRecordBatch(record_count=record_count)
-    if compress:
-        batch.compressed = zstandard.compress(record_list, 1)
-        batch.codec, batch.uncompressed_bytes = CODEC_ZSTD, len(record_list)
-        return batch.SerializeToString()
-    length = wire.OpaqueRecordBatch(record_count=len(record_list)).SerializeToString()[1:]
-    return b"".join((batch.SerializeToString(), _RECORDS_TAG, length or b"\0", record_list))
 
 
 def decode_delivery(delivery: wire.Delivery) -> list[DeliveredRecord]:

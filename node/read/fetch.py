@@ -210,7 +210,7 @@ class FetchService:
             if missing <= 0 or machine.first_offset > one.offset:
                 woken.set()
 
-        tasks = TaskGroup("fetch", on_failure=lambda _name, _error: woken.set())
+        tasks = TaskGroup("fetch")
         try:
             with ExitStack() as listening, suppress(TimeoutError):
                 for one in partitions:
@@ -309,7 +309,7 @@ def _stored_bytes(local: LocalReplica, offset: int, enough: int) -> int:
         return enough
     size = 0
     with suppress(CorruptRow):  # Reading will repair the row.
-        for count, row in enumerate(local.store.index.rows(offset)):
+        for count, row in enumerate(local.store.live_rows(offset)):
             size += row_bytes(row)
             if size >= enough or count == _ROWS_MAX:
                 break
@@ -320,7 +320,7 @@ def _stored_bytes(local: LocalReplica, offset: int, enough: int) -> int:
 
 def _end_within(local: LocalReplica, offset: int, bytes_max: int) -> int | None:
     """Returns the end of the batch with which `bytes_max` is reached."""
-    for count, row in enumerate(local.store.index.rows(offset)):
+    for count, row in enumerate(local.store.live_rows(offset)):
         bytes_max -= row_bytes(row)
         if bytes_max <= 0 or count == _ROWS_MAX:
             return row.next_offset

@@ -10,15 +10,16 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any
 
+import zstandard
 from aiokafka.errors import CorruptRecordException
 from aiokafka.record.default_records import DefaultRecordBatch
 
 from node.api.records import (
+    CODEC_ZSTD,
     HEADERS_MAX,
     HEADERS_PER_BATCH_MAX,
     NUMBER_MAX,
     RECORDS_MAX,
-    batch_of_list,
 )
 from node.protocols.kafka import batch_format
 from node.protocols.kafka.batch_format import HEADER_BYTES, NO_TIMESTAMP, KafkaBatchHeader, invalid
@@ -30,7 +31,7 @@ from node.protocols.kafka.record_details import (
     detailed_record,
     is_ordinary_name,
 )
-from node.v1.wire_pb2 import OpaqueRecordList
+from node.v1.wire_pb2 import OpaqueRecordBatch, OpaqueRecordList
 
 RUN_BYTES = 256 << 10
 # The reader checks every length, but can read two varints (20 bytes) past the end of its buffer.
@@ -39,6 +40,7 @@ _GUARD = b"\xff" * 32
 # A Kafka record can be this much larger than the stored one.
 _OVERHEAD_BYTES_MAX = 16
 _VARINT_BITS_MAX = 70
+_ZSTD_LEVEL = 1
 _CACHED_PREFIXES = 4_096
 _CACHED_NAME_LENGTH_MAX = 200
 
@@ -75,8 +77,13 @@ class KafkaBatchDecoder:
 
     def batch(self) -> bytes:
         """Returns the result after the last step. It is compressed if the input was."""
-        is_compressed = bool(self._header.attributes & batch_format.CODEC_MASK)
-        return batch_of_list(b"".join(self._encoded), self._record_count, compress=is_compressed)
+        batch = OpaqueRecordBatch(record_count=self._record_count)
+        size = sum(map(len, self._encoded))
+        if not self._header.attributes & batch_format.CODEC_MASK:
+            return b"".join((batch.SerializeToString(), _RECORDS[size], *self._encoded))
+        batch.compressed = zstandard.compress(b"".join(self._encoded), _ZSTD_LEVEL)
+        batch.codec, batch.uncompressed_bytes = CODEC_ZSTD, size
+        return batch.SerializeToString()
 
     def _check_offsets(self, records: Sequence[Any]) -> None:
         first = self._record_count
@@ -260,3 +267,4 @@ class _FieldPrefixes(dict[int, bytes]):
 
 # A header's name and value have the same field numbers as a record's key and value.
 _KEY, _VALUE, _HEADER = _FieldPrefixes(1), _FieldPrefixes(2), _FieldPrefixes(4)
+_RECORDS = _FieldPrefixes(4)

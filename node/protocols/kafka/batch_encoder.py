@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import repeat
+from itertools import accumulate, islice, pairwise, repeat
 from typing import NamedTuple
 
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
@@ -21,8 +22,9 @@ from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2 as pb
 from quorumq.v1.columns_pb2 import RecordBatchColumns, RecordColumns
 
-# A step of this many records, or headers, takes a few milliseconds.
-STEP_ITEMS = 10_000
+# A step of this many records and headers, or bytes, takes a few milliseconds.
+STEP_ITEMS, STEP_BYTES = 10_000, 1 << 20
+_MERGED_HEADERS_MAX = 100_000
 _OFFSET_DELTA_MAX = 2**31 - 1
 _UNLIMITED_BYTES = 1 << 62
 
@@ -48,11 +50,13 @@ def encode_steps(delivery: wire.Delivery) -> Iterator[bytes]:
     if not count:
         yield empty_batch(delivery.base_offset, delivery.next_offset)
         return
-    if _is_uniform(columns, count):
-        steps = _from_columns(columns, count, delivery.append_time_ms)
+    if _is_uniform(columns, count) and (headers := _header_lists(columns, data)) is not None:
+        step_count = max((count + len(columns.headers)) / STEP_ITEMS, len(data) / STEP_BYTES)
+        firsts = range(0, count, math.ceil(count / step_count))
+        steps = _from_columns(columns, headers, firsts, delivery.append_time_ms)
     else:
         steps = _from_records(pb.RecordBatch.FromString(data), delivery.append_time_ms)
-    del data
+    del data, batch, columns
     first = 0
     for step in steps:
         end = first + len(step.timestamps_ms)
@@ -72,27 +76,47 @@ def empty_batch(base_offset: int, next_offset: int) -> bytes:
 
 
 def _is_uniform(columns: RecordColumns, count: int) -> bool:
-    """Returns whether the records are plain, and either all or none of them have each field."""
+    """Returns whether all records or none have each field, and none has protocol data."""
     sizes = {len(columns.key), len(columns.value), len(columns.timestamp_ms)}
-    return sizes <= {0, count} and not columns.headers and not columns.protocol_data
+    return sizes <= {0, count} and not columns.protocol_data
+
+
+def _header_lists(columns: RecordColumns, data: bytes) -> Iterator[list[KafkaHeader]] | None:
+    """Returns each record's headers, unless some are null or need converting."""
+    count = len(columns.headers)
+    if not count:
+        return repeat([])
+    if count > _MERGED_HEADERS_MAX:
+        return None
+    # Concatenated messages parse as one, in which each field is a column.
+    merged = wire.MergedHeaders.FromString(b"".join(columns.headers))
+    is_text = max(merged.type, default=0) <= pb.HEADER_TYPE_STRING
+    if not (is_text and len(merged.name) == len(merged.value) == count):
+        return None
+    headers = list(zip(merged.name[:], merged.value[:], strict=True))
+    sizes = [len(record.headers) for record in pb.RecordBatch.FromString(data).records.records]
+    return (headers[first:end] for first, end in pairwise(accumulate(sizes, initial=0)))
 
 
 def _from_columns(
-    columns: RecordColumns, count: int, append_time_ms: int
+    columns: RecordColumns,
+    headers: Iterator[list[KafkaHeader]],
+    steps: range,
+    append_time_ms: int,
 ) -> Iterator[_KafkaColumns]:
-    for first in range(0, count, STEP_ITEMS):
-        end = min(count, first + STEP_ITEMS)
+    for first in steps:
+        end = min(steps.stop, first + steps.step)
         yield _KafkaColumns(
             columns.timestamp_ms[first:end] or [append_time_ms] * (end - first),
             columns.key[first:end] or repeat(None),
             columns.value[first:end] or repeat(None),
-            repeat([]),
+            islice(headers, end - first),
         )
 
 
 def _from_records(batch: pb.RecordBatch, append_time_ms: int) -> Iterator[_KafkaColumns]:
     rows: list[tuple[int, bytes | None, bytes | None, list[KafkaHeader]]] = []
-    items = 0
+    items = size = 0
     for record in batch.records.records:
         timestamp_ms, key, value = record.timestamp_ms, record.key, record.value
         if not timestamp_ms and not record.HasField("timestamp_ms"):
@@ -108,10 +132,10 @@ def _from_records(batch: pb.RecordBatch, append_time_ms: int) -> Iterator[_Kafka
                 headers,
             )
         )
-        items += 1 + len(headers)
-        if items >= STEP_ITEMS:
+        items, size = items + 1 + len(headers), size + len(value)
+        if items >= STEP_ITEMS or size >= STEP_BYTES:
             yield _KafkaColumns._make(zip(*rows, strict=True))
-            rows, items = [], 0
+            rows, items, size = [], 0, 0
     if rows:
         yield _KafkaColumns._make(zip(*rows, strict=True))
 

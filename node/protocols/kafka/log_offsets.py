@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from itertools import islice
@@ -115,7 +116,12 @@ async def _by_topic(
 ) -> list[tuple[str, list[Any]]]:
     """Answers all partitions of a request concurrently. `answer` must not raise RequestRefused."""
     asked = [(topic.name, one) for topic in request.topics for one in topic.partitions]
-    answers = iter(await ask_all(asked, lambda pair: answer(*pair)))
+
+    async def ask(pair: tuple[str, Any]) -> Any:
+        await asyncio.sleep(0)  # Thousands of refusals in a row would block the node.
+        return await answer(*pair)
+
+    answers = iter(await ask_all(asked, ask))
     return [(topic.name, list(islice(answers, len(topic.partitions)))) for topic in request.topics]
 
 

@@ -3,7 +3,7 @@
 import asyncio
 
 from kafka.protocol.admin import DeleteRecordsRequest
-from kafka.protocol.consumer import ListOffsetsRequest
+from kafka.protocol.consumer import FetchRequest, ListOffsetsRequest
 from kafka.record.memory_records import MemoryRecords
 
 from node.protocols.kafka.fetch import RESPONSE_BYTES_MAX
@@ -44,8 +44,8 @@ def test_every_node_serves_and_wakes_a_waiting_fetch():
     async def scenario(cluster):
         writer = cluster.connect()
         await writer.create_topic(TOPIC, replication_factor=2)
-        leader, (follower,), (stranger,) = await placed(cluster)
-        for end, node_id in zip((0, 2, 4), (leader, follower, stranger), strict=True):
+        leader, (follower,), (outsider,) = await placed(cluster)
+        for end, node_id in zip((0, 2, 4), (leader, follower, outsider), strict=True):
             client, began = cluster.connect(node_id), now()
             (idle,) = await fetch(client, end, max_wait_ms=700)
             assert (values_in(idle), idle.high_watermark, round(now() - began, 1)) == ({}, end, 0.7)
@@ -115,6 +115,22 @@ def test_size_limits():
             await produce(client, batch_of(bytes(1_000_000)))
         (large,) = await fetch(client, 5, partition_bytes=50 << 20)
         assert 3_000_000 < len(large.records) <= RESPONSE_BYTES_MAX
+
+    simulate(scenario)
+
+
+def test_a_repeated_or_unknown_partition_does_not_delay_the_others():
+    async def scenario(cluster):
+        client = cluster.connect()
+        await client.create_topic(TOPIC)
+        await produce(client, batch_of(b"a"))
+        kind = FetchRequest.FetchTopic
+        wanted = [kind.FetchPartition(partition=n, fetch_offset=0) for n in (0, 0, 1)]
+        topics = [kind(topic=TOPIC, partitions=wanted)]
+        request = FetchRequest(max_wait_ms=60_000, min_bytes=1_000, topics=topics)
+        (topic,) = (await asyncio.wait_for(client.call(request, 12), 1)).responses
+        results = list(map(values_in, topic.partitions))
+        assert results == [{0: b"a"}, "INVALID_REQUEST", "UNKNOWN_TOPIC_OR_PARTITION"]
 
     simulate(scenario)
 

@@ -70,6 +70,12 @@ def test_records_come_back_exactly(form):
     )
 
 
+@pytest.mark.parametrize("last", [b"", None])
+def test_headers_stay_with_their_records_across_steps(last):
+    records = [(n, None, b"v", [("a", b"%d" % n), ("é", last)][: n % 3]) for n in range(6_000)]
+    assert round_trip(records) == records
+
+
 def test_other_protocols_see_the_headers_that_the_broker_accepts():
     records = pb.RecordBatch.FromString(decompressed(stored(sent(UNUSUAL)))).records.records
     assert [header.name for header in records[3].headers] == ["b"]
