@@ -24,7 +24,7 @@ from node.metadata.model import SubscriptionKind
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topic_settings import settings_of_number
 from node.observability.counters import NodeCounters
-from node.replica.compactor import Compactor
+from node.replica.compactor import KeyCompactor
 from node.replica.local import LocalReplica, LocalReplicas
 from node.replica.maintenance import LeaderMaintenance
 from node.replica.store import PartitionStore
@@ -109,7 +109,7 @@ class Broker:
 
     def _start_compaction(self) -> None:
         catalog, interval_ms = self._catalog, self._options.retention_interval_ms
-        compactor = Compactor(
+        compactor = KeyCompactor(
             self.replicas,
             settings_of=lambda topic: settings_of_number(catalog, topic),
             queues_of=lambda topic: [
