@@ -50,6 +50,7 @@ TOPICS_PURE = tuple(
     f"node.metadata.{name}"
     for name in (
         *("apply_topics", "catalog", "commands", "model", "tables"),
+        *("apply_growth", "slot_map"),
         *("apply_restore", "restore_commands"),
         *("apply_objects", "object_commands", "object_model"),
         *("apply_security", "security_commands", "security_model", "security_tables"),
