@@ -46,6 +46,7 @@ from quorumq.v1 import errors_pb2 as pb
 _RETRY_S = 0.02
 _ATTEMPT_S_MAX = 3.0
 _RELAY_RETRY_S = 0.25
+_LATEST_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +103,18 @@ class PartitionRouter:
             and self.catalog.counters.machine_version >= GROWTH_VERSION
         ):
             await self._refresh(deadline, f"partition {partition} of {topic.name}")
+        return self.catalog.topic(topic.number) or topic
+
+    @property
+    def is_catalog_current(self) -> bool:
+        """False after a restart, until this node has caught up with the controller."""
+        return self._replicas.is_catalog_current
+
+    async def latest(self, topic: Topic) -> Topic:
+        """Returns the topic with all its partitions, or as it is known if the controller does not
+        answer soon."""
+        with suppress(RequestRefused):
+            await self._refresh(Deadline(_LATEST_S), topic.name)
         return self.catalog.topic(topic.number) or topic
 
     async def next_epoch(self, topic: Topic, deadline: Deadline | None = None) -> Topic:

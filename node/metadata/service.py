@@ -27,9 +27,12 @@ class MetadataService:
     async def get_metadata(
         self, request: pb.GetMetadataRequest, call: Call
     ) -> pb.GetMetadataResponse:
-        """From what this node knows; only a name that it does not know makes it ask."""
+        """Answers from what this node knows. It asks the controller for an unknown name, and
+        after a restart, when it may not know of added partitions."""
         if len(request.topics) > TOPICS_MAX:
             raise bad_request("topics", f"{len(request.topics)} names, {TOPICS_MAX} at most")
+        if request.topics and not self._router.is_catalog_current:
+            await self._access.fresh(Deadline.of(call))
         rows: dict[str, pb.TopicMetadata | None] = {}
         for name in dict.fromkeys(request.topics):  # each once, however often it is asked for
             if rows:

@@ -104,6 +104,8 @@ class ReadSession:
         self, wanted: Sequence[pb.ReadPartition]
     ) -> AsyncGenerator[wire.ReadResponse, None]:
         loop = asyncio.get_running_loop()
+        if self._held is not None and not self._request.follow:
+            wanted = await self._with_added(wanted)
         self._tasks.start(self._follow_draining(), name="draining")
         router, topic = self._router, self._topic
         for partition in sorted(wanted, key=lambda at: router.lacks_leader(topic, at.partition)):
@@ -167,6 +169,12 @@ class ReadSession:
             self._tasks.start(self._ask_where(cursor, wanted), name=f"begin {cursor.partition}")
         else:
             self._unplaced.append(cursor)
+
+    async def _with_added(self, wanted: Sequence[pb.ReadPartition]) -> list[pb.ReadPartition]:
+        """A node with an old catalog would end the Read without the added partitions."""
+        self._topic = await self._router.latest(self._topic)
+        added = range(len(wanted), self._topic.partitions)
+        return [*wanted, *(pb.ReadPartition(partition=n, start=wanted[0].start) for n in added)]
 
     async def _follow_growth(self) -> None:
         self._announce_growth()

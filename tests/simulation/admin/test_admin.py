@@ -41,6 +41,9 @@ def test_a_created_topic_has_leaders_and_all_its_settings() -> None:
             producer_expiry_ms=604_800_000,
             feature_level=2,
             retention_consumed=False,
+            compaction=False,
+            compaction_lag_ms=0,
+            tombstone_retention_ms=86_400_000,
         )
         row = cluster.brokers()[1].controller.catalog.topic_by_name("default/orders")
         assert row is not None
@@ -198,7 +201,7 @@ def test_what_an_alter_is_refused_for() -> None:
             request = pb.AlterTopicRequest(**{"name": "t", **fields})  # type: ignore[arg-type]
             return (await refused(cluster, 2, methods.ALTER_TOPIC, request)).reason
 
-        assert await reason(config=pb.TopicConfig(partitions=3)) == "BAD_CONFIG"
+        assert await reason(config=pb.TopicConfig(partitions=1)) == "BAD_CONFIG"
         assert await reason(update_mask=FieldMask(paths=["partitions"])) == "BAD_CONFIG"
         assert await reason(config=pb.TopicConfig(feature_level=0)) == "BAD_CONFIG"
         assert await reason(config=pb.TopicConfig(retention_ms=3)) == "BAD_CONFIG"
@@ -210,7 +213,7 @@ def test_what_an_alter_is_refused_for() -> None:
             name="t", topic_id=topic.topic_id, config=pb.TopicConfig(partitions=2)
         )
         altered = await ask(cluster, 1, methods.ALTER_TOPIC, request)
-        assert altered.topic == topic, "a fixed field with its own value is no change"
+        assert altered.topic == topic, "the present number of partitions is no change"
 
     play(scenario)
 

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from cluster.controller.commands import Done
-from node.metadata.commands import FinishGrowth
+from node.metadata.commands import AllocateProducerIds, FinishGrowth
 from node.metadata.model import GROWTH_VERSION
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import security_pb2 as security
@@ -127,3 +127,25 @@ async def test_one_request_can_also_change_the_replication_factor(cluster):
     catalog = cluster.nodes[1].broker.catalog
     await cluster.until(lambda: not catalog.running_operations(), "the end of the operation")
     assert [len(catalog.group(n).observed.voters) for n in topic_of(cluster).group_ids] == [3] * 4
+
+
+@simulated
+async def test_a_node_that_missed_a_growth_does_not_leave_out_partitions(cluster):
+    await create(cluster)
+    await asyncio.sleep(1)
+    for number, partitions in enumerate((3, 4)):
+        for _ in range(cluster.options.host.checkpoint_entries_max):
+            await cluster.nodes[1].broker.controller.propose(AllocateProducerIds(count=1))
+        await asyncio.sleep(1)  # The node restarts from a checkpoint that has the topic.
+        await cluster.nodes[3].crash()
+        await grow(cluster, partitions)
+        await produce(cluster, round_of(number))
+        cluster.nodes[3].start()
+        await cluster.until(lambda: topic_of(cluster, 3), "the old catalog")
+        assert topic_of(cluster, 3).partitions < partitions
+        if number:
+            (await read_all(cluster, 3)).assert_rounds([0, 1])
+        else:
+            request = admin.GetMetadataRequest(topics=["jobs"])
+            (told,) = (await api_of(cluster, 3).admin.get_metadata(request, ANYONE)).topics
+            assert told.partition_count == partitions

@@ -93,6 +93,6 @@ def test_each_key_keeps_its_order():
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("seed", range(2, 5))
+@pytest.mark.parametrize("seed", [2, 3, 11])
 def test_each_key_keeps_its_order_with_other_faults(seed):
     run_with_faults(seed)
