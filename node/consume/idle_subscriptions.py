@@ -22,7 +22,7 @@ from node.consume.passing_time import passing_ms
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.metadata import commands as t
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.group_records import active_group
+from node.metadata.group_records import active_group, empty_generation
 from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.subscription_settings import IDLE_EXPIRY_MS_MAX, idle_expiry_ms
@@ -47,6 +47,7 @@ class _Clock:
     idle_ms: int = 0
     since_look_ms: int = IDLE_EXPIRY_MS_MAX
     seen: Sequence[pb.SubscriptionUse] = ()
+    group_generation: int = 0
     is_looking: bool = False
 
 
@@ -103,7 +104,11 @@ class IdleSubscriptions:
         answers = await ask_all(topic.group_ids, ask)
         seen = [answer for answer in answers if isinstance(answer, pb.SubscriptionUse)]
         is_idle = seen == clock.seen and not any(answer.is_used for answer in seen)
-        is_idle &= active_group(self._access.catalog, topic, row) is None
+        # The members of a consumer group leave no trace in the partitions unless they commit.
+        catalog = self._access.catalog
+        generation = empty_generation(catalog, topic, row)
+        is_idle &= generation == clock.group_generation and not active_group(catalog, topic, row)
+        clock.group_generation = generation
         clock.idle_ms = clock.idle_ms + elapsed_ms if is_idle else 0
         clock.seen = seen if len(seen) == topic.partitions else ()
         if clock.idle_ms >= idle_expiry_ms(row.settings):

@@ -19,9 +19,14 @@ _PREFIX = "_groups/"
 
 def encode_group(record: GroupRecord) -> bytes:
     """Leaves the members out if they do not fit, so that a new coordinator makes them rejoin."""
-    value = zlib.compress(record.SerializeToString())
+    data, compressor, value = record.SerializeToString(), zlib.compressobj(), b""
+    # Compressing all of a record that cannot fit would stall the event loop for nothing.
+    for at in range(0, len(data), OBJECT_BYTES_MAX):
+        if len(value) <= OBJECT_BYTES_MAX:
+            value += compressor.compress(data[at : at + OBJECT_BYTES_MAX])
+    value += compressor.flush()
     if len(value) > OBJECT_BYTES_MAX:
-        record = GroupRecord.FromString(record.SerializeToString())
+        record = GroupRecord.FromString(data)
         record.ClearField("members")
         value = zlib.compress(record.SerializeToString())
     return value
@@ -42,14 +47,29 @@ def object_name(key: str) -> str:
     return _PREFIX + key
 
 
+def using_group(
+    catalog: TopicTables, topic: Topic, subscription: Subscription
+) -> GroupRecord | None:
+    """Returns the group that keeps its offsets in this subscription, if there is one."""
+    if subscription.kind is not SubscriptionKind.STREAM:
+        return None
+    record = stored_group(catalog, subscription.name)
+    return record if record is not None and topic.name in record.topics else None
+
+
 def active_group(
     catalog: TopicTables, topic: Topic, subscription: Subscription
 ) -> GroupRecord | None:
     """Returns the group whose members consume through this subscription, if there is one."""
-    if subscription.kind is not SubscriptionKind.STREAM:
-        return None
-    record = stored_group(catalog, subscription.name)
+    record = using_group(catalog, topic, subscription)
     return record if record is not None and topic.name in record.active_topics else None
+
+
+def empty_generation(catalog: TopicTables, topic: Topic, subscription: Subscription) -> int:
+    """Returns the generation of the subscription's group if no member reads a topic, else 0. It
+    changes whenever members have come and gone."""
+    record = using_group(catalog, topic, subscription)
+    return 0 if record is None or record.active_topics else record.generation
 
 
 def group_members(
