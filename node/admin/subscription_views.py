@@ -10,7 +10,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from node.consume.groups.model import NO_OFFSET
 from node.consume.queue.leader.leader_link import FindQueue
+from node.metadata.group_records import using_group
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition import commands
 from node.replica.local import LocalReplica
@@ -61,15 +63,20 @@ class SubscriptionViews:
         position = _start_offset(local, request.start)
         catalog = self._router.catalog
         topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
+        mark = None
         if topic is not None and row is not None and topic.was_added_after(local.partition, row):
             position = machine.first_offset
+            if using_group(catalog, topic, row) is not None:
+                # The group has committed nothing here, and this mark never replaces a commit.
+                await self._router.ensure_machine_version(local, commands.GROUPS_VERSION)
+                mark = commands.GroupMark(0, 0, NO_OFFSET)
         if request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
             await self._router.ensure_machine_version(local, 2)
             open_queue = commands.OpenQueue(local.store.stamp(), subscription_id, position)
             local.moves_back()
             await propose(local, open_queue)
             return progress_of(local, subscription_id)
-        await _commit(local, subscription_id, position)
+        await _commit(local, subscription_id, position, mark=mark)
         return progress_of(local, subscription_id)
 
     async def _describe(
@@ -150,9 +157,14 @@ async def _move_stream(local: LocalReplica, subscription_id: str, offset: int) -
 
 
 async def _commit(
-    local: LocalReplica, subscription_id: str, position: int, *, generation: int | None = None
+    local: LocalReplica,
+    subscription_id: str,
+    position: int,
+    *,
+    generation: int | None = None,
+    mark: commands.GroupMark | None = None,
 ) -> None:
-    commit = commands.PositionCommit(subscription_id, position, generation)
+    commit = commands.PositionCommit(subscription_id, position, generation, mark=mark)
     local.moves_back()
     reply = await propose(local, commands.CommitPositions(local.store.stamp(), (commit,)))
     assert isinstance(reply, commands.PositionsCommitted), f"{reply}"

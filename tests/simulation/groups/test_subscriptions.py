@@ -102,12 +102,30 @@ async def test_offsets_follow_added_partitions_and_end_with_their_topic(cluster)
     mask = {"paths": ["partitions"]}
     grow = admin.AlterTopicRequest(name=TOPIC, config={"partitions": 2}, update_mask=mask)
     await api.alter_topic(grow, ANYONE)
+    assert await member.committed() == {(TOPIC, 0): 4}
     await member.commit(1, partition=1)
     assert await member.committed() == {(TOPIC, 0): 4, (TOPIC, 1): 1}
     assert await member.listed() == [member.group]
     await api.delete_topic(admin.DeleteTopicRequest(name=TOPIC), ANYONE)
     await filled_topic(cluster, partitions=1)
     assert await member.committed((TOPIC, 0)) == {}
+
+
+@simulated
+async def test_offsets_do_not_expire_while_members_come_and_go_without_committing(cluster):
+    await filled_topic(cluster, partitions=1)
+    config = {"kind": admin.SUBSCRIPTION_KIND_STREAM, "idle_expiry_ms": 12_000}
+    request = admin.CreateSubscriptionRequest(topic=TOPIC, name="billing", config=config)
+    await api_of(cluster).admin.create_subscription(request, ANYONE)
+    await SimulatedMember(cluster).commit(5)
+    for _ in range(4):
+        member = SimulatedMember(cluster)
+        await member.enter()
+        await member.leave()
+        await asyncio.sleep(5.5)
+        assert await member.committed() == {(TOPIC, 0): 5}
+    await asyncio.sleep(14)
+    assert await subscriptions(cluster) == []
 
 
 @simulated
