@@ -49,6 +49,11 @@ class GroupMachine:
             row.member_id: GroupMember.from_record(row, record.protocol_type, now_ms)
             for row in record.members
         }
+        # All members join at once, so a join must not compute these totals from all the others.
+        self._member_bytes = 0
+        self._supporters: Counter[str] = Counter()  # by protocol
+        for member in self.members.values():
+            self._count(member)
         self.state = GroupState.STABLE if self.members else GroupState.EMPTY
         # Members that did not fit into the record are gone, and must release their topics.
         self.changes = int(bool(record.active_topics) and not self.members)
@@ -91,8 +96,7 @@ class GroupMachine:
 
     @property
     def size(self) -> int:
-        members = sum(member.size for member in self.members.values())
-        return members + MEMBER_OVERHEAD_BYTES * len(self._promised)
+        return self._member_bytes + MEMBER_OVERHEAD_BYTES * len(self._promised)
 
     def admit(self, request: GroupJoin, new_id: str, now_ms: int, room: int) -> GroupMember | None:
         """Checks a join, and returns the member that it continues or replaces."""
@@ -124,6 +128,7 @@ class GroupMachine:
             self._promised.pop(member_id, None)
             self.protocol_type = request.protocol_type
             member = self.members[member_id] = GroupMember(member_id, request, now_ms)
+            self._count(member)
             if self._delayed_until_ms:
                 self._delayed_until_ms = now_ms + INITIAL_DELAY_MS
         elif member.member_id != member_id:
@@ -134,7 +139,7 @@ class GroupMachine:
             return reply(self._joined(member))
         member.refuse_waiting(GroupError.REBALANCE_IN_PROGRESS, now_ms)
         if member.request is not request:
-            member.request = replace(request, instance_id=member.request.instance_id)
+            self._update(member, replace(request, instance_id=member.request.instance_id))
         member.join_reply = reply
         self._start_rebalance(now_ms)
         self._finish_joins(now_ms)
@@ -233,10 +238,27 @@ class GroupMachine:
         member.heard_at_ms = now_ms
         return member
 
+    def _count(self, member: GroupMember) -> None:
+        self._member_bytes += member.size
+        self._supporters.update(member.request.protocols.keys())
+
+    def _discount(self, member: GroupMember) -> None:
+        self._member_bytes -= member.size
+        for name in member.request.protocols:
+            self._supporters[name] -= 1
+            if not self._supporters[name]:
+                del self._supporters[name]
+
+    def _update(self, member: GroupMember, request: GroupJoin) -> None:
+        self._discount(member)
+        member.request = request
+        self._count(member)
+
+    def _is_shared(self, protocol: str) -> bool:
+        return self._supporters[protocol] == len(self.members)
+
     def _check_protocols(self, request: GroupJoin) -> None:
-        shared = set(request.protocols)
-        for member in self.members.values():
-            shared.intersection_update(member.request.protocols)
+        shared = any(map(self._is_shared, request.protocols))
         expected_type = self.protocol_type if self.members else request.protocol_type
         if not shared or not request.protocol_type or request.protocol_type != expected_type:
             raise GroupRefused(GroupError.INCONSISTENT_GROUP_PROTOCOL)
@@ -260,7 +282,8 @@ class GroupMachine:
         member.refuse_waiting(GroupError.FENCED_INSTANCE_ID, now_ms)
         old_id, old_topics = member.member_id, member.request.topics
         self.members[new_id] = self.members.pop(old_id)
-        member.member_id, member.request, member.heard_at_ms = new_id, request, now_ms
+        member.member_id, member.heard_at_ms = new_id, now_ms
+        self._update(member, request)
         self.changes += 1
         if was_leader := self._leader_id == old_id:
             self._leader_id = new_id
@@ -273,6 +296,7 @@ class GroupMachine:
     def _remove(self, member: GroupMember, now_ms: int) -> None:
         member.refuse_waiting(GroupError.UNKNOWN_MEMBER_ID, now_ms)
         del self.members[member.member_id]
+        self._discount(member)
 
     def _start_rebalance(self, now_ms: int) -> None:
         if self.state is GroupState.JOINING:
@@ -321,9 +345,8 @@ class GroupMachine:
 
     def _elect_protocol(self) -> str:
         """Each member votes for its favorite among the protocols that all support."""
-        offers = [member.request.protocols for member in self.members.values()]
-        shared = set(offers[0]).intersection(*offers)
-        votes = Counter(next(name for name in offer if name in shared) for offer in offers)
+        offers = (member.request.protocols for member in self.members.values())
+        votes = Counter(next(filter(self._is_shared, offer)) for offer in offers)
         return votes.most_common(1)[0][0]
 
     def _joined(self, member: GroupMember) -> GroupJoined:
@@ -342,7 +365,9 @@ class GroupMachine:
             (member, request.assignments.get(member_id, GroupAssignment()))
             for member_id, member in self.members.items()
         ]
-        self._check_growth(sum(new.ByteSize() - m.assignment.ByteSize() for m, new in given), room)
+        added = sum(new.ByteSize() - member.assignment.ByteSize() for member, new in given)
+        self._check_growth(added, room)
+        self._member_bytes += added
         for member, assignment in given:
             member.assignment = assignment
         self.state = GroupState.STABLE

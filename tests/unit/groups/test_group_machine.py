@@ -1,6 +1,9 @@
 """Checks the membership rules of a consumer group, with time as an argument."""
 
+import cProfile
+import pstats
 import random
+import zlib
 from contextlib import contextmanager, suppress
 
 import pytest
@@ -219,10 +222,40 @@ def test_a_refused_member_changes_nothing():
     assert group.machine.to_record() == before
 
 
-def test_members_that_do_not_fit_into_the_catalog_are_left_out():
+@pytest.mark.parametrize("size", [OBJECT_BYTES_MAX, 10 * OBJECT_BYTES_MAX])
+def test_members_that_do_not_fit_into_the_catalog_are_left_out(size):
+    for metadata, kept in ((random.Random(1).randbytes(size), 0), (bytes(size), 1)):
+        group = DrivenGroup()
+        group.join("a", protocols={"range": metadata})
+        value = encode_group(group.machine.to_record())
+        assert len(GroupRecord.FromString(zlib.decompress(value)).members) == kept
+
+
+def test_a_join_makes_no_calls_for_each_other_member():
+    def calls(members):
+        group = stable(*map(str, range(members)))
+        group.join("0")
+        with cProfile.Profile() as profile:
+            group.join("1", protocols={"range": b"longer"})
+            group.join("new")
+        return pstats.Stats(profile).total_calls
+
+    # All members join at once, on the event loop of the controller's leader.
+    assert calls(100) < 2 * calls(5)
+
+
+def test_protocols_are_those_of_the_present_members():
     group = DrivenGroup()
-    group.join("a", protocols={"range": random.Random(1).randbytes(OBJECT_BYTES_MAX)})
-    assert len(encode_group(group.machine.to_record())) < 100
+    group.join("a", protocols={"range": b"", "sticky": b""})
+    group.join("b", protocols={"range": b""})
+    with fails("INCONSISTENT_GROUP_PROTOCOL"):
+        group.join("c", protocols={"sticky": b""})
+    group.join("b", protocols={"range": b"", "sticky": b""})
+    group.join("c", protocols={"sticky": b""})
+    with fails("INCONSISTENT_GROUP_PROTOCOL"):
+        group.join("d")
+    group.machine.leave(MemberClaim("c"), 0)
+    group.join("d")
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -244,12 +277,13 @@ def test_random_requests_are_answered_once_and_agree_on_each_generation(seed):
                     name, instance_id=instance, protocols={"range": b"%d" % draw.randrange(2)}
                 )
             elif action == "sync":
-                group.sync(name)
+                group.sync(name, **{name: bytes(draw.randrange(9))})
             elif action == "leave":
                 machine.leave(MemberClaim(name), group.now_ms)
             else:
                 group.wait(draw.choice([100, 1_000, 12_000]), *list(machine.members)[:2])
             asked += action in ("join", "sync")
+        assert machine.size == sum(member.size for member in machine.members.values())
     group.wait(2 * REBALANCE_MS + SESSION_MS)
     assert machine.is_idle
     assert sorted(number for number, _ in answers) == list(range(asked))
