@@ -20,7 +20,9 @@ from kafka.protocol.metadata.find_coordinator import FindCoordinatorRequest, Fin
 from node.api.groups import (
     CONSUMER_PROTOCOL_TYPE,
     GROUP_PROTOCOLS_MAX,
+    Failure,
     GroupAssignment,
+    GroupError,
     GroupJoin,
     GroupJoined,
     GroupRefused,
@@ -113,7 +115,8 @@ class KafkaGroupMembers(KafkaModule):
         try:
             synced = await self._groups.sync(request.group_id, sync, call.context)
         except FAILURES as why:
-            return SyncGroupResponse(error_code=group_code(call, why), assignment=b"")
+            code = KafkaCode.REBALANCE_IN_PROGRESS if _is_loading(why) else group_code(call, why)
+            return SyncGroupResponse(error_code=code, assignment=b"")
         return SyncGroupResponse(
             error_code=0,
             protocol_type=synced.protocol_type,
@@ -125,7 +128,8 @@ class KafkaGroupMembers(KafkaModule):
         try:
             await self._groups.heartbeat(request.group_id, _claim(request), call.context)
         except FAILURES as why:
-            return HeartbeatResponse(error_code=group_code(call, why))
+            if not _is_loading(why):
+                return HeartbeatResponse(error_code=group_code(call, why))
         return HeartbeatResponse(error_code=0)
 
     async def _leave(self, call: KafkaCall, request: Any) -> Any:
@@ -151,6 +155,11 @@ class KafkaGroupMembers(KafkaModule):
 
 def _no_coordinator(code: KafkaCode, message: str) -> dict[str, Any]:
     return {"error_code": code, "error_message": message, "node_id": -1, "host": "", "port": -1}
+
+
+def _is_loading(why: Failure) -> bool:
+    """Kafka never sends this code for SyncGroup or Heartbeat, so clients do not handle it."""
+    return isinstance(why, GroupRefused) and why.error is GroupError.COORDINATOR_LOAD_IN_PROGRESS
 
 
 def _claim(request: Any) -> MemberClaim:

@@ -11,6 +11,7 @@ from kafka.protocol.consumer import group as api
 from kafka.protocol.metadata.find_coordinator import FindCoordinatorRequest
 
 from node.protocols.kafka.errors import KafkaCode
+from tests.simulation.api.adapters import api_of
 from tests.simulation.groups.harness import coordinator_of
 from tests.simulation.kafka.harness import simulate
 
@@ -63,6 +64,14 @@ async def commit_and_fetch(client, member, version):
     assert offsets == [(version, "é"), (-1, "")]
 
 
+async def delete_offsets(client, *names):
+    topic = api.OffsetDeleteRequest.OffsetDeleteRequestTopic
+    partitions = [topic.OffsetDeleteRequestPartition(partition_index=0)]
+    topics = [topic(name=name, partitions=partitions) for name in names]
+    response = await client.call(api.OffsetDeleteRequest(group_id="g", topics=topics), 0)
+    return response.error_code or [one.partitions[0].error_code for one in response.topics]
+
+
 def test_a_member_lives_through_every_version():
     async def scenario(cluster):
         client = cluster.connect(node_id := coordinator_of(cluster))
@@ -88,6 +97,39 @@ def test_a_member_lives_through_every_version():
             await client.call(leave, min(version, 5))
             deleted = await client.call(DeleteGroupsRequest(groups_names=["g", "h"]), version % 3)
             assert [one.error_code for one in deleted.results] == [0, KafkaCode.GROUP_ID_NOT_FOUND]
+
+    simulate(scenario)
+
+
+def test_offsets_are_deleted_only_where_no_member_subscribes():
+    async def scenario(cluster):
+        client = cluster.connect(coordinator_of(cluster))
+        await client.create_topic("orders", 2)
+        assert await delete_offsets(client, "orders") == KafkaCode.GROUP_ID_NOT_FOUND
+        joined, member = await enter(client, 5)
+        await commit_and_fetch(client, member, 5)
+        codes = [KafkaCode.GROUP_SUBSCRIBED_TO_TOPIC, KafkaCode.UNKNOWN_TOPIC_OR_PARTITION]
+        assert await delete_offsets(client, "orders", "none") == codes
+        await client.call(api.LeaveGroupRequest(group_id="g", member_id=joined.member_id), 0)
+        everything = api.OffsetFetchRequest(group_id="g", topics=None)
+        assert len((await client.call(everything, 7)).topics) == 1
+        assert await delete_offsets(client, "orders") == [0]
+        assert (await client.call(everything, 7)).topics == []
+
+    simulate(scenario)
+
+
+def test_a_busy_coordinator_answers_members_with_codes_that_they_expect():
+    async def scenario(cluster):
+        client = cluster.connect(node_id := coordinator_of(cluster))
+        _, member = await enter(client, 5)
+        with api_of(cluster, node_id).groups._coordinator.term().open("g") as group:
+            group.is_deleting = True
+        joined = await client.call(join_request(), 5)
+        assert joined.error_code == KafkaCode.COORDINATOR_LOAD_IN_PROGRESS
+        synced = await client.call(api.SyncGroupRequest(assignments=[], **member), 5)
+        assert synced.error_code == KafkaCode.REBALANCE_IN_PROGRESS
+        assert (await client.call(api.HeartbeatRequest(**member), 4)).error_code == 0
 
     simulate(scenario)
 
