@@ -99,7 +99,7 @@ class GrowthDriver:
         return t.BeginGrowth(topic_id=topic.topic_id, partitions=partitions, assignment=assignment)
 
     def _assignment(self, topic: Topic, partitions: int) -> tuple[int, ...]:
-        """Places the added partitions. The catalog refuses the result if nodes are missing."""
+        """Chooses nodes for the added partitions. The catalog refuses too few of them."""
         catalog = self._access.catalog
         node_ids = [member.node_id for member in catalog.members()]
         try:
