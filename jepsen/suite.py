@@ -36,7 +36,7 @@ STUBS = ("--client", "stubs")
 SECURE = ("--secure",)
 KAFKA = ("--client", "confluent-kafka")
 # If these overlapped, the cluster would rarely be available and the clients would achieve little.
-THREE_FAULTS, IN_TURN = "kill:leaders,partition,power-loss-all", "--in-turn"
+THREE_FAULTS, IN_TURN = "partition,kill:leaders,power-loss-all", "--in-turn"
 FIVE_REPLICAS = ("--replication-factor", "5")
 SOON_DEAD = ("--set", "dead_after_ms=3000")  # an empty node takes the place of the one before then
 SUITES = {

@@ -89,7 +89,7 @@ class KafkaSender:
     def __init__(self, bootstrap: str, topic: str) -> None:
         self._topic = topic
         self._producer = Producer(client_settings(bootstrap) | {"enable.idempotence": True})
-        self._reporting = asyncio.create_task(self._report())
+        self._report()
 
     async def enqueue(
         self, value: int, *, key: int | None, delay_ms: int, is_tombstone: bool = False
@@ -117,7 +117,8 @@ class KafkaSender:
                 report.set_exception(failure_of(error))
 
         self._producer.produce(self._topic, value, on_delivery=on_delivery, **fields)
-        return await asyncio.wait_for(report, SEND_TIMEOUT_S)
+        async with asyncio.timeout(SEND_TIMEOUT_S):
+            return await report
 
     async def close(self) -> None:
         """Abandons the records that are not acknowledged yet."""
@@ -125,10 +126,9 @@ class KafkaSender:
         self._producer.purge(blocking=False)
         await ClientThread().close(self._producer.close)
 
-    async def _report(self) -> None:
-        while True:
-            self._producer.poll(0)
-            await asyncio.sleep(_REPORT_S)
+    def _report(self) -> None:
+        self._reporting = asyncio.get_running_loop().call_later(_REPORT_S, self._report)
+        self._producer.poll(0)
 
 
 class KafkaLogClient:

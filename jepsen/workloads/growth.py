@@ -79,7 +79,8 @@ class GrowthWorkload(QueueWorkload):
         while not self._ending.is_set():
             pause_s = self.random.uniform(*PAUSE_S) * max(1, self.partitions / 6)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._ending.wait(), pause_s)
+                async with asyncio.timeout(pause_s):
+                    await self._ending.wait()
             if not self._ending.is_set() and self.partitions < PARTITIONS_MAX:
                 self.partitions += (added := self.random.randint(1, 2))
                 await self._grow(self.partitions - added)

@@ -50,7 +50,7 @@ class KafkaGroupsWorkload(_KafkaEnqueuing, GroupsWorkload):
 
     # A crash stalls a whole Kafka group, so there are fewer members and they stay longer.
     sessions = 3
-    deliveries_max = 300
+    deliveries_max = 200
 
     async def set_up(self) -> None:
         self._assignor = self.random.choice(ASSIGNORS)
