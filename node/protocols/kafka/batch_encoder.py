@@ -93,7 +93,7 @@ def _header_lists(columns: RecordColumns, data: bytes) -> Iterator[list[KafkaHea
     is_text = max(merged.type, default=0) <= pb.HEADER_TYPE_STRING
     if not (is_text and len(merged.name) == len(merged.value) == count):
         return None
-    headers = list(zip(merged.name[:], merged.value[:], strict=True))
+    headers: list[KafkaHeader] = list(zip(merged.name[:], merged.value[:], strict=True))
     sizes = [len(record.headers) for record in pb.RecordBatch.FromString(data).records.records]
     return (headers[first:end] for first, end in pairwise(accumulate(sizes, initial=0)))
 
