@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
-from confluent_kafka import KafkaException
+from confluent_kafka import KafkaException, Producer
 
 from node.local_cluster import LocalCluster
 from quorumq import connect
@@ -56,9 +56,9 @@ def test_confluent_kafka_has_the_rights_of_its_user(secure, name, mechanism) -> 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-512"])
 def test_a_wrong_password_is_reported(secure, mechanism) -> None:
     errors = []
-    wrong = settings(secure, mechanism, "wrong")
-    with ConfluentClients(secure.kafka_bootstrap, error_cb=errors.append, **wrong) as kafka:
-        until(lambda: kafka.admin.poll(0.1) and "_AUTHENTICATION" in [e.name() for e in errors])
+    wrong = {**settings(secure, mechanism, "wrong"), "bootstrap.servers": secure.kafka_bootstrap}
+    with Producer({**wrong, "error_cb": errors.append}) as producer:
+        until(lambda: producer.poll(0.1) and "_AUTHENTICATION" in [e.name() for e in errors])
 
 
 def test_the_java_tools_and_kcat_connect(secure, java, name, tmp_path) -> None:

@@ -21,8 +21,10 @@ DIFFERENCES: dict[str, dict[str, tuple[object, object]]] = {
         # This names the topic `b` in the namespace `a`.
         "name 'a/b'": ("INVALID_TOPIC", "NONE"),
     },
-    # Configs for mechanisms that quorumq does not have are accepted but not stored.
     "altered_configs": {
+        # Removing the policy `delete` has cleared the retention.
+        "unused retention": ({"retention.ms": ("3600000", True)}, {"retention.ms": ("-1", False)}),
+        # Configs for mechanisms that quorumq does not have are accepted but not stored.
         "tuning": (
             {
                 "compression.type": ("lz4", True),
@@ -30,6 +32,6 @@ DIFFERENCES: dict[str, dict[str, tuple[object, object]]] = {
                 "segment.bytes": ("10000000", True),
             },
             {"compression.type": ("producer", False), "min.insync.replicas": ("2", False)},
-        )
+        ),
     },
 }

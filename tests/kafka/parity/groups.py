@@ -151,12 +151,12 @@ def join_errors(probe: BrokerProbe) -> Observations:
     yield "unknown member", other.join(member_id="x")
     yield "other protocol type", other.join(protocol_type="connect")
     yield "no common protocol", other.join(names=("sticky",))
-    yield "heartbeat of a stranger", member.heartbeat(member_id="x")
+    yield "heartbeat of an unknown member", member.heartbeat(member_id="x")
     yield "heartbeat of another generation", member.heartbeat(generation_id=9)
-    yield "sync of a stranger", member.sync({}, member_id="x")
+    yield "sync of an unknown member", member.sync({}, member_id="x")
     yield "sync of another generation", member.sync({}, generation_id=9)
     yield "sync of another protocol", member.sync({}, protocol_name="sticky")
-    yield "leave of a stranger", member.leave(member_id="x")
+    yield "leave of an unknown member", member.leave(member_id="x")
     yield "undisturbed", member.heartbeat()
 
 
@@ -265,7 +265,7 @@ def committed_offsets(probe: BrokerProbe) -> Observations:
     member = ProbedMember(probe)
     member.enter()
     yield "outsider beside a member", outsider.commit(4)
-    yield "stranger", member.commit(4, member_id="x")
+    yield "unknown member", member.commit(4, member_id="x")
     yield "future generation", member.commit(4, generation_id_or_member_epoch=9)
     yield "member", (member.commit(5), outsider.committed(0))
 

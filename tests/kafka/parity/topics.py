@@ -188,8 +188,6 @@ def altered_configs(probe: BrokerProbe) -> Observations:
         yield f"set {key}", _alter(probe, key, _SET, value)
     yield "delete", change("retention.bytes", _DELETE, None)
     yield "tuning", _describe(probe, *tuning)
-    yield "append", change("cleanup.policy", _APPEND, "compact")
-    yield "subtract", change("cleanup.policy", _SUBTRACT, "delete")
     yield "append to a number", _alter(probe, "retention.ms", _APPEND, "1")
     yield "unknown key", _alter(probe, "no.such", _SET, "1")
     yield "bad number", _alter(probe, "retention.ms", _SET, "soon")
@@ -197,7 +195,10 @@ def altered_configs(probe: BrokerProbe) -> Observations:
     yield "null value", _alter(probe, "retention.ms", _SET, None)
     yield "unknown topic", _alter(probe, "retention.ms", _SET, "1000", name=f"{probe.name}-none")
     yield "validate", _alter(probe, "retention.ms", _SET, "7200000", validate_only=True)
-    yield "unchanged", _describe(probe, "retention.ms")
+    yield "append", change("cleanup.policy", _APPEND, "compact")
+    yield "unchanged by the refusals", _describe(probe, "retention.ms")
+    yield "subtract", change("cleanup.policy", _SUBTRACT, "delete")
+    yield "unused retention", _describe(probe, "retention.ms")
 
 
 SCENARIOS = (

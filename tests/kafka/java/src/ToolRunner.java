@@ -8,6 +8,7 @@ import java.io.IOException;
 import java.io.InputStreamReader;
 import java.io.PrintStream;
 import java.lang.reflect.InvocationTargetException;
+import java.util.ArrayList;
 import java.util.concurrent.CompletableFuture;
 import org.apache.kafka.common.utils.internals.Exit;
 
@@ -34,7 +35,6 @@ public final class ToolRunner {
     var json = new ObjectMapper();
     var calls = new BufferedReader(new InputStreamReader(System.in, UTF_8));
     var results = new PrintStream(System.out, true, UTF_8);
-    Exit.setShutdownHookAdder((name, hook) -> {});
     for (String line = calls.readLine(); line != null; line = calls.readLine()) {
       results.println(json.writeValueAsString(run(json.readValue(line, Call.class))));
     }
@@ -46,6 +46,8 @@ public final class ToolRunner {
     System.setIn(new ByteArrayInputStream(call.input().getBytes(UTF_8)));
     System.setOut(new PrintStream(output, true, UTF_8));
     System.setErr(new PrintStream(errors, true, UTF_8));
+    var shutdownHooks = new ArrayList<Runnable>();
+    Exit.setShutdownHookAdder((name, hook) -> shutdownHooks.add(hook));
     // The first status counts, because a tool may catch Exited and exit again.
     var status = new CompletableFuture<Integer>();
     Exit.setExitProcedure(
@@ -61,6 +63,7 @@ public final class ToolRunner {
         thrown.getCause().printStackTrace();
       }
     }
+    shutdownHooks.forEach(Runnable::run); // The console producer flushes in one.
     return new Result(status.getNow(0), output.toString(UTF_8), errors.toString(UTF_8));
   }
 }
