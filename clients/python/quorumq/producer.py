@@ -267,8 +267,7 @@ class Producer:
         dedup_id: str | None = None,
         options: RecordOptions | None = None,
     ) -> RecordFuture:
-        """Put a record into the buffer; it is sent within `linger_ms` if the loop gets to run.
-        Returns at once with the record's future.
+        """Buffer a record and return its future. It is sent within `linger_ms` if the loop runs.
 
         Where it goes: `partition` if given, else by the key, else by the dedup_id, else to whatever
         partition the records without key go to just now. `timestamp_ms` None = the time the
@@ -294,8 +293,7 @@ class Producer:
                 if batch is None or not batch.is_open:
                     batch = to.next_sticky()
             else:
-                queue = to.queue(partition)
-                batch = queue.open or to.begin(queue)
+                batch = (queue := to.queue(partition)).open or to.begin(queue)
             if size > to.record_size_max or batch.size + size > to.batch_bytes_max:
                 batch = to.next_batch(batch, size, is_sticky=partition is None)
             batch.parts += (head, value)
