@@ -29,6 +29,7 @@ where they are keys of an object.
     poll          [["poll"]] → [["poll", {partition: [[offset, value], …]}]]
     read-replica  {topic, partition, node} → the same and {records: [[offset, value], …]}
 
+An offset is null if a Kafka client reported success without one; the same holds for `enqueue`.
 The records of one `send` are stored in this order. Every workload that has topics ends with a
 `read-replica` of each replica of each partition, when all is well again. It succeeds only if the
 node serves it from its own replica. For a queue it ends at an offset fixed before the drain began.

@@ -17,8 +17,9 @@ class Enqueuer(Protocol):
 
     async def enqueue(
         self, value: int, *, key: int | None, delay_ms: int, is_tombstone: bool = False
-    ) -> tuple[int, int]:
-        """Its partition and offset. Nobody may have it before `delay_ms` are over."""
+    ) -> tuple[int, int | None]:
+        """Its partition and, if known, its offset. Nobody may have it before `delay_ms` are
+        over."""
 
 
 class LibraryEnqueuer:

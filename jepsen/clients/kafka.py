@@ -93,26 +93,28 @@ class KafkaSender:
 
     async def enqueue(
         self, value: int, *, key: int | None, delay_ms: int, is_tombstone: bool = False
-    ) -> tuple[int, int]:
+    ) -> tuple[int, int | None]:
         assert not delay_ms, "the Kafka protocol has no delays"
         number, fields = b"%d" % value, {"key": None if key is None else b"%d" % key}
         if is_tombstone:
             return await self.send(None, headers=[(NUMBER_HEADER, number)], **fields)
         return await self.send(number, **fields)
 
-    async def send(self, value: bytes | None, **fields: Any) -> tuple[int, int]:
-        """Returns the partition and offset.
+    async def send(self, value: bytes | None, **fields: Any) -> tuple[int, int | None]:
+        """Returns the partition and offset. There is no offset if librdkafka concluded from a later
+        acknowledgement that the record is stored.
 
         The timeout is applied here. After its own timeout, librdkafka would resend the remaining
         records under a new epoch, which can duplicate them on any broker.
         """
-        report: asyncio.Future[tuple[int, int]] = asyncio.get_running_loop().create_future()
+        loop = asyncio.get_running_loop()
+        report: asyncio.Future[tuple[int, int | None]] = loop.create_future()
 
         def on_delivery(error: KafkaError | None, message: Message) -> None:
             if report.done():
                 return
             if error is None:
-                report.set_result(place_of(message))
+                report.set_result((message.partition() or 0, message.offset()))
             else:
                 report.set_exception(failure_of(error))
 
@@ -144,7 +146,7 @@ class KafkaLogClient:
     async def begin_sending(self) -> None:
         self._sender = KafkaSender(self._bootstrap, self._topic)
 
-    async def send(self, partition: int, value: bytes) -> int:
+    async def send(self, partition: int, value: bytes) -> int | None:
         assert self._sender is not None, "begin_sending comes first"
         _, offset = await self._sender.send(value, partition=partition)
         return offset

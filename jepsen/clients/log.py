@@ -25,8 +25,8 @@ class LogClient(Protocol):
     async def begin_sending(self) -> None:
         """Before the first `send`."""
 
-    async def send(self, partition: int, value: bytes) -> int:
-        """Its offset."""
+    async def send(self, partition: int, value: bytes) -> int | None:
+        """Its offset, if the client learned it."""
 
     async def assign(self, starts: Mapping[int, int]) -> None:
         """`poll` goes on there, by partition."""

@@ -100,7 +100,7 @@ class QueueWorkload(Workload):
                 if delay_ms:
                     record["due"] = self.recorder.now_ns() + delay_ms * 1_000_000
 
-                async def enqueue() -> dict[str, int]:
+                async def enqueue() -> dict[str, Any]:
                     partition, offset = await enqueuer.enqueue(
                         record["value"],
                         key=record.get("key"),

@@ -44,7 +44,8 @@ class LogWorkload(Workload):
 
                 async def send() -> object:
                     offset = await client.send(partition, b"%d" % value)
-                    self._ends[partition] = max(self._ends[partition], offset + 1)
+                    if offset is not None:
+                        self._ends[partition] = max(self._ends[partition], offset + 1)
                     return [["send", partition, [offset, value]]]
 
                 await self.operate(process, "send", [["send", partition, value]], send)

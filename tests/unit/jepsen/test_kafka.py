@@ -56,6 +56,17 @@ def test_an_error_that_the_client_does_not_retry_is_an_anomaly(code: int, is_ano
     assert ("rejected" in judge(history.events, "log").counts) == is_anomaly
 
 
+@pytest.mark.parametrize(("stored", "expected"), [([(0, 7), (1, 8)], {}), ([(0, 7)], {"lost": 1})])
+def test_a_record_that_is_acknowledged_without_an_offset_must_be_stored(
+    stored: list[tuple[int, int]], expected: dict[str, int]
+) -> None:
+    history = ToldHistory()
+    history.send(1, 7, 0)
+    history.do(1, "send", [["send", 0, 8]], [["send", 0, [None, 8]]])
+    history.read_replicas(*stored)
+    assert judge(history.events, "log").counts == expected
+
+
 def test_the_workloads_of_one_run_are_judged_separately(tmp_path: Path) -> None:
     correct, lossy = ToldHistory(), QueueScript(2)
     correct.send(1, 0, 0)
