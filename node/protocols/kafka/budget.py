@@ -14,6 +14,8 @@ RECEIVING_BYTES_MAX = 96 << 20
 # Fetches wait above the first bound. Above the second, connections are closed at once.
 SENDING_BYTES_HIGH, SENDING_BYTES_MAX = 48 << 20, 128 << 20
 STALLED_S = 5.0
+# After this long, a large request that is not a produce gives way to those that wait for memory.
+LINGERING_S = 15.0
 
 
 class BudgetHolder(Protocol):
@@ -27,7 +29,7 @@ class BudgetHolder(Protocol):
 
 
 class TransitBytes:
-    """Counts bytes that wait for clients. At its limit, the oldest transfer is aborted."""
+    """Counts bytes that wait for clients. At its limit, it aborts the oldest large transfer."""
 
     def __init__(self, bytes_max: int) -> None:
         self.total = 0
@@ -43,7 +45,9 @@ class TransitBytes:
         self._held[holder] = size, since
         self.total += size - before
         while self.total > self._bytes_max:
-            self._evict(next(iter(self._held)))
+            # A small request that only waits for its turn is often older, but frees nothing.
+            average = self.total // len(self._held)
+            self._evict(next(one for one, (held, _) in self._held.items() if held >= average))
 
     def evict_stalled(self) -> None:
         limit = asyncio.get_running_loop().time() - STALLED_S
@@ -65,6 +69,7 @@ class ConnectionBudget:
         self.receiving = TransitBytes(RECEIVING_BYTES_MAX)
         self.sending = TransitBytes(SENDING_BYTES_MAX)
         self._producing = self._other = 0  # These are the bytes of requests whose handlers run.
+        self._other_since: dict[BudgetHolder, float] = {}  # oldest first
         self._waiting: dict[BudgetHolder, None] = {}
 
     def admits(self, holder: BudgetHolder, traffic: Traffic | None, size: int) -> bool:
@@ -78,12 +83,15 @@ class ConnectionBudget:
         self._waiting[holder] = None
         return False
 
-    def count(self, traffic: Traffic | None, size: int) -> None:
+    def count(self, holder: BudgetHolder, traffic: Traffic | None, size: int) -> None:
         """Adds a request that starts, or with a negative size removes one that has ended."""
         if traffic is Traffic.PRODUCE:
             self._producing += size
         elif abs(size) > SMALL_REQUEST_BYTES:
             self._other += size
+            self._other_since.pop(holder, None)
+            if size > 0:
+                self._other_since[holder] = asyncio.get_running_loop().time()
 
     def wake(self) -> None:
         """Advances the waiting connections in order of arrival."""
@@ -94,16 +102,24 @@ class ConnectionBudget:
 
     def forget(self, holder: BudgetHolder) -> None:
         self._waiting.pop(holder, None)
+        self._other_since.pop(holder, None)
         self.receiving.hold(holder, 0)
         self.sending.hold(holder, 0)
 
     async def watch(self) -> None:
-        """Keeps clients that do not read from delaying the fetches of others for long."""
+        """Keeps clients that do not read, or that poll endlessly, from delaying others for long."""
         while True:
             await asyncio.sleep(1.0)
             if self._is_congested:
                 self.sending.evict_stalled()
+            if self._waiting and self._other >= OTHER_BYTES_MAX:
+                self._evict_lingering()
             self.wake()
+
+    def _evict_lingering(self) -> None:
+        oldest = next(iter(self._other_since.items()), None)
+        if oldest is not None and oldest[1] + LINGERING_S <= asyncio.get_running_loop().time():
+            oldest[0].abort("its request is the oldest, and other connections need the memory")
 
     @property
     def _is_congested(self) -> bool:

@@ -182,10 +182,11 @@ class KafkaConnection(asyncio.Protocol):
             if not self._has_turn(route):
                 return True
             limit = PRODUCE_BYTES_MAX if traffic is Traffic.PRODUCE else REQUEST_BYTES_MAX
-            limit = limit if login.is_trusted else LOGIN_BYTES_MAX
+            needs_login = route is not None and not route.precedes_login
+            limit = limit if needs_login and login.is_trusted else LOGIN_BYTES_MAX
             if not 0 < size <= limit:
                 raise MalformedRequest(f"a request of {size} bytes is not within 1 to {limit}")
-            if not (login.is_complete or route is None or route.precedes_login):
+            if route is not None and needs_login and not login.is_complete:
                 self._run(_Exchange(), self._log_in, route)
                 return True
             if self._is_paused(traffic) or not self._shared.budget.admits(self, traffic, size):
@@ -245,7 +246,7 @@ class KafkaConnection(asyncio.Protocol):
             self._busy.enter_context(self._mark_busy(self._transport))
         self._exchanges.append(exchange)
         self._in_flight_bytes += exchange.size
-        self._shared.budget.count(exchange.traffic, exchange.size)
+        self._shared.budget.count(self, exchange.traffic, exchange.size)
         return task
 
     async def _log_in(self, exchange: _Exchange, route: KafkaRoute) -> None:
@@ -298,7 +299,7 @@ class KafkaConnection(asyncio.Protocol):
         exchange.is_done, exchange.cancellable = True, None
         exchange.is_last |= task.cancelled()
         budget = self._shared.budget
-        budget.count(exchange.traffic, -exchange.size)
+        budget.count(self, exchange.traffic, -exchange.size)
         output: list[Buffer] = []
         is_last = False
         while self._exchanges and self._exchanges[0].is_done:

@@ -121,7 +121,20 @@ async def test_large_long_polls_wait_for_each_other_and_delay_nothing_else(clust
 
 
 @one_node
+async def test_endless_large_polls_are_closed_only_if_others_need_the_memory(cluster, echo):
+    size = budget.OTHER_BYTES_MAX // 4
+    pollers = [await opened(cluster) for _ in range(4)]
+    for client in pollers:
+        send(client, FETCH, 0, 1e6, padding=size)
+    await asyncio.sleep(60)
+    assert await asyncio.wait_for(send(await opened(cluster), FETCH, 1, padding=size), 5) == 1
+    assert [client.is_closed for client in pollers] == [True, False, False, False]
+
+
+@one_node
 async def test_unfinished_requests_give_way_to_others(cluster, echo):
+    pipelining = await opened(cluster)
+    answers = [send(pipelining, FETCH, n, 10) for n in range(2)]
     stalled = [await opened(cluster) for _ in range(4)]
     part = bytes(budget.RECEIVING_BYTES_MAX // 32)
     for client in stalled:
@@ -130,6 +143,7 @@ async def test_unfinished_requests_give_way_to_others(cluster, echo):
             client.write(part)
     assert await send(await opened(cluster), PRODUCE, 1, padding=100_000) == 1
     assert [client.is_closed for client in stalled] == [True, False, False, False]
+    assert await asyncio.gather(*answers) == [0, 1]
 
 
 @one_node

@@ -238,3 +238,16 @@ def test_a_byte_quota_delays_pipelined_produces_in_order(run):
         assert 6.9 < asyncio.get_running_loop().time() - began < 7.5
 
     run(scenario)
+
+
+def test_login_messages_are_bounded_even_if_no_login_is_required(run):
+    async def scenario(cluster, _setup):
+        message = b"n,," + b"\x01" * LOGIN_BYTES_MAX
+        with pytest.raises(ConnectionError):
+            await step(await start(cluster, "OAUTHBEARER"), message)
+        bare = await start(cluster, "OAUTHBEARER", 0)
+        bare.write(struct.pack(">i", len(message)) + message[:10])
+        with pytest.raises(ConnectionError):
+            await asyncio.wait_for(bare.expect(), 1)
+
+    run(scenario, AuthMode.DISABLED)
