@@ -34,6 +34,7 @@ class TopologyApi:
         self.listeners = topology.listeners
         self.places = topology.places
         self.moves = topology.moves
+        self.await_current = topology.await_current
         self.await_leaders = topology.await_leaders
 
     @property

@@ -10,7 +10,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.endpoints import endpoints_of
 from node.metadata.model import Topic
-from node.rpc.call import Deadline
+from node.rpc.call import Call, Deadline
 
 _POLL_S = 0.02
 
@@ -59,6 +59,10 @@ class Topology:
     async def catch_up(self, deadline: Deadline) -> bool:
         """Waits briefly for changes made through other nodes. Returns whether all are known."""
         return await self._access.fresh(deadline)
+
+    async def await_current(self, call: Call) -> None:
+        """Waits until all of those changes are known. Raises RequestRefused NO_LEADER."""
+        await self._access.current(Deadline.of(call))
 
     def listeners(self, protocol: str) -> list[NodeListener]:
         """Describes every member of the cluster."""

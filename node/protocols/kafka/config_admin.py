@@ -17,6 +17,7 @@ from node.protocols.kafka.topic_configs import (
     POLICY,
     ShownConfig,
     changed_config,
+    explicit_configs,
     policies_of,
     shown_configs,
 )
@@ -120,6 +121,8 @@ class ConfigRequests(KafkaModule):
             raise KafkaRefused(KafkaCode.INVALID_REQUEST, "only a topic's configs can be changed")
         if len({config.name: None for config in asked.configs}) < len(asked.configs):
             raise KafkaRefused(KafkaCode.INVALID_REQUEST, "the request names a config twice")
+        # Compared with outdated settings, a change could look as if it had been made already.
+        await self._topology.await_current(call.context)
         topic = await find_topic(self._topology, call, asked.resource_name)
         old = pb.TopicConfig.FromString(topic.settings)
         new = changed_config(old, changes(asked.configs, old), topic.replication_factor)
@@ -163,9 +166,12 @@ def _entry(config: ShownConfig, *, read_only: bool, synonyms: bool) -> Any:
     )
 
 
-def _replacements(configs: list[Any], _old: pb.TopicConfig) -> dict[str, str | None]:
-    """AlterConfigs resets every config that it does not give."""
-    return {**dict.fromkeys(DEFAULTS), **{config.name: config.value for config in configs}}
+def _replacements(configs: list[Any], old: pb.TopicConfig) -> dict[str, str | None]:
+    """AlterConfigs resets the configs that it does not give.
+
+    Settings that were never made stay unset, or a native topic would get seven days of retention.
+    """
+    return {**dict.fromkeys(explicit_configs(old)), **{one.name: one.value for one in configs}}
 
 
 def _amendments(configs: list[Any], old: pb.TopicConfig) -> dict[str, str | None]:

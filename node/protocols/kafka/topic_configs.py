@@ -48,6 +48,12 @@ _DURATIONS = {
     "delete.retention.ms": "tombstone_retention_ms",
     "min.compaction.lag.ms": "compaction_lag_ms",
 }
+_FIELDS = {
+    POLICY: "compaction",
+    "max.message.bytes": "record_bytes_max",
+    **{name: field for name, (field, _) in _RETENTIONS.items()},
+    **_DURATIONS,
+}
 _INTEGER = re.compile(r"[+-]?[0-9]{1,19}")
 
 
@@ -76,6 +82,11 @@ def shown_configs(config: pb.TopicConfig, replication_factor: int) -> list[Shown
 def policies_of(config: pb.TopicConfig) -> list[str]:
     deletes = not config.compaction or config.HasField("retention_ms") or config.retention_bytes
     return ["delete"] * bool(deletes) + ["compact"] * config.compaction
+
+
+def explicit_configs(config: pb.TopicConfig) -> list[str]:
+    """Returns the names of the configs whose settings the topic has been given."""
+    return [name for name, field in _FIELDS.items() if config.HasField(field)]
 
 
 def new_config(
@@ -115,7 +126,7 @@ def changed_config(
         else:
             new.record_bytes_max = min(max(_parse_number(name, value), 1), BYTES_LIMIT)
             # Kafka limits a batch as it is sent, and quorumq limits it after decompression.
-            new.batch_bytes_max = BYTES_LIMIT
+            new.batch_bytes_max = max(old.batch_bytes_max or BYTES_LIMIT, new.record_bytes_max)
     _set_policies(new, policies)
     return new
 
@@ -134,12 +145,9 @@ def _set_policies(config: pb.TopicConfig, policies: list[str]) -> None:
 
 def _values(config: pb.TopicConfig) -> dict[str, str]:
     full = with_defaults(config)
-    return {
-        POLICY: ",".join(policies_of(config)),
-        "max.message.bytes": str(full.record_bytes_max),
-        **{name: str(getattr(full, field) or -1) for name, (field, _) in _RETENTIONS.items()},
-        **{name: str(getattr(full, field)) for name, field in _DURATIONS.items()},
-    }
+    values = {name: str(getattr(full, field)) for name, field in _FIELDS.items()}
+    unlimited = {name: "-1" for name in _RETENTIONS if values[name] == "0"}
+    return {**values, **unlimited, POLICY: ",".join(policies_of(config))}
 
 
 def _check_unstored(name: str, value: str | None, replication_factor: int) -> None:

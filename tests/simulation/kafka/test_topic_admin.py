@@ -1,9 +1,13 @@
 """Checks the administration of topics and their configs through Kafka requests."""
 
+import asyncio
+
 from kafka.protocol import admin as wire
 
+from node.api.context import RequestContext
 from node.metadata.topic_settings import settings_of
 from node.protocols.kafka.errors import KafkaCode as Code
+from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.kafka.harness import simulate
 
 New = wire.CreateTopicsRequest.CreatableTopic
@@ -155,3 +159,32 @@ def test_retention_deletes_from_a_compacted_topic_only_with_both_policies():
         assert effect() == (False, 7_000)
 
     simulate(scenario, nodes=1)
+
+
+def test_a_native_topic_keeps_the_settings_that_a_change_does_not_name():
+    async def scenario(cluster):
+        config = pb.TopicConfig(batch_bytes_max=2 << 20, retention_bytes=1 << 30)
+        request = pb.CreateTopicRequest(name="orders", config=config)
+        await cluster.nodes[1].services.api.admin.create_topic(request, RequestContext())
+        client, before = cluster.connect(), settings_of(stored(cluster))
+        assert await alter(client, ("segment.ms", "1"), kind=wire.AlterConfigsRequest) == 0
+        after = settings_of(stored(cluster))
+        assert (after.retention_ms, after.retention_bytes, after.limits) == (0, 0, before.limits)
+        for size, batch_bytes_max in ((1_000, 2 << 20), (3 << 20, 3 << 20)):
+            assert await alter(client, ("max.message.bytes", SET, str(size))) == 0
+            assert settings_of(stored(cluster)).limits.batch_bytes_max == batch_bytes_max
+
+    simulate(scenario, nodes=1)
+
+
+def test_a_change_through_an_outdated_node_is_not_lost():
+    async def scenario(cluster):
+        client, outdated = cluster.connect(1), cluster.connect(2)
+        await outdated.create_topic("orders", 1, {"retention.ms": "-1"})
+        cluster.network.isolate(2, cluster.nodes)
+        assert await alter(client, ("retention.ms", SET, "3600000")) == 0
+        asyncio.get_running_loop().call_later(3, cluster.network.heal)
+        assert await alter(outdated, ("retention.ms", SET, "-1")) == 0
+        assert await overrides(client) == {"retention.ms": "-1"}
+
+    simulate(scenario)
