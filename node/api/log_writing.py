@@ -85,6 +85,11 @@ class LogWritingApi:
             self._counters.producers_opened += 1
             return self._token(producer_id, context.principal.name)
 
+    def count_received(self, size: int, context: RequestContext) -> None:
+        """Charges the caller's quota for a batch, valid or not. Waiting is the adapter's job."""
+        if context.authorizer is not None:
+            self._admission.quotas.charge(context.principal, Traffic.PRODUCE, size)
+
     async def target(self, topic: str, partition: int, context: RequestContext) -> AppendTarget:
         """Checks the caller's right and finds the limits, before a batch is decoded."""
         with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
@@ -105,17 +110,13 @@ class LogWritingApi:
         sequence: SelfFencedSequence | None,
         context: RequestContext,
     ) -> asyncio.Future[wire.ProduceResponse]:
-        """Returns once the batch has its place. The future is done when it is durable or failed.
-
-        This charges the caller's quota. Waiting for the quota is the caller's job.
-        """
+        """Returns once the batch has its place. The future is done when it is durable or failed."""
         with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
             request = wire.ProduceRequest(
                 topic=target.topic, topic_id=target.topic_id, partition=target.partition
             )
             received = ReceivedProduce(request, batch)
             if context.authorizer is not None:
-                self._admission.quotas.charge(context.principal, Traffic.PRODUCE, len(batch))
                 await self._admission.authorize(ticket, request, _PRODUCE)
                 await self._admission.authorize(ticket, received, self._reply_rule)
             if sequence is not None:

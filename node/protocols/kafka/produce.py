@@ -131,11 +131,14 @@ class KafkaProduce(KafkaModule):
         return batches
 
     async def _queue(self, call: KafkaCall, pending: _PendingBatch, data: bytes) -> None:
+        self._api.count_received(len(data), call.context)
         header = parse_header(data)
         if header.producer_id >= 0:
             pending.sequence = SelfFencedSequence(
                 header.producer_id, header.producer_epoch, header.base_sequence
             )
+        if not call.context.time_remaining():  # Each refusal may have waited for the controller.
+            raise KafkaRefused(KafkaCode.REQUEST_TIMED_OUT, "the request ran out of time")
         name, partition = pending.key
         pending.target = target = await self._api.target(topic_name(name), partition, call.context)
         if header.attributes & CODEC_MASK == KafkaCodec.ZSTD and call.version < _FIRST_ZSTD_VERSION:

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from kafka.protocol.producer import ProduceRequest
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
 from node.api.context import RequestContext
@@ -70,6 +71,38 @@ def test_quotas_slow_both_directions_without_errors(tmp_path):
         for offset in range(6):
             assert list(values_in((await fetch(client, offset, max_bytes=1))[0])) == [offset]
         assert 3.9 < loop.time() - began < 6
+
+    run_secured(scenario, tmp_path)
+
+
+def test_each_batch_is_charged_once_even_if_it_is_refused(tmp_path):
+    async def scenario(setup, user):
+        client, loop = await user("alice", "produce"), asyncio.get_running_loop()
+        await setup.quota(principal="alice", produce_bytes_per_s=10_000)
+        began, damaged = loop.time(), batch_of(bytes(10_000))[:-1] + b"x"
+        for _ in range(4):
+            assert await produce(client, damaged) == "CORRUPT_MESSAGE"
+        assert 1.9 < loop.time() - began < 3
+        await asyncio.sleep(60)
+        # The node tries a batch after a gap several times.
+        late = batch_of(bytes(10_000), producer=(await new_producer(client), 0, 5))
+        assert await produce(client, late) == 0
+        began = loop.time()
+        assert await produce(client, batch_of(b"a")) == 1
+        assert loop.time() - began < 1
+
+    run_secured(scenario, tmp_path)
+
+
+def test_denials_do_not_keep_a_produce_beyond_its_timeout(tmp_path):
+    async def scenario(setup, user):
+        client, data = await user("reader", "consume"), ProduceRequest.TopicProduceData
+        setup.cluster.network.isolate(2, setup.cluster.nodes)
+        partitions = [data.PartitionProduceData(index=0, records=batch_of(b"a"))] * 30
+        topics = [data(name=TOPIC, partition_data=partitions)]
+        request = ProduceRequest(transactional_id=None, acks=1, timeout_ms=2_000, topic_data=topics)
+        (topic,) = (await asyncio.wait_for(client.call(request, 9), 4)).responses
+        assert all(one.error_code for one in topic.partition_responses)
 
     run_secured(scenario, tmp_path)
 
