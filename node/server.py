@@ -187,11 +187,13 @@ class Node:
             return
         await self._serve_clients(services)
         self._tasks.start(watch.run(), name="disk watch")
-        advertised = partial(
-            await_advertised, broker.router.catalog, config.node_id, config.protocol_endpoints
-        )
-        self._tasks.start(self._health.follow(broker.cluster, advertised), name="health")
+        self._report_health(broker)
         logger.info("this node serves clients at %s", config.listen)
+
+    def _report_health(self, broker: Broker) -> None:
+        node_id, endpoints = self.config.node_id, self.config.protocol_endpoints
+        advertised = partial(await_advertised, broker.router.catalog, node_id, endpoints)
+        self._tasks.start(self._health.follow(broker.cluster, advertised), name="health")
 
     def _broker(self, folder: DataFolder, identity: Identity) -> Broker:
         config = self.config
