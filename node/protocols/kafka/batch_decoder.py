@@ -30,6 +30,7 @@ from node.protocols.kafka.record_details import (
     KafkaHeader,
     detailed_record,
     is_ordinary_name,
+    with_batch_codec,
 )
 from node.v1.wire_pb2 import OpaqueRecordBatch, OpaqueRecordList
 
@@ -106,6 +107,9 @@ class KafkaBatchDecoder:
             if value is not None:
                 rest = _VALUE[len(value)] + value + rest
             encoded.append(rest if key is None else _KEY[len(key)] + key + rest)
+        codec = self._header.attributes & batch_format.CODEC_MASK
+        if codec and encoded and not self._record_count:
+            encoded[0] = with_batch_codec(encoded[0], codec)
         return OpaqueRecordList(records=encoded).SerializeToString()
 
     def _rest(

@@ -1,4 +1,4 @@
-"""Turns stored batches into uncompressed Kafka batches, with aiokafka's compiled builder."""
+"""Turns stored batches into Kafka batches, with aiokafka's compiled builder."""
 
 from __future__ import annotations
 
@@ -17,7 +17,14 @@ from node.protocols.kafka.batch_format import (
     KafkaBatchHeader,
     framed,
 )
-from node.protocols.kafka.record_details import KafkaHeader, kafka_header, restore_details
+from node.protocols.kafka.decompression import KafkaCodec
+from node.protocols.kafka.recompression import recompress
+from node.protocols.kafka.record_details import (
+    KafkaHeader,
+    batch_codec,
+    kafka_header,
+    restore_details,
+)
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2 as pb
 from quorumq.v1.columns_pb2 import RecordBatchColumns, RecordColumns
@@ -38,7 +45,7 @@ class _KafkaColumns(NamedTuple):
     headers: Iterable[list[KafkaHeader]]
 
 
-def encode_steps(delivery: wire.Delivery) -> Iterator[bytes]:
+def encode_steps(delivery: wire.Delivery, *, allows_zstd: bool = True) -> Iterator[bytes]:
     """Yields Kafka batches that together span the offsets of an uncompressed delivery.
 
     A large delivery becomes several batches, so that the caller can let other work run in between.
@@ -50,7 +57,11 @@ def encode_steps(delivery: wire.Delivery) -> Iterator[bytes]:
     if not count:
         yield empty_batch(delivery.base_offset, delivery.next_offset)
         return
-    if _is_uniform(columns, count) and (headers := _header_lists(columns, data)) is not None:
+    codec, has_details = batch_codec(columns.protocol_data[0] if columns.protocol_data else b"")
+    if codec == KafkaCodec.ZSTD and not allows_zstd:
+        codec = KafkaCodec.NONE
+    is_plain = _is_uniform(columns, count) and not has_details
+    if is_plain and (headers := _header_lists(columns, data)) is not None:
         step_count = max((count + len(columns.headers)) / STEP_ITEMS, len(data) / STEP_BYTES)
         firsts = range(0, count, math.ceil(count / step_count))
         steps = _from_columns(columns, headers, firsts, delivery.append_time_ms)
@@ -64,7 +75,7 @@ def encode_steps(delivery: wire.Delivery) -> Iterator[bytes]:
         next_offset = delivery.next_offset
         if end < count:
             next_offset = delivery.base_offset + deltas[end]
-        yield _build(delivery.base_offset, deltas[first:end], next_offset, step)
+        yield _build(delivery.base_offset, deltas[first:end], next_offset, step, codec)
         first = end
 
 
@@ -76,9 +87,9 @@ def empty_batch(base_offset: int, next_offset: int) -> bytes:
 
 
 def _is_uniform(columns: RecordColumns, count: int) -> bool:
-    """Returns whether all records or none have each field, and none has protocol data."""
+    """Returns whether all records or none have each field, and at most one has protocol data."""
     sizes = {len(columns.key), len(columns.value), len(columns.timestamp_ms)}
-    return sizes <= {0, count} and not columns.protocol_data
+    return sizes <= {0, count} and len(columns.protocol_data) <= 1
 
 
 def _header_lists(columns: RecordColumns, data: bytes) -> Iterator[list[KafkaHeader]] | None:
@@ -140,7 +151,9 @@ def _from_records(batch: pb.RecordBatch, append_time_ms: int) -> Iterator[_Kafka
         yield _KafkaColumns._make(zip(*rows, strict=True))
 
 
-def _build(origin: int, deltas: Sequence[int], next_offset: int, step: _KafkaColumns) -> bytes:
+def _build(
+    origin: int, deltas: Sequence[int], next_offset: int, step: _KafkaColumns, codec: int
+) -> bytes:
     """Record `i` has the offset `origin + deltas[i]`."""
     base_offset = origin + deltas[0]
     if deltas[-1] - deltas[0] == len(deltas) - 1:
@@ -154,5 +167,6 @@ def _build(origin: int, deltas: Sequence[int], next_offset: int, step: _KafkaCol
     builder = DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, _UNLIMITED_BYTES)
     deque(map(builder.append, deltas, timestamps_ms, step.keys, step.values, step.headers), 0)
     last_delta = next_offset - base_offset - 1
-    header = KafkaBatchHeader(0, last_delta, base_ms, max_ms, record_count=len(deltas))
-    return framed(base_offset, header, memoryview(builder.build())[HEADER_BYTES:])
+    codec, records = recompress(codec, memoryview(builder.build())[HEADER_BYTES:])
+    header = KafkaBatchHeader(codec, last_delta, base_ms, max_ms, record_count=len(deltas))
+    return framed(base_offset, header, records)

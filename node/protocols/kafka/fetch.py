@@ -21,7 +21,7 @@ from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.rpc.errors import RequestRefused
 from node.v1 import wire_pb2 as wire
 
-# A response has at most this many bytes of records, or one batch.
+# A response has at most this many bytes of records before compression, plus one batch.
 RESPONSE_BYTES_MAX = 4 << 20
 # Filling a response can take several times the size of a stored batch.
 FILLING_MAX = 2
@@ -30,8 +30,9 @@ _CACHE_ENTRY_BYTES = 300
 # A batch costs at least as much time as this many bytes, which bounds the work for a response.
 _BATCH_COST_BYTES = 2 << 10
 _STEP_BYTES = 256 << 10
+_FIRST_ZSTD_VERSION = 10
 
-_CacheKey = tuple[str, int, int, int, int]
+_CacheKey = tuple[str, int, int, int, int, bool]
 
 
 class EncodedBatches:
@@ -41,14 +42,14 @@ class EncodedBatches:
         self._room = bytes_max
         self._batches: OrderedDict[_CacheKey, list[bytes]] = OrderedDict()
 
-    async def of(self, delivery: wire.Delivery) -> list[bytes]:
+    async def of(self, delivery: wire.Delivery, *, allows_zstd: bool) -> list[bytes]:
         # Compaction only removes records, so it changes the size of what lies between two offsets.
         span = delivery.base_offset, delivery.next_offset, len(delivery.batch)
-        key = (delivery.topic_id, delivery.partition, *span)
+        key = (delivery.topic_id, delivery.partition, *span, allows_zstd)
         if (batches := self._batches.get(key)) is not None:
             return batches
         batches = []
-        for batch in encode_steps(delivery):
+        for batch in encode_steps(delivery, allows_zstd=allows_zstd):
             if batches:
                 await asyncio.sleep(0)
             batches.append(batch)
@@ -145,7 +146,7 @@ class KafkaFetch(KafkaModule):
         self, call: KafkaCall, one: FetchedPartition, bytes_max: int, room: _ResponseRoom
     ) -> list[bytes]:
         batches: list[bytes] = []
-        start = one.offset
+        start, allows_zstd = one.offset, call.version >= _FIRST_ZSTD_VERSION
         while one.refused is None and one.offset < one.end_offset and room.allows(bytes_max):
             before = one.offset
             try:
@@ -154,9 +155,9 @@ class KafkaFetch(KafkaModule):
                 one.refused = refused
                 break
             for delivery in deliveries:
-                encoded = await self._encoded.of(delivery)
+                encoded = await self._encoded.of(delivery, allows_zstd=allows_zstd)
                 size = sum(map(len, encoded))
-                await room.count_work(size)
+                await room.count_work(max(size, len(delivery.batch)))
                 if size > min(bytes_max, room.bytes) and not room.is_empty:
                     return batches
                 batches += encoded

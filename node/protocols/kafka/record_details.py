@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from contextlib import suppress
 
 from google.protobuf.message import DecodeError
 
@@ -54,6 +53,21 @@ def detailed_record(timestamp_ms: int, headers: Sequence[KafkaHeader]) -> pb.Rec
     return record
 
 
+def with_batch_codec(encoded: bytes, codec: int) -> bytes:
+    """Notes the codec of a produced batch in its first record, which is given serialized."""
+    record = pb.Record.FromString(encoded)
+    payload = payload_of(record, WireProtocol.KAFKA) or b""
+    payload += KafkaRecordDetails(batch_codec=codec).SerializeToString()
+    record.protocol_data = protocol_data(WireProtocol.KAFKA, payload)
+    return record.SerializeToString()
+
+
+def batch_codec(data: bytes) -> tuple[int, bool]:
+    """Returns the codec that this protocol data notes, and whether it holds other details too."""
+    details = _details(pb.Record(protocol_data=data))
+    return details.batch_codec, bool(details.headers or details.timestamp_ms)
+
+
 def kafka_header(header: pb.Header) -> KafkaHeader:
     """Kafka's headers have no types, so numbers and booleans become text."""
     if not header.HasField("value"):
@@ -67,15 +81,17 @@ def kafka_header(header: pb.Header) -> KafkaHeader:
 
 
 def restore_details(record: pb.Record, timestamp_ms: int, headers: list[KafkaHeader]) -> int:
-    """Inserts the record's hidden headers, and returns its Kafka timestamp.
+    """Inserts the record's hidden headers, and returns its Kafka timestamp."""
+    details = _details(record)
+    for hidden in details.headers[:KAFKA_HEADERS_MAX]:
+        value = hidden.value if hidden.HasField("value") else None
+        headers.insert(hidden.position, (hidden.name, value))
+    return details.timestamp_ms if -NUMBER_MAX <= details.timestamp_ms < 0 else timestamp_ms
 
-    Any producer can write protocol data, so details that this adapter never writes are ignored.
-    """
-    with suppress(DecodeError):
-        details = KafkaRecordDetails.FromString(payload_of(record, WireProtocol.KAFKA) or b"")
-        for hidden in details.headers[:KAFKA_HEADERS_MAX]:
-            value = hidden.value if hidden.HasField("value") else None
-            headers.insert(hidden.position, (hidden.name, value))
-        if -NUMBER_MAX <= details.timestamp_ms < 0:
-            return details.timestamp_ms
-    return timestamp_ms
+
+def _details(record: pb.Record) -> KafkaRecordDetails:
+    """Any producer can write protocol data, so details that cannot be parsed are ignored."""
+    try:
+        return KafkaRecordDetails.FromString(payload_of(record, WireProtocol.KAFKA) or b"")
+    except DecodeError:
+        return KafkaRecordDetails()

@@ -7,7 +7,7 @@ from kafka.protocol.consumer import FetchRequest, ListOffsetsRequest
 from kafka.record.memory_records import MemoryRecords
 
 from node.protocols.kafka.fetch import RESPONSE_BYTES_MAX
-from tests.fuzz.kafka import kafka_batch, plain_records
+from tests.fuzz.kafka import compressed_forms, kafka_batch, plain_records
 from tests.simulation.kafka.harness import simulate
 from tests.simulation.kafka.records import (
     TOPIC,
@@ -63,6 +63,20 @@ def test_every_node_serves_and_wakes_a_waiting_fetch():
                 assert list(values_in((await fetch(client, 3, version=version))[0])) == [3, 4, 5]
             for offset in (-1, 2, 7):
                 assert values_in((await fetch(client, offset))[0]) == "OFFSET_OUT_OF_RANGE"
+
+    simulate(scenario)
+
+
+def test_only_clients_that_know_zstd_receive_it():
+    async def scenario(cluster):
+        client = cluster.connect()
+        await client.create_topic(TOPIC)
+        codec, body = compressed_forms(plain_records([(1, None, bytes(500), [])]))["zstd"]
+        await produce(client, kafka_batch(body, 1, attributes=codec))
+        for version, expected in ((10, codec), (9, 0)):
+            (partition,) = await fetch(client, 0, version=version, max_wait_ms=5_000)
+            assert [one.compression_type for one in MemoryRecords(partition.records)] == [expected]
+            assert values_in(partition) == {0: bytes(500)}
 
     simulate(scenario)
 

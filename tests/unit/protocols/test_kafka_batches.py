@@ -70,6 +70,16 @@ def test_records_come_back_exactly(form):
     )
 
 
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("first", [(NOW_MS, b"k", b"v", []), UNUSUAL[3]])
+def test_a_fetched_batch_has_the_codec_of_its_producer(form, first):
+    records = [first, (NOW_MS, b"k", bytes(1_000), [])]
+    data = sent(records, form)
+    returned = fetched(stored(data), 2)
+    assert parse_header(returned).attributes == parse_header(data).attributes
+    assert list(read_back(returned).values()) == records
+
+
 @pytest.mark.parametrize("last", [b"", None])
 def test_headers_stay_with_their_records_across_steps(last):
     records = [(n, None, b"v", [("a", b"%d" % n), ("é", last)][: n % 3]) for n in range(6_000)]
