@@ -25,7 +25,7 @@ from node.protocols.kafka.batch_format import (
     parse_header,
 )
 from node.protocols.kafka.codec import parse_request
-from node.protocols.kafka.decompression import KafkaCodec
+from node.protocols.kafka.decompression import KafkaCodec, decompress
 from node.protocols.kafka.errors import KafkaRefused
 from node.protocols.kafka.record_details import KafkaHeader
 from node.protocols.kafka.request_check import MalformedRequest
@@ -110,9 +110,13 @@ def read_back(data: bytes) -> dict[int, PlainRecord]:
     """Reads batches with kafka-python, which shares no code with the node's reader and builder."""
     records: dict[int, PlainRecord] = {}
     for batch in MemoryRecords(data):
-        parse_header(bytes(8) + data[8 : batch.size_in_bytes])
+        header = parse_header(bytes(8) + data[8 : batch.size_in_bytes])
+        # kafka-python would need further libraries for snappy and lz4.
+        body = memoryview(data)[HEADER_BYTES : batch.size_in_bytes]
+        body = memoryview(decompress(header.attributes & CODEC_MASK, body, 1 << 30))
+        (plain,) = MemoryRecords(framed(batch.base_offset, header._replace(attributes=0), body))
         data = data[batch.size_in_bytes :]
-        for one in batch:
+        for one in plain:
             records[one.offset] = one.timestamp, one.key, one.value, list(one.headers)
     return records
 
