@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from cluster.tasks import TaskGroup
 from node.metadata.model import Topic, TopicGrowth
@@ -19,6 +20,7 @@ from node.rpc.fan_out import ask_all
 from node.v1 import growth_pb2 as own
 
 _ASK_S = 5.0
+_REFRESH_S = 0.25
 _BLOCKERS_MAX = 10_000
 
 _Key = tuple[str, int]  # a subscription's id, and the partition count before a growth
@@ -125,10 +127,22 @@ class QueueHold:
             self._order.inquire(self._local, self._queue.subscription_id, self._answered)
         return self._released_at != self._queue.seeks
 
+    async def refresh(self) -> None:
+        """Waits briefly for a new inquiry, since the last one may be long past."""
+        seeks = self._queue.seeks
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_REFRESH_S):
+                if await self._order.may_begin(self._local, self._queue.subscription_id):
+                    self._release(seeks)
+
     def _answered(self, is_reached: bool) -> None:
         asked_at, self._asked_at = self._asked_at, None
         if is_reached:
-            self._released_at = asked_at
+            self._release(asked_at)
+
+    def _release(self, seeks: int | None) -> None:
+        if seeks == self._queue.seeks:
+            self._released_at = seeks
             self._wake()
 
 
@@ -137,4 +151,6 @@ async def _boundary_here(local: LocalReplica, request: own.BoundaryRequest) -> o
     # After forced recovery, the log may end below the boundary.
     boundary = min(request.boundary_offset, machine.shared_end)
     position = machine.live_offset(machine.done_below(request.subscription_id))
-    return own.BoundaryResponse(is_reached=position >= boundary)
+    # A stream never receives redriven dead letters, and so cannot commit them.
+    is_reached = position >= boundary or machine.redrives.departed.holds_run(position, boundary)
+    return own.BoundaryResponse(is_reached=is_reached)

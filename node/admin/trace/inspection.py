@@ -57,6 +57,8 @@ class Inspection:
         self._offset = offset
         self._now_ms = now_ms
         self._find_leader = find_leader
+        topic = catalog.topic(local.topic)
+        self._is_added = topic is not None and topic.growth_of(local.partition) is not None
 
     async def run(self, subscription_ids: list[str]) -> own.InspectResponse:
         """Raises CorruptRow or CorruptEntry."""
@@ -151,6 +153,8 @@ class Inspection:
         self, inspected: own.Inspected, row: Subscription, stored: _Stored | None
     ) -> None:
         delivery = inspected.delivery
+        if self._is_added and (leader := self._find_leader(row.subscription_id)) is not None:
+            await leader.refresh_hold()
         queue = self._local.store.machine.queues.get(row.subscription_id)
         # A trim while the event loop ran makes the record look settled.
         if stored is None or self._local.store.machine.live_offset(self._offset) != self._offset:
@@ -184,6 +188,11 @@ class Inspection:
         delivery.state = pb.TRACE_STATE_WAITING
         if not delivery.holder.session_id:
             text = "No consumer owns the partition. Readers that commit by themselves are not seen."
+            if self._is_added and delivery.position <= machine.live_offset(0):
+                text += (
+                    " The partition was added to the topic, and is assigned once the older"
+                    " partitions are committed up to their boundary offsets."
+                )
             delivery.waits.add(reason=pb.WAIT_REASON_NO_CONSUMER, message=text)
         else:
             ahead = machine.count_records(delivery.position, self._offset)

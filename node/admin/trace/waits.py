@@ -77,6 +77,12 @@ def _time_waits(subject: Subject) -> Iterator[pb.TraceWait]:
 
 def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
     backlog, row_id, row = leader.backlog, subject.row_id, subject.row
+    if leader.update_hold():
+        text = (
+            "The partition was added to the topic, and delivers once the older partitions are"
+            " settled up to their boundary offsets."
+        )
+        yield pb.TraceWait(reason=pb.WAIT_REASON_BEHIND_KEY, message=text)
     if backlog.key_order is not None and subject.record.HasField("key"):
         blocker = backlog.key_order.blocker(crc32(subject.record.key), subject.offset)
         if blocker is not None:

@@ -144,7 +144,7 @@ class PartitionOwners:
         """A position beyond the first record shows that the wait has ended before."""
         machine = local.store.machine
         known = machine.positions.get(subscription_id)
-        if known is not None and known.position > machine.first_offset:
+        if known is not None and known.position > machine.live_offset(0):
             return False
         return not await self._order.may_begin(local, subscription_id)
 

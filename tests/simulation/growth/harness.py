@@ -52,8 +52,8 @@ def round_of(number, **fields):
     return [Record(key=b"k%d" % key, value=b"%d" % number, **fields) for key in range(KEYS)]
 
 
-async def produce(cluster, records, node_id=1, **fields):
-    received = ReceivedProduce(wire.ProduceRequest(topic="jobs", **fields), encode_batch(records))
+async def produce(cluster, records, node_id=1, topic="jobs", **fields):
+    received = ReceivedProduce(wire.ProduceRequest(topic=topic, **fields), encode_batch(records))
     return await api_of(cluster, node_id).publish(received, ANYONE)
 
 

@@ -170,7 +170,7 @@ class QueueLeader:
             if number not in self._closing:
                 self._closing[number] = self.queue.sessions[number].timeout_ms > 0
                 self.wake()
-        self._update_hold()
+        self.update_hold()
         if self._isolation.is_active or self.settings() != self._turn_settings:
             self.wake()
         selector = self._consumers.selector
@@ -345,9 +345,9 @@ class QueueLeader:
     @property
     def has_records(self) -> bool:
         """Some that may be leased now; others may be waiting for them."""
-        return not self._update_hold() and self._scheduler.has_records
+        return not self.update_hold() and self._scheduler.has_records
 
-    def _update_hold(self) -> bool:
+    def update_hold(self) -> bool:
         """Returns whether an ordered queue must first finish the topic's older partitions."""
         if self._hold is None:
             return False
@@ -355,6 +355,11 @@ class QueueLeader:
         is_ordered = settings.ordered_by_key or settings.single_active_consumer
         self._scheduler.is_held = is_held = is_ordered and self._hold.is_held()
         return is_held
+
+    async def refresh_hold(self) -> None:
+        """Ends a hold that is no longer due, for a caller that does not wait for records."""
+        if self._hold is not None and self.update_hold():
+            await self._hold.refresh()
 
     def classify_all(self) -> None:
         """Lets the next turns classify new records even while consumers have enough to do."""
@@ -373,7 +378,7 @@ class QueueLeader:
         """Leases that are to ride on an Append of this queue's partition, see its `grants`."""
         if not self._consumers:
             return []
-        self._update_hold()
+        self.update_hold()
         settings = self.settings()
         consumers = self._consumers.begin_entry(
             index, single_active=settings.single_active_consumer
@@ -546,7 +551,7 @@ class QueueLeader:
         settled: list[int],
         late_acks: dict[int, int],
     ) -> TurnPlan:
-        self._update_hold()
+        self.update_hold()
         consumers = self._consumers
         selector = consumers.begin_entry(index, single_active=settings.single_active_consumer)
         calls = [call for call in self._calls.under_way if call in self._renewing]

@@ -494,6 +494,7 @@ async def _may_find_records(
 
 async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:
     """Lets the leader classify new and due records, which it does only lazily for an idle queue."""
+    await leader.refresh_hold()
     supply, due_ms = leader.supply, leader.next_due_ms(local.store.stamp())
     if supply.current.records and not (leader.is_idle or supply.current.is_partial):
         return
