@@ -10,6 +10,7 @@ TYPED += bench/client_libraries.py bench/compare bench/scenarios/queue_idle.py
 TYPED += bench/scenarios/noisy_neighbour.py bench/security_cost.py bench/access.py bench/neighbour.py
 TYPED += bench/scenarios/backup.py bench/scenarios/console_cost.py
 TYPED += bench/sqs_client.py $(wildcard bench/scenarios/sqs*.py)
+TYPED += $(wildcard bench/scenarios/kafka*.py) clients/examples/protocols
 TYPED += $(wildcard bench/soak*.py bench/scenarios/soak*.py)
 GENERATOR := clients/python/hatch_build.py
 

@@ -68,7 +68,7 @@ _NODE_ENVIRONMENT = {
     "--kafka",
     is_flag=True,
     help=f"Serve Kafka clients, from port {dev_directory.KAFKA_DEFAULT_PORT} on, or from 40 above"
-    " another --port.",
+    " another --port. Saved in --data-dir.",
 )
 @click.option(
     "--set",
@@ -93,11 +93,13 @@ def command(
     SIGUSR1 to this command restarts the node.
     """
     overrides = dict(parse_pairs(settings, option="--set"))
-    if not kafka:
-        overrides.setdefault("kafka_listen", "")
     try:
         with dev_directory.locked_directory(data_dir) as directory:
-            layout = dev_directory.resolve_layout(directory, nodes, port, secure=secure)
+            layout = dev_directory.resolve_layout(
+                directory, nodes, port, secure=secure, kafka=kafka
+            )
+            if not layout.kafka:
+                overrides.setdefault("kafka_listen", "")
             members = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
             with _reserved_ports(layout, members):
                 dev_directory.save_layout(directory, layout)

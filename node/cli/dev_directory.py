@@ -32,6 +32,7 @@ class DevLayout:
     nodes: int
     port: int
     secure: bool = False
+    kafka: bool = False
 
     @property
     def node_ids(self) -> range:
@@ -66,7 +67,7 @@ def locked_directory(path: Path | None) -> Iterator[Path]:
 
 
 def resolve_layout(
-    directory: Path, nodes: int | None, port: int | None, *, secure: bool = False
+    directory: Path, nodes: int | None, port: int | None, *, secure: bool, kafka: bool
 ) -> DevLayout:
     """Returns the saved layout, or a new one. Raises CommandFailed if the options contradict it.
 
@@ -77,11 +78,14 @@ def resolve_layout(
     if not path.exists():
         if (directory / "node-1").exists():
             raise _rejected(f"{directory} contains node data that `quorumq dev` did not create")
-        return DevLayout(nodes or 1, port or DEFAULT_PORT, secure)
+        return DevLayout(nodes or 1, port or DEFAULT_PORT, secure, kafka)
     try:
         fields = json.loads(path.read_bytes())
         saved = DevLayout(
-            int(fields["nodes"]), int(fields["port"]), secure or bool(fields.get("secure"))
+            int(fields["nodes"]),
+            int(fields["port"]),
+            secure or bool(fields.get("secure")),
+            kafka or bool(fields.get("kafka")),
         )
     except (ValueError, KeyError, TypeError):
         raise _rejected(f'{path} is not of the form {{"nodes": 3, "port": 9400}}') from None

@@ -74,6 +74,7 @@ def _environment(command: str, record: ConsumedRecord) -> dict[bytes, bytes]:
         b"QUORUMQ_OFFSET": b"%d" % record.offset,
         b"QUORUMQ_DELIVERY_COUNT": b"%d" % record.delivery_count,
         b"QUORUMQ_FAILED_ATTEMPTS": b"%d" % record.failed_attempts,
+        b"QUORUMQ_TOMBSTONE": b"%d" % (record.value is None),
     }
     if record.key is None:
         return environment

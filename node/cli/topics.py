@@ -157,6 +157,20 @@ def alter(
     if altered.HasField("operation_id"):
         shown["operation_id"] = altered.operation_id
     Output(settings_of(ctx).output).one(shown)
+    _warn_about_compaction(altered.topic.config, wanted)
+
+
+def _warn_about_compaction(config: pb.TopicConfig, changed: dict[str, Any]) -> None:
+    if changed.get("compaction") and (config.retention_ms or config.retention_bytes):
+        failures.warn(
+            "retention still deletes the latest record of a key. To keep every key, set"
+            " --retention 0 --retention-bytes 0"
+        )
+    if config.compaction and "partitions" in changed:
+        failures.warn(
+            "compaction works per partition. A key that moves to an added partition leaves its"
+            " last value behind, which a later tombstone does not remove"
+        )
 
 
 @command.command("delete")

@@ -19,7 +19,14 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from node.cli import root
-from node.cli.dev_directory import DEFAULT_PORT, OPTIONAL_PORT_OFFSETS, PORT_MAX, DevLayout
+from node.cli.dev_directory import (
+    DEFAULT_PORT,
+    OPTIONAL_PORT_OFFSETS,
+    PORT_MAX,
+    DevLayout,
+    resolve_layout,
+    save_layout,
+)
 from node.local_node import free_ports, is_free
 from quorumq import DEFAULT_SERVERS, connect
 from quorumq.errors import Unauthenticated
@@ -173,3 +180,8 @@ async def test_a_port_in_use_leaves_the_directory_reusable(
         assert root.run(["dev", "--nodes=3", f"--port={port}", f"--data-dir={tmp_path}"]) == 10
     assert f"PORT_IN_USE: 127.0.0.1:{port + 101} is in use" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_restart_keeps_the_kafka_port(tmp_path: Path) -> None:
+    save_layout(tmp_path, resolve_layout(tmp_path, None, None, secure=False, kafka=True))
+    assert resolve_layout(tmp_path, None, None, secure=False, kafka=False).kafka

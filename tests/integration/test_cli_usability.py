@@ -137,12 +137,13 @@ async def test_a_failed_bench_cleans_up(cluster: LocalCluster, client: Client) -
 
 
 async def test_a_topic_is_compacted_and_gets_more_partitions(cluster, client):
-    await client.admin.create_topic("profiles")
+    await client.admin.create_topic("profiles", retention_ms=3_600_000)
     lines = b"ada=1\nbob=1\nada=2\n"
     await quorumq(cluster, "produce", "profiles", "--key-separator", "=", given=lines)
     await quorumq(cluster, "produce", "profiles", "--tombstones", given=b"bob\r\n")
     altered = await quorumq(cluster, "topic", "alter", "profiles", "--compaction", "-o", "json")
     assert altered.json["compaction"] is True
+    assert "retention still deletes" in altered.err
 
     async def superseded():
         return [record for record in await stored(client, "profiles") if record.value == b"1"]
@@ -156,3 +157,4 @@ async def test_a_topic_is_compacted_and_gets_more_partitions(cluster, client):
         cluster, "topic", "alter", "profiles", "--partitions", "2", "-o", "json"
     )
     assert altered.json["partitions"] == 2
+    assert "compaction works per partition" in altered.err

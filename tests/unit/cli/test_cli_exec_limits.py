@@ -42,6 +42,11 @@ async def test_every_key_reaches_the_command(tmp_path: Path) -> None:
         assert (tmp_path / f"variable{offset}").read_bytes() == expected
 
 
+async def test_a_tombstone_differs_from_an_empty_value(capfd: pytest.CaptureFixture[str]) -> None:
+    await consume("echo $QUORUMQ_TOMBSTONE", [(b"k", b""), (b"k", None)])
+    assert capfd.readouterr().out == "0\n1\n"
+
+
 async def test_oversized_records_are_reported(capfd: pytest.CaptureFixture[str]) -> None:
     await consume('env echo "$(cat)"', [(None, b"v" * 140_000), (b"k" * 140_000, b"next")])
     out, err = capfd.readouterr()
