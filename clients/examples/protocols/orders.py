@@ -8,15 +8,22 @@ becomes a dead letter. A native reader then replays all of them over gRPC.
     python orders.py
 """
 
+from __future__ import annotations
+
 import argparse
 import json
 import uuid
+from typing import TYPE_CHECKING
 
 import boto3
-from confluent_kafka import KafkaException, Producer
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka import KafkaError, KafkaException, Message, Producer
+from confluent_kafka.admin import AdminClient
+from confluent_kafka.cimpl import NewTopic
 
 import quorumq
+
+if TYPE_CHECKING:
+    from types_boto3_sqs import SQSClient
 
 TOPIC = f"example-orders-{uuid.uuid4().hex[:8]}"
 ORDERS = [("customer-7", "2 teapots"), ("customer-8", "0 kettles"), ("customer-7", "5 cups")]
@@ -28,7 +35,7 @@ def create_topic(bootstrap: str) -> None:
     admin.create_topics([NewTopic(TOPIC, num_partitions=1)])[TOPIC].result()
 
 
-def create_queues(sqs) -> tuple[str, str]:
+def create_queues(sqs: SQSClient) -> tuple[str, str]:
     """Returns the URLs of the queue and of its dead-letter queue.
 
     A queue with the name of an existing topic delivers that topic's new records. Deleting a
@@ -45,7 +52,7 @@ def produce(bootstrap: str) -> None:
     producer = Producer({"bootstrap.servers": bootstrap, "enable.idempotence": True})
     offsets = []
 
-    def delivered(error, message) -> None:
+    def delivered(error: KafkaError | None, message: Message) -> None:
         if error:
             raise KafkaException(error)
         offsets.append(message.offset())
@@ -56,20 +63,24 @@ def produce(bootstrap: str) -> None:
     print("Kafka stored offsets", offsets)
 
 
-def work(sqs, queue: str, dead: str) -> None:
-    charged, given_up = [], []
+def work(sqs: SQSClient, queue: str, dead: str) -> None:
+    charged: list[str] = []
+    given_up: list[str] = []
     while len(charged) + len(given_up) < len(ORDERS):
         for message in sqs.receive_message(QueueUrl=queue, WaitTimeSeconds=1).get("Messages", []):
-            receipt = {"QueueUrl": queue, "ReceiptHandle": message["ReceiptHandle"]}
+            receipt = message["ReceiptHandle"]
             if message["Body"].startswith("0 "):  # There is nothing to charge, so it fails.
-                sqs.change_message_visibility(**receipt, VisibilityTimeout=0)
+                sqs.change_message_visibility(
+                    QueueUrl=queue, ReceiptHandle=receipt, VisibilityTimeout=0
+                )
             else:
                 charged.append(message["Body"])
-                sqs.delete_message(**receipt)
-        given_up += sqs.receive_message(QueueUrl=dead).get("Messages", [])
+                sqs.delete_message(QueueUrl=queue, ReceiptHandle=receipt)
+        for message in sqs.receive_message(QueueUrl=dead).get("Messages", []):
+            given_up.append(message["Body"])
     print("SQS charged", sorted(charged))
-    for message in given_up:
-        print("SQS gave up on", repr(message["Body"]))
+    for order in given_up:
+        print("SQS gave up on", repr(order))
 
 
 def replay(servers: str) -> None:
@@ -78,7 +89,7 @@ def replay(servers: str) -> None:
         client.reader(TOPIC, start="earliest", follow=False) as reader,
     ):
         for record in reader:
-            customer, order = record.key.decode(), record.value.decode()
+            customer, order = (record.key or b"").decode(), (record.value or b"").decode()
             print(f"gRPC replays {record.offset}: {customer} ordered {order}")
 
 
