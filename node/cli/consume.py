@@ -81,10 +81,9 @@ def command(
     Without --exec, records are printed in the format of `quorumq read`.
 
     With --exec, a shell runs COMMAND for each record, with the value on standard input. The
-    environment contains QUORUMQ_TOPIC, QUORUMQ_PARTITION, QUORUMQ_OFFSET, QUORUMQ_DELIVERY_COUNT
-    and QUORUMQ_FAILED_ATTEMPTS. A key is in the file named by QUORUMQ_KEY_FILE, and also in
-    QUORUMQ_KEY unless it is too large or contains a NUL byte. QUORUMQ_TOMBSTONE is 1 for a record
-    without a value, and otherwise 0.
+    environment contains QUORUMQ_TOPIC, QUORUMQ_PARTITION, QUORUMQ_OFFSET, QUORUMQ_DELIVERY_COUNT,
+    QUORUMQ_FAILED_ATTEMPTS and QUORUMQ_TOMBSTONE (1 or 0). A key is in the file named by
+    QUORUMQ_KEY_FILE, and also in QUORUMQ_KEY unless it is too large or contains a NUL byte.
 
     Exit code 0 acknowledges the record. Code 75 or termination by a signal schedules a retry. Codes
     126 and 127 (cannot execute) stop the consumer, but 126 is retried for records above 16 KiB. Any
