@@ -15,6 +15,7 @@ _MEMBER = {
     "session.timeout.ms": 6_000,  # the least that Kafka accepts by default
     "heartbeat.interval.ms": 300,
 }
+_LEAVE_S = 0.2
 
 
 class KafkaSession:
@@ -52,7 +53,7 @@ class KafkaSession:
 
     async def close(self) -> None:
         self._is_closed = True
-        await self._thread.close(self._consumer.close)
+        await self._thread.close(self._leave)
 
     async def crash(self) -> None:
         """Disappears without leaving the group, unless a failed request ends the session.
@@ -67,6 +68,14 @@ class KafkaSession:
         else:
             self._is_closed = True
             await self._thread.close(self._destroy)
+
+    def _leave(self) -> None:
+        """Avoids `Consumer.close`, which can deadlock if an assignment arrives meanwhile."""
+        try:
+            self._consumer.unsubscribe()
+            self._consumer.poll(_LEAVE_S)  # This serves the revocation, and the member then leaves.
+        finally:
+            self._destroy()
 
     def _destroy(self) -> None:
         del self._consumer

@@ -77,7 +77,8 @@ def test_a_static_member_restarts_without_a_rebalance(kafka, name) -> None:
     settle([stays, restarted], [1, 1], 20)
     assert (restarted.consumer.assignment(), len(stays.revoked)) == (share, revocations)
 
-    PollingMember(kafka, [name], group_instance_id="b")
+    # librdkafka can deadlock if it is closed while its assignment arrives.
+    settle([PollingMember(kafka, [name], group_instance_id="b")], [1], 0)
     fenced = until(lambda: restarted.consumer.poll(0.1), lambda message: message is not None)
     assert fenced.error().code() == KafkaError._FATAL
     assert "fenced" in fenced.error().str()
