@@ -73,7 +73,7 @@ PYTEST_IN_PROCESS = $(PY) -m pytest -q --numprocesses auto --maxprocesses 8 --di
 # Tests of real nodes often wait for elections and timeouts, so a few run at once even on two
 # cores. Each worker shares one cluster between its tests, and a file stays on one worker.
 CLUSTERS ?= 3
-PYTEST_REAL_NODES = $(PY) -m pytest -q --numprocesses $(CLUSTERS) --dist loadfile
+PYTEST_REAL_NODES = $(PY) -m pytest -q --numprocesses $(CLUSTERS) --dist loadfile --max-worker-restart 0
 
 test: setup lint ## Run lint and the tests that every change must pass
 	$(PYTEST_IN_PROCESS) -m 'not longer' $(IN_PROCESS_TESTS)
