@@ -1,0 +1,73 @@
+"""Splits and joins the properties of the basic class without changing their bytes."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import TypeAlias
+
+from node.protocols.amqp.tables import MalformedTable
+
+
+class BasicProperty(IntEnum):
+    """Gives each property its flag. Properties are encoded from the highest flag down."""
+
+    CONTENT_TYPE = 1 << 15
+    CONTENT_ENCODING = 1 << 14
+    HEADERS = 1 << 13
+    DELIVERY_MODE = 1 << 12
+    PRIORITY = 1 << 11
+    CORRELATION_ID = 1 << 10
+    REPLY_TO = 1 << 9
+    EXPIRATION = 1 << 8
+    MESSAGE_ID = 1 << 7
+    TIMESTAMP = 1 << 6
+    TYPE = 1 << 5
+    USER_ID = 1 << 4
+    APP_ID = 1 << 3
+    CLUSTER_ID = 1 << 2
+
+
+# Holds the bytes of each property that is present, without a length prefix.
+PropertyValues: TypeAlias = dict[BasicProperty, bytes]
+
+SHORT_STRING_BYTES_MAX = 255
+
+_FIXED_SIZES = {
+    BasicProperty.DELIVERY_MODE: 1,
+    BasicProperty.PRIORITY: 1,
+    BasicProperty.TIMESTAMP: 8,
+}
+# Lists the flag, the size of the length prefix and the fixed size of each property.
+_LAYOUT = [
+    (
+        flag,
+        0 if flag in _FIXED_SIZES else 4 if flag is BasicProperty.HEADERS else 1,
+        _FIXED_SIZES.get(flag, 0),
+    )
+    for flag in BasicProperty
+]
+
+
+def split_properties(raw: bytes) -> PropertyValues:
+    """Takes the property flags and the property list of a content header. Raises MalformedTable."""
+    flags, at = int.from_bytes(raw[:2]), 2
+    if flags & 0b11:
+        raise MalformedTable("the basic class has no such property")
+    values = {}
+    for flag, prefix_size, fixed_size in _LAYOUT:
+        if flags & flag:
+            start = at + prefix_size
+            at = start + (fixed_size or int.from_bytes(raw[at:start]))
+            values[flag] = raw[start:at]
+    if at != len(raw):
+        raise MalformedTable("the properties do not match their flags")
+    return values
+
+
+def join_properties(values: PropertyValues) -> bytes:
+    """Reverses `split_properties`."""
+    parts = [sum(values).to_bytes(2)]
+    for flag, prefix_size, _ in _LAYOUT:
+        if (value := values.get(flag)) is not None:
+            parts.append(len(value).to_bytes(prefix_size) + value if prefix_size else value)
+    return b"".join(parts)

@@ -1,0 +1,177 @@
+"""Encodes and decodes AMQP field tables, with the field types of RabbitMQ's errata."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Mapping, Sequence
+from decimal import Decimal
+from typing import TypeAlias
+
+NESTING_MAX = 32
+# Decoding blocks the event loop for about a microsecond per value.
+VALUES_MAX = 20_000
+
+
+class MalformedTable(ValueError):
+    """Reports a table or a property list that is truncated, has an unknown type or is too large."""
+
+
+class EpochSeconds(int):
+    """Marks an integer as a value of the timestamp type."""
+
+    __slots__ = ()
+
+
+# A long string is `str` if it is valid UTF-8, and `bytes` otherwise. A byte array is `bytes`.
+FieldValue: TypeAlias = (
+    "bool | int | float | Decimal | str | bytes | Sequence[FieldValue] | FieldTable | None"
+)
+FieldTable: TypeAlias = Mapping[str, FieldValue]
+
+_LENGTH = struct.Struct(">I")
+_LONG = struct.Struct(">q")
+_TIMESTAMP = struct.Struct(">Q")
+_DOUBLE = struct.Struct(">d")
+_DECIMAL = struct.Struct(">Bi")
+_NUMBERS = {
+    ord(kind): struct.Struct(">" + layout)
+    for kind, layout in zip("tbBsuIilLfd", "?bBhHiIqqfd", strict=True)
+}
+_TEXT, _BYTES, _TABLE, _ARRAY, _VOID, _TIME, _FRACTION = b"SxFAVTD"
+
+
+class _TableReader:
+    """Counts the values of one table, including those of nested tables and arrays."""
+
+    __slots__ = ("_data", "_values_left")
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._values_left = VALUES_MAX
+
+    def table(self, at: int, end: int, depth: int) -> dict[str, FieldValue]:
+        table: dict[str, FieldValue] = {}
+        data = self._data
+        while at < end:
+            name_end = at + 1 + data[at]
+            name = data[at + 1 : name_end].decode(errors="surrogateescape")
+            value, at = self.value(name_end, end, depth)
+            if name not in table:
+                table[name] = value
+        return table
+
+    def value(self, at: int, end: int, depth: int) -> tuple[FieldValue, int]:
+        self._values_left -= 1
+        if self._values_left < 0:
+            raise MalformedTable(f"a table has more than {VALUES_MAX} values")
+        data = self._data
+        kind = data[at]
+        at += 1
+        value: FieldValue
+        if kind in (_TEXT, _BYTES, _TABLE, _ARRAY):
+            after = at + 4 + _LENGTH.unpack_from(data, at)[0]
+            value = self._sized(kind, at + 4, after, depth) if after <= end else None
+        elif (layout := _NUMBERS.get(kind)) is not None:
+            value, after = layout.unpack_from(data, at)[0], at + layout.size
+        elif kind == _VOID:
+            value, after = None, at
+        elif kind == _TIME:
+            value, after = EpochSeconds(_TIMESTAMP.unpack_from(data, at)[0]), at + 8
+        elif kind == _FRACTION:
+            scale, digits = _DECIMAL.unpack_from(data, at)
+            value, after = Decimal(digits).scaleb(-scale), at + _DECIMAL.size
+        else:
+            raise MalformedTable(f"a table has the unknown field type 0x{kind:02x}")
+        if after > end:
+            raise MalformedTable("a field is longer than its table")
+        return value, after
+
+    def _sized(self, kind: int, at: int, end: int, depth: int) -> FieldValue:
+        if kind == _TEXT:
+            try:
+                return self._data[at:end].decode()
+            except UnicodeDecodeError:
+                return self._data[at:end]
+        if kind == _BYTES:
+            return self._data[at:end]
+        if depth >= NESTING_MAX:
+            raise MalformedTable(f"tables and arrays are nested more than {NESTING_MAX} deep")
+        if kind == _TABLE:
+            return self.table(at, end, depth + 1)
+        values = []
+        while at < end:
+            value, at = self.value(at, end, depth + 1)
+            values.append(value)
+        return values
+
+
+def decode_table(content: bytes) -> dict[str, FieldValue]:
+    """Decodes a table without its length prefix. Raises MalformedTable.
+
+    The first of several fields with one name counts. Names that are not UTF-8 get surrogates.
+    """
+    try:
+        return _TableReader(content).table(0, len(content), 1)
+    except (IndexError, struct.error) as error:
+        raise MalformedTable("a table is truncated") from error
+
+
+def read_table(data: bytes, at: int) -> tuple[dict[str, FieldValue], int]:
+    """Decodes the table whose length prefix is at `at`, and returns the position after it."""
+    end = at + 4 + int.from_bytes(data[at : at + 4])
+    if end > len(data):
+        raise MalformedTable("a table is truncated")
+    return decode_table(data[at + 4 : end]), end
+
+
+def raw_fields(content: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the name and the unchanged encoding of each field of a valid table."""
+    reader, at = _TableReader(content), 0
+    while at < len(content):
+        name_end = at + 1 + content[at]
+        _, after = reader.value(name_end, len(content), 1)
+        yield content[at + 1 : name_end], content[at:after]
+        at = after
+
+
+def encode_table(table: FieldTable) -> bytes:
+    """Encodes a table with its length prefix. All integers become signed 64-bit values."""
+    return _prefixed(encode_fields(table))
+
+
+def encode_fields(table: FieldTable) -> bytes:
+    """Encodes a table without its length prefix."""
+    parts = []
+    for name, value in table.items():
+        encoded = name.encode(errors="surrogateescape")
+        parts += [bytes([len(encoded)]), encoded, _encode_value(value)]
+    return b"".join(parts)
+
+
+def _encode_value(value: FieldValue) -> bytes:
+    match value:
+        case None:
+            return b"V"
+        case bool():
+            return b"t\x01" if value else b"t\x00"
+        case EpochSeconds():
+            return b"T" + _TIMESTAMP.pack(value)
+        case int():
+            return b"l" + _LONG.pack(value)
+        case float():
+            return b"d" + _DOUBLE.pack(value)
+        case Decimal():
+            scale = max(0, -int(value.as_tuple().exponent))
+            return b"D" + _DECIMAL.pack(scale, int(value.scaleb(scale)))
+        case str():
+            return b"S" + _prefixed(value.encode(errors="surrogateescape"))
+        case bytes():
+            return b"x" + _prefixed(value)
+        case Mapping():
+            return b"F" + encode_table(value)
+        case _:
+            return b"A" + _prefixed(b"".join(map(_encode_value, value)))
+
+
+def _prefixed(content: bytes) -> bytes:
+    return _LENGTH.pack(len(content)) + content
