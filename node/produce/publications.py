@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import NamedTuple
 
 from node.rpc.errors import RequestRefused
@@ -60,6 +61,19 @@ class Publication:
             await self._answered
         finally:
             timer.cancel()
+        return self._final_outcomes()
+
+    def report_to(self, done: Callable[[list[Outcome]], None]) -> None:
+        """Is the alternative to `outcomes` for callers without a task."""
+        timer = asyncio.get_running_loop().call_at(self.answer_by, self._end)
+
+        def report(_answered: object) -> None:
+            timer.cancel()
+            done(self._final_outcomes())
+
+        self._answered.add_done_callback(report)
+
+    def _final_outcomes(self) -> list[Outcome]:
         known = self._outcomes
         return [known.get(place) or self._timed_out(place) for place in range(self.record_count)]
 

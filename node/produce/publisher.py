@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -45,6 +45,7 @@ class Publisher:
     ) -> None:
         self._router = router
         self._random = random
+        self._tasks = tasks
         self._budget = Budget(bytes_max=bytes_max)
         self._new_batcher = partial(
             PartitionBatcher,
@@ -81,6 +82,73 @@ class Publisher:
         await self._router.ensure_cluster_version(PROTOCOLS_VERSION)
         topic = await self._router.topic(name, topic_id, deadline)
         outcomes = await self._publish(topic, records, encoded, deadline)
+        return await self._reroute_stale(topic, records, encoded, outcomes, deadline)
+
+    def submit(
+        self,
+        topic: Topic,
+        encoded: Sequence[bytes],
+        answer_by: float,
+        done: Callable[[list[Outcome]], None],
+        *,
+        has_dedup_ids: bool = False,
+    ) -> None:
+        """Queues serialized records behind those of earlier calls, and passes their outcomes to
+        `done` in a later turn of the event loop, by `answer_by` in the loop's time.
+
+        It never refuses for lack of room, so the caller must wait for `room` first. The cluster
+        must have PROTOCOLS_VERSION. `has_dedup_ids` applies to all records or to none.
+        """
+        if self._is_stopping or not encoded:
+            refusals: list[Outcome] = [draining()] * len(encoded)
+            asyncio.get_running_loop().call_soon(done, refusals)
+            return
+        if topic.partitions == 1:
+            batchers = [self._batcher(topic, 0)] * len(encoded)
+        else:
+            batchers = self._batchers_of(topic, list(map(Record.FromString, encoded)))
+        publication = Publication(len(encoded), answer_by, topic.partition_epoch)
+        for place, data in enumerate(encoded):
+            batchers[place].add(PendingRecord(publication, place, data, has_dedup_id=has_dedup_ids))
+
+        async def reroute(outcomes: list[Outcome]) -> None:
+            records = list(map(Record.FromString, encoded))
+            deadline = Deadline(answer_by - asyncio.get_running_loop().time())
+            done(await self._reroute_stale(topic, records, encoded, outcomes, deadline))
+
+        def finish(outcomes: list[Outcome]) -> None:
+            if not self._is_stopping and any(map(_is_stale, outcomes)):
+                self._tasks.start(reroute(outcomes), name="reroute")
+            else:
+                done(outcomes)
+
+        publication.report_to(finish)
+
+    def has_room(self, topic: Topic) -> bool:
+        return self._full_budget(topic) is None
+
+    async def room(self, topic: Topic) -> None:
+        """Returns when `has_room` is true. Another caller may take the room first."""
+        while (budget := self._full_budget(topic)) is not None:
+            await budget.given()
+
+    def _full_budget(self, topic: Topic) -> Budget | None:
+        if not self._budget.fits(1):
+            return self._budget
+        for group_id in topic.group_ids:
+            batcher = self._batchers.get(group_id)
+            if batcher is not None and not batcher.budget.fits(1):
+                return batcher.budget
+        return None
+
+    async def _reroute_stale(
+        self,
+        topic: Topic,
+        records: Sequence[Record],
+        encoded: Sequence[bytes],
+        outcomes: list[Outcome],
+        deadline: Deadline,
+    ) -> list[Outcome]:
         # Partitions were added. The refused records of a key are its last ones, so order is kept.
         while stale := [place for place, outcome in enumerate(outcomes) if _is_stale(outcome)]:
             try:
