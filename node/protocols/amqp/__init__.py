@@ -1,0 +1,1 @@
+"""Serves AMQP 0-9-1 as RabbitMQ speaks it."""

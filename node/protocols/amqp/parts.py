@@ -1,0 +1,153 @@
+"""Defines how publishing and consuming plug into channels, and what channels offer them.
+
+The methods of a channel run in order. A handler that returns an awaitable delays the later methods
+of its channel only. An exception from a handler or its awaitable closes the channel or the
+connection; see `errors.error_of`.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from cluster.tasks import TaskGroup
+from node.api.broker import BrokerApi
+from node.api.context import RequestContext
+from node.observability.counters import ProtocolCounters
+from node.protocols.amqp.method_codec import AmqpMethod
+from node.protocols.amqp.options import AmqpOptions
+
+Waiting = Awaitable[None] | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AmqpParts:
+    """Holds what modules are built from."""
+
+    api: BrokerApi
+    options: AmqpOptions
+    counted: ProtocolCounters
+    # The server cancels these tasks when it closes. An exception in one stops the node.
+    tasks: TaskGroup
+
+    def new_name(self, prefix: str) -> str:
+        """Returns a unique name such as `amq.ctag-Qx3...` for the prefix `amq.ctag`."""
+        suffix = base64.urlsafe_b64encode(self.options.random_bytes(16)).rstrip(b"=")
+        return f"{prefix}-{suffix.decode()}"
+
+
+class ConnectionLink(Protocol):
+    """Describes a connection to the handlers of its channels."""
+
+    # This has the principal and the namespace, and no deadline. A new secret replaces it.
+    context: RequestContext
+    # This identifies the connection among all connections that the cluster ever has.
+    connection_id: str
+    user: str
+    frame_max: int
+    # These are the capabilities that the client announced, such as `consumer_cancel_notify`.
+    capabilities: frozenset[str]
+    # Deliveries must stop while this is false. `ConsumingSide.resume` is called afterwards.
+    is_writable: bool
+    # Modules keep what they need per connection here, under a key of their own.
+    state: dict[object, Any]
+
+    def new_context(self) -> RequestContext:
+        """Returns a copy of `context` that the caller may change."""
+
+    def pause_reading(self, holder: object) -> None:
+        """Stops taking frames until every holder has resumed. Heartbeats are not expected."""
+
+    def resume_reading(self, holder: object) -> None:
+        """Does nothing if `holder` has not paused."""
+
+    def notify_blocked(self, reason: str | None) -> None:
+        """Sends connection.blocked, or for None connection.unblocked, if that is news to a client
+        that has asked for it."""
+
+    def on_close(self, release: Callable[[], Waiting]) -> None:
+        """Registers a function that is called after the connection's channels have closed."""
+
+
+class ChannelLink(Protocol):
+    """Describes a channel to its handlers. A channel number that is reopened gets a new object."""
+
+    number: int
+    # Once this is false, whatever is sent is discarded.
+    is_open: bool
+
+    @property
+    def connection(self) -> ConnectionLink: ...
+
+    @property
+    def publishing(self) -> Any:
+        """Returns the channel's `PublishingSide`, which is created at its first use."""
+
+    @property
+    def consuming(self) -> Any:
+        """Returns the channel's `ConsumingSide`, which is created at its first use."""
+
+    def send(self, frames: bytes) -> None:
+        """Queues whole frames. All output of a turn of the event loop leaves in one write."""
+
+    def send_method(self, method: AmqpMethod) -> None: ...
+
+    def fail(self, failure: BaseException, method: type[AmqpMethod] | None = None) -> None:
+        """Closes the channel or the connection, for a failure that occurs outside a handler."""
+
+    def queue_name(self, given: str) -> str:
+        """Resolves the empty name to the queue that was declared last. Raises AmqpError."""
+
+
+class PublishingSide(Protocol):
+    """Handles the publishes, confirms and transactions of one channel."""
+
+    def publish(self, method: bytes, properties: bytes, body: bytes) -> Waiting:
+        """Takes a message whose method and properties have not been checked.
+
+        `method` is the whole payload of the method frame, so the exchange's length is at index 6.
+        `properties` starts with the property flags.
+        """
+
+    def handle(self, method: AmqpMethod) -> Waiting:
+        """Executes and answers confirm.select, tx.select, tx.commit or tx.rollback."""
+
+    def stored(self) -> Waiting:
+        """Waits, if necessary, until each earlier publish has been stored or has failed."""
+
+    def close(self) -> None:
+        """Releases the channel's state. It is the last call, and normally follows `stored`."""
+
+
+class ConsumingSide(Protocol):
+    """Handles the consumers and the deliveries of one channel."""
+
+    def ack(self, tag: int, multiple: bool) -> Waiting: ...
+
+    def nack(self, tag: int, multiple: bool, requeue: bool) -> Waiting:
+        """Executes basic.nack or basic.reject."""
+
+    def handle(self, method: AmqpMethod) -> Waiting:
+        """Executes and answers basic.qos, consume, cancel, get, recover or recover-async."""
+
+    def settled(self) -> Waiting:
+        """Waits, if necessary, until earlier acknowledgements and rejections have taken effect."""
+
+    def resume(self) -> None:
+        """Continues to deliver, because the connection has become writable."""
+
+    def close(self) -> Waiting:
+        """Ends the consumers and returns unacknowledged messages. It is the last call."""
+
+
+class AmqpModule(Protocol):
+    """Holds the node-wide state of publishing or consuming. It is built from `AmqpParts` before
+    the node has joined its cluster."""
+
+    def for_channel(self, channel: ChannelLink) -> Any:
+        """Returns a new `PublishingSide` or `ConsumingSide`."""
+
+    async def close(self) -> None:
+        """Releases resources after all connections have closed."""
