@@ -1,0 +1,1 @@
+"""Pushes the messages of queues to consumers whose connections this node serves."""

@@ -1,0 +1,72 @@
+"""Defines what replicated and in-memory queues offer to the consumers of protocol adapters."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import Enum, auto
+from typing import Any, NamedTuple, Protocol
+
+from node.rpc.errors import RequestRefused
+from quorumq.v1.records_pb2 import Record
+
+
+class SourcedMessage(NamedTuple):
+    """Holds one delivery. Only its source can read `receipt`, which must not keep the body alive
+    unless the source stores it anyway."""
+
+    record: Record
+    delivery_count: int  # 1 at first
+    receipt: Any
+
+
+class Disposition(Enum):
+    """Says what becomes of a delivered message."""
+
+    ACKNOWLEDGE = auto()
+    REQUEUE = auto()  # It returns to its former place, and counts as delivered.
+    REJECT = auto()  # It is dead-lettered or dropped.
+
+
+class ConsumerConflict(RequestRefused):
+    """Reports that an exclusive consumer would not be the only one of its queue."""
+
+    def __init__(self) -> None:
+        super().__init__("OPERATION_CONFLICT", "the queue is in exclusive use")
+
+
+class MessageReceiver(Protocol):
+    """Represents a consumer. Its methods never call the source back before they return."""
+
+    priority: int  # Higher ones are served as long as they have room.
+    is_auto_ack: bool  # The source acknowledges each message as it delivers it.
+
+    def room(self) -> int:
+        """Returns how many messages it accepts now. Any delivery may reduce this to 0."""
+
+    def deliver(self, message: SourcedMessage) -> None:
+        """Takes a message, for which `room` has just been positive."""
+
+    def cancelled(self, why: RequestRefused) -> None:
+        """Learns that the source has detached it, usually because the queue was deleted."""
+
+
+class MessageSource(Protocol):
+    """Represents a queue on this node. Its receivers take turns."""
+
+    async def attach(self, receiver: MessageReceiver, *, is_exclusive: bool) -> None:
+        """Adds a consumer, or raises RequestRefused. Deliveries begin with the first `wake`."""
+
+    def detach(self, receiver: MessageReceiver) -> None:
+        """Removes a consumer, if it is attached. Its messages can still be settled."""
+
+    def wake(self, receiver: MessageReceiver) -> None:
+        """Notes that the receiver's room may have changed other than by a delivery."""
+
+    async def take(self) -> tuple[SourcedMessage | None, int]:
+        """Returns the next message, which has to be settled, and how many others are ready."""
+
+    def settle(self, receipts: Sequence[Any], disposition: Disposition) -> None:
+        """Settles messages in the background. It does nothing if the queue is gone."""
+
+    async def flush(self) -> None:
+        """Returns when earlier calls of `settle` and `detach` are in effect on all nodes."""
