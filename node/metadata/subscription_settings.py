@@ -15,6 +15,11 @@ from node.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
 from node.rpc.errors import RequestRefused, check_within, not_enabled
 from node.rpc.field_masks import refuse_unknown_fields
 from quorumq.v1 import admin_pb2 as pb
+from quorumq.v1.queues_pb2 import (
+    QUEUE_OVERFLOW_REJECT_PUBLISH,
+    QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
+    QueueConfig,
+)
 
 REVOKE_TIMEOUT_MS = 10_000
 EXPIRY_VERSION = 3  # the machine version of nodes that know dead_letter_expired, idle_expiry_ms
@@ -58,6 +63,37 @@ _OFF_WHEN_EMPTY = (
 )
 
 
+DECLARED_FIELDS = ("declared", "policy")  # Only DeclareQueue sets these.
+
+
+@dataclass(frozen=True, slots=True)
+class QueueRules:
+    """Holds the settings of a declared queue that its leader enforces. None means no limit."""
+
+    auto_delete: bool
+    priority_max: int
+    overflow: int
+    message_ttl_ms: int | None
+    idle_expiry_ms: int | None
+    length_max: int | None
+    length_bytes_max: int | None
+    dead_letter_exchange: str | None
+    dead_letter_routing_key: str | None
+
+    @property
+    def has_length_limit(self) -> bool:
+        return self.length_max is not None or self.length_bytes_max is not None
+
+    @property
+    def rejects_overflow(self) -> bool:
+        rejecting = QUEUE_OVERFLOW_REJECT_PUBLISH, QUEUE_OVERFLOW_REJECT_PUBLISH_DLX
+        return self.overflow in rejecting and self.has_length_limit
+
+    @property
+    def drops_head(self) -> bool:
+        return self.has_length_limit and not self.rejects_overflow
+
+
 @dataclass(frozen=True, slots=True)
 class QueueSettings:
     """What the leaders of partitions need to know of a queue subscription, as SubscriptionConfig
@@ -78,6 +114,7 @@ class QueueSettings:
     accept_late_acks: bool
     count_every_delivery: bool
     lease_total_ms_max: int
+    rules: QueueRules | None = None  # of a queue that DeclareQueue created
 
     def retry_after_ms(self, failed_attempts: int) -> int:
         """How long a record waits that failed so often before, without jitter: twice as long each
@@ -85,10 +122,10 @@ class QueueSettings:
         return min(self.retry_delay_ms << min(failed_attempts, 40), self.retry_delay_ms_max)
 
 
-_QUEUE_FIELDS = tuple(field.name for field in fields(QueueSettings))
+_QUEUE_FIELDS = tuple(field.name for field in fields(QueueSettings) if field.name != "rules")
 _FIELDS = {
     pb.SUBSCRIPTION_KIND_STREAM: ("revoke_timeout_ms", "idle_expiry_ms"),
-    pb.SUBSCRIPTION_KIND_QUEUE: ("idle_expiry_ms", *_QUEUE_FIELDS),
+    pb.SUBSCRIPTION_KIND_QUEUE: ("idle_expiry_ms", *_QUEUE_FIELDS, *DECLARED_FIELDS),
 }
 
 
@@ -207,7 +244,40 @@ def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
 def queue_settings(settings: bytes) -> QueueSettings:
     """Of a subscription of kind QUEUE, as the catalog stores them."""
     config = with_defaults(pb.SUBSCRIPTION_KIND_QUEUE, settings)
-    return QueueSettings(*(getattr(config, name) for name in _QUEUE_FIELDS))
+    values = {name: getattr(config, name) for name in _QUEUE_FIELDS}
+    rules = _rules_of(effective_config(config)) if config.HasField("declared") else None
+    return QueueSettings(**values, rules=rules)
+
+
+def effective_config(config: pb.SubscriptionConfig) -> QueueConfig:
+    """Returns the declared settings of a queue, with those of its policy in their place."""
+    effective = QueueConfig()
+    effective.CopyFrom(config.declared)
+    effective.MergeFrom(config.policy)
+    return effective
+
+
+def _rules_of(config: QueueConfig) -> QueueRules:
+    given = {field.name: value for field, value in config.ListFields()}
+    return QueueRules(
+        auto_delete=config.auto_delete,
+        priority_max=config.priority_max,
+        overflow=config.overflow,
+        message_ttl_ms=given.get("message_ttl_ms"),
+        idle_expiry_ms=given.get("idle_expiry_ms"),
+        length_max=given.get("length_max"),
+        length_bytes_max=given.get("length_bytes_max"),
+        dead_letter_exchange=given.get("dead_letter_exchange"),
+        dead_letter_routing_key=given.get("dead_letter_routing_key"),
+    )
+
+
+def refuse_declared_fields(config: pb.SubscriptionConfig, current: pb.SubscriptionConfig) -> None:
+    """Raises RequestRefused BAD_CONFIG if `config` changes what only DeclareQueue may set."""
+    for name in DECLARED_FIELDS:
+        is_same = getattr(config, name) == getattr(current, name)
+        if not is_same or config.HasField(name) != current.HasField(name):
+            raise bad_config(f"config.{name}", "can be set only by DeclareQueue")
 
 
 def revoke_timeout_ms(settings: bytes) -> int:

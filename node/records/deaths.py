@@ -1,0 +1,64 @@
+"""Reads and extends the history that dead-letter exchanges keep in a header of a record."""
+
+from __future__ import annotations
+
+from google.protobuf.message import DecodeError
+
+from quorumq.v1.queues_pb2 import DEATH_REASON_REJECTED, Death, DeathHistory
+from quorumq.v1.records_pb2 import HEADER_TYPE_BYTES, Record
+
+DEATHS_HEADER = "x-quorumq-deaths"
+DEATHS_MAX = 100
+
+
+def deaths_of(record: Record) -> DeathHistory | None:
+    """Returns None unless the record has passed through a dead-letter exchange."""
+    for header in record.headers:
+        if header.name == DEATHS_HEADER:
+            try:
+                history = DeathHistory.FromString(header.value)
+            except DecodeError:  # A producer may use the header's name for something else.
+                return None
+            return history if history.deaths else None
+    return None
+
+
+def add_death(record: Record, death: Death) -> DeathHistory:
+    """Records one more death, and removes the record's delay and TTL. Returns the new history.
+
+    A repeated death in the same queue and for the same reason only raises the count of the first.
+    """
+    before = deaths_of(record) or DeathHistory(
+        first=Death(queue=death.queue, reason=death.reason, exchange=death.exchange)
+    )
+    history = DeathHistory(first=before.first, deaths=[death])
+    latest = history.deaths[0]
+    if record.ttl_ms:
+        latest.original_ttl_ms = record.ttl_ms
+    for earlier in before.deaths:
+        if (earlier.queue, earlier.reason) == (death.queue, death.reason):
+            latest.CopyFrom(earlier)
+        elif len(history.deaths) < DEATHS_MAX:
+            history.deaths.append(earlier)
+    latest.count = min(latest.count + 1, 2**53 - 1)
+    for place in reversed(range(len(record.headers))):
+        if record.headers[place].name == DEATHS_HEADER:
+            del record.headers[place]
+    value = history.SerializeToString(deterministic=True)
+    record.headers.add(name=DEATHS_HEADER, value=value, type=HEADER_TYPE_BYTES)
+    record.ClearField("due")
+    record.ClearField("expiry")
+    return history
+
+
+def cycle_queues(history: DeathHistory) -> set[str]:
+    """Returns the queues that the record has left since a consumer last rejected it.
+
+    If it returned to one of them, it would circulate for ever.
+    """
+    queues = set()
+    for death in history.deaths:
+        if death.reason == DEATH_REASON_REJECTED:
+            break
+        queues.add(death.queue)
+    return queues
