@@ -1,0 +1,80 @@
+"""Chooses which consumer of a queue on this node receives the next message."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+
+from node.consume.push.source import MessageReceiver
+
+
+class ReceiverRotation:
+    """Serves the highest priority that has room, and round robin within a priority.
+
+    A receiver that is found without room is skipped until its next `wake`, so that busy receivers
+    cost nothing. With `is_single_active`, only the oldest receiver is served.
+    """
+
+    def __init__(self, *, is_single_active: bool = False) -> None:
+        self.is_single_active = is_single_active
+        self._members: dict[MessageReceiver, None] = {}
+        self._awake: dict[int, OrderedDict[MessageReceiver, None]] = {}  # by descending priority
+
+    def __len__(self) -> int:
+        return len(self._members)
+
+    def __iter__(self) -> Iterator[MessageReceiver]:
+        return iter(list(self._members))
+
+    def __contains__(self, receiver: MessageReceiver) -> bool:
+        return receiver in self._members
+
+    def add(self, receiver: MessageReceiver) -> None:
+        """Adds a receiver, which is skipped until its first `wake`."""
+        self._members[receiver] = None
+
+    def remove(self, receiver: MessageReceiver) -> None:
+        self._members.pop(receiver, None)
+        if (rank := self._awake.get(receiver.priority)) is not None:
+            rank.pop(receiver, None)
+            if not rank:
+                del self._awake[receiver.priority]
+
+    def wake(self, receiver: MessageReceiver) -> None:
+        if receiver not in self._members:
+            return
+        if (rank := self._awake.get(receiver.priority)) is None:
+            rank = self._awake[receiver.priority] = OrderedDict()
+            self._awake = dict(sorted(self._awake.items(), reverse=True))
+        rank[receiver] = None
+
+    def next(self) -> MessageReceiver | None:
+        """Returns the receiver whose turn it is, or None if none has room."""
+        if self.is_single_active:
+            return next((one for one in self._active() if one.room() > 0), None)
+        for rank in self._awake.values():
+            while rank:
+                receiver = next(iter(rank))
+                if receiver.room() > 0:
+                    rank.move_to_end(receiver)
+                    return receiver
+                del rank[receiver]
+        return None
+
+    def room(self, each_max: int, total_max: int) -> int:
+        """Returns how many messages the receivers accept together, within these limits."""
+        if self.is_single_active:
+            return sum(min(one.room(), each_max, total_max) for one in self._active())
+        total = 0
+        for rank in self._awake.values():
+            for receiver in rank:
+                total += min(receiver.room(), each_max)
+                if total >= total_max:
+                    return total_max
+        return total
+
+    def _active(self) -> tuple[MessageReceiver, ...]:
+        oldest = next(iter(self._members), None)
+        if oldest is None or oldest not in self._awake.get(oldest.priority, ()):
+            return ()
+        return (oldest,)
