@@ -8,15 +8,23 @@ from __future__ import annotations
 from typing import ClassVar
 
 from cluster.controller.catalog import Catalog, Handlers
-from node.metadata import apply_growth, apply_objects, apply_restore, apply_security, apply_topics
+from node.metadata import (
+    apply_growth,
+    apply_objects,
+    apply_restore,
+    apply_routing,
+    apply_security,
+    apply_topics,
+)
 from node.metadata import commands as t
 from node.metadata import object_commands as o
 from node.metadata import restore_commands as r
+from node.metadata import routing_commands as x
 from node.metadata import security_commands as s
-from node.metadata.security_tables import SecurityTables
+from node.metadata.routing_tables import RoutingTables
 
 
-class TopicCatalog(SecurityTables, Catalog):
+class TopicCatalog(RoutingTables, Catalog):
     handlers: ClassVar[Handlers] = {
         **Catalog.handlers,
         t.CreateTopic: apply_topics.create_topic,
@@ -46,6 +54,11 @@ class TopicCatalog(SecurityTables, Catalog):
         o.DeclareQueue: apply_objects.declare_queue,
         o.ChangeQueue: apply_objects.change_queue,
         o.ImportObjects: apply_objects.import_objects,
+        x.PutExchange: apply_routing.put_exchange,
+        x.DropExchange: apply_routing.drop_exchange,
+        x.AddBindings: apply_routing.add_bindings,
+        x.DropBindings: apply_routing.drop_bindings,
+        x.ImportTopology: apply_routing.import_topology,
     }
 
     def place_of(self, group_id: int) -> tuple[str, int] | None:

@@ -20,6 +20,8 @@ from cluster.controller.model import (
 )
 from node.metadata import commands as t
 from node.metadata import object_commands as o
+from node.metadata import routing_commands as x
+from node.metadata.apply_routing import full_routing_limit
 from node.metadata.catalog import TopicCatalog
 from node.metadata.model import (
     GROWTHS_MAX,
@@ -229,6 +231,10 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
                 or (None if command.put.topic_id else full_limit(catalog, command.topic))
                 or full_limit(catalog, subscription)
             )
+        case x.PutExchange():
+            return full_routing_limit(catalog, 1, ())
+        case x.AddBindings():
+            return full_routing_limit(catalog, 0, command.bindings)
         case c.RegisterMember():
             rows = [("nodes", MEMBERS_MAX, len(catalog.members()) + 1)]
         case c.StartOperation():

@@ -9,11 +9,13 @@ from node.metadata import (
     object_commands,
     object_model,
     restore_commands,
+    routing_commands,
+    routing_model,
     security_commands,
     security_model,
 )
 from node.v1 import catalog_pb2 as pb
-from node.v1 import objects_pb2, restore_pb2, security_pb2
+from node.v1 import objects_pb2, restore_pb2, routing_pb2, security_pb2
 
 CATALOG_CODEC = Codec(
     (commands, pb),
@@ -23,4 +25,6 @@ CATALOG_CODEC = Codec(
     (restore_commands, restore_pb2),
     (object_commands, objects_pb2),
     (object_model, objects_pb2),
+    (routing_commands, routing_pb2),
+    (routing_model, routing_pb2),
 )
