@@ -1,0 +1,41 @@
+"""Ties transient queues to the client connection that declared them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from node.rpc.errors import RequestRefused
+from node.transient.memory_queue import MemoryQueue
+
+
+class QueueLocked(RequestRefused):
+    """Reports that a queue cannot be used exclusively, or that another connection does so."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__("OPERATION_CONFLICT", f"cannot obtain exclusive access to queue {name}")
+
+
+class QueueOwner:
+    """Represents one connection. `on_lost` gets the name of a queue that the cluster has deleted
+    because it took this node for dead; the connection should then close."""
+
+    def __init__(
+        self, on_lost: Callable[[str], None], await_removals: Callable[[], Awaitable[None]]
+    ) -> None:
+        self.on_lost = on_lost
+        self.queues: dict[MemoryQueue, None] = {}
+        self.is_closed = False
+        self._await_removals = await_removals
+        self._had_names = False
+
+    def close(self) -> None:
+        """Deletes the owner's queues. Their names leave the catalog in the background."""
+        self.is_closed = True
+        for queue in list(self.queues):
+            self._had_names |= not queue.target.is_mailbox
+            queue.close()
+
+    async def released(self) -> None:
+        """Waits briefly until the queues that `close` deleted are out of the catalog."""
+        if self._had_names:
+            await self._await_removals()

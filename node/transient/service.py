@@ -1,0 +1,281 @@
+"""Declares, finds and feeds the transient queues of the cluster on behalf of one node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from cluster.api import Cluster, PeerError, peer_method
+from cluster.tasks import TaskGroup
+from node.metadata.model import namespace_of
+from node.metadata.names import escape
+from node.metadata.object_commands import PutObject
+from node.metadata.object_model import QUEUE_KIND, StoredObject
+from node.metadata.objects import ObjectStore
+from node.metadata.partition_router import PartitionRouter
+from node.observability.counters import NodeCounters
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused
+from node.transient import directory
+from node.transient.budget import TransientBudget
+from node.transient.directory import TransientDirectory, TransientTarget
+from node.transient.forwarding import FORWARD, Completion, ForwardingLink, ForwardingReceiver
+from node.transient.memory_queue import MemoryQueue
+from node.transient.owner import QueueLocked, QueueOwner
+from node.transient.reaper import TransientReaper
+from node.v1 import transient_pb2 as pb
+from quorumq.v1.queues_pb2 import DeathReason, QueueConfig
+from quorumq.v1.records_pb2 import Record
+
+if TYPE_CHECKING:
+    from node.consume.dead_letters.exchange_router import DeadLetterRouter
+
+PROBE = peer_method("transient.probe", pb.TransientProbeRequest, pb.TransientProbeResponse)
+
+NODE_QUEUES_MAX = 10_000
+
+_PROBE_S, _PAUSE_S = 1.0, 0.1
+_REMOVAL_WAIT_S = 2.0
+_MAILBOX = QueueConfig(auto_delete=True)
+
+
+class TransientQueues:
+    """Holds this node's queues by their tokens, and implements `MemoryQueueHost`.
+
+    A queue is held before its object is proposed, and its token is never held again. An object
+    whose node does not hold its token can therefore be deleted by anybody at any time.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        objects: ObjectStore,
+        counters: NodeCounters,
+        tasks: TaskGroup,
+        *,
+        spread: Callable[[], Awaitable[object]],
+    ) -> None:
+        """`spread` returns when the other nodes route by this node's version of the catalog."""
+        self.directory = TransientDirectory(objects.catalog)
+        self.budget = TransientBudget()
+        self.counters = counters
+        # The composition root sets this, because the router that it uses depends on this object.
+        self.dead_letters: DeadLetterRouter | None = None
+        self._cluster = cluster
+        self._router = router
+        self._objects = objects
+        self._tasks = tasks
+        self._spread = spread
+        self._held: dict[bytes, MemoryQueue] = {}
+        self._owners: dict[MemoryQueue, QueueOwner] = {}
+        self._declared: dict[MemoryQueue, None] = {}  # These were seen in the catalog.
+        self._checked_version = 0
+        self._links: dict[int, ForwardingLink] = {}
+        self._reaper = TransientReaper(cluster, self.directory, self._held, self._close_lost)
+        cluster.calls.serve(FORWARD, ForwardingReceiver(self._enqueue).serve)
+        cluster.calls.serve(PROBE, self._serve_probe)
+        tasks.start(self._reaper.scan(), name="transient scan")
+        tasks.start(self._reaper.delete_closed(), name="transient deletions")
+
+    @property
+    def queues(self) -> list[MemoryQueue]:
+        """Returns this node's queues and mailboxes."""
+        return list(self._held.values())
+
+    def find(self, namespace: str, name: str) -> TransientTarget | None:
+        """Returns where a message for this queue or reply address goes, as this node knows it."""
+        if name.startswith(directory.REPLY_PREFIX):
+            return directory.reply_target(name)
+        try:
+            return self.directory.get(f"{namespace}/{escape(name)}")
+        except RequestRefused:
+            return None
+
+    def submit(self, target: TransientTarget, data: bytes, done: Completion) -> None:
+        """Sends a serialized record to a queue, in the order of the calls. `done` is called once,
+        possibly before this returns."""
+        node_id = target.node_id
+        if node_id == self._cluster.node_id:
+            return done(self._enqueue(target.token, data))
+        if target.is_mailbox and self._is_gone(target):
+            return done(None)
+        if (link := self._links.get(node_id)) is None:
+            link = ForwardingLink(node_id, self._cluster, self._is_gone, self.counters, self._tasks)
+            self._links[node_id] = link
+        return link.submit(target, data, done)
+
+    def new_owner(self, on_lost: Callable[[str], None]) -> QueueOwner:
+        return QueueOwner(on_lost, self.await_removals)
+
+    def open_mailbox(self, owner: QueueOwner) -> MemoryQueue:
+        """Returns a queue for replies, which ends with its consumer and is not in the catalog."""
+        return self._hold(directory.new_reply_target(self._cluster.node_id), _MAILBOX, owner)
+
+    async def has_mailbox(self, address: str) -> bool:
+        target = directory.reply_target(address)
+        return target is not None and not self._is_gone(target) and bool(await self._probe(target))
+
+    async def lookup(
+        self, key: str, owner: QueueOwner | None, deadline: Deadline
+    ) -> MemoryQueue | None:
+        """Returns the owner's queue, or None if no transient queue has the key.
+
+        It raises QueueLocked for another connection's queue. If that queue's node does not answer,
+        the call waits for the queue's deletion until the deadline.
+        """
+        while (target := self.directory.get(key)) is not None:
+            queue = self._held.get(target.token)
+            if queue is not None and self._owners[queue] is owner:
+                return queue
+            is_held = await self._probe(target)
+            if is_held or (is_held is None and deadline.left_s() < _PROBE_S):
+                raise QueueLocked(target.name)
+            if is_held is None:
+                await asyncio.sleep(_PAUSE_S)
+            else:
+                await self._objects.delete(partial(self._object_of, target), deadline)
+        return None
+
+    async def declare(
+        self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
+    ) -> tuple[MemoryQueue, bool]:
+        """Returns the owner's queue, and whether this call created it."""
+        await self._router.ensure_cluster_version(directory.TRANSIENT_QUEUES_VERSION)
+        is_new = False
+        while (queue := await self.lookup(key, owner, deadline)) is None:
+            if (queue := await self._create(key, name, config, owner, deadline)) is not None:
+                is_new = True
+                break
+        await self._spread()
+        queue.touch()
+        return queue, is_new
+
+    async def stop(self, *, within_s: float) -> None:
+        """Frees the names of this node's queues, so that clients can redeclare them at once."""
+        for queue in self.queues:
+            queue.close()
+        if within_s > 0:
+            await self._reaper.await_discarded(min(within_s, _REMOVAL_WAIT_S))
+
+    def dead_letter(self, queue: MemoryQueue, record: Record, reason: DeathReason) -> None:
+        assert self.dead_letters is not None, "the composition root sets it"
+        config = queue.config
+        has_key = config.HasField("dead_letter_routing_key")
+        self.dead_letters.submit(
+            namespace_of(queue.key),
+            queue.name,
+            [record],
+            reason,
+            exchange=config.dead_letter_exchange,
+            routing_key=config.dead_letter_routing_key if has_key else None,
+        )
+
+    def queue_closed(self, queue: MemoryQueue) -> None:
+        del self._held[queue.target.token]
+        del self._owners.pop(queue).queues[queue]
+        self._declared.pop(queue, None)
+        if self.directory.has(queue.target):
+            self._reaper.discard(queue.key)
+
+    async def await_removals(self) -> None:
+        await self._reaper.await_discarded(_REMOVAL_WAIT_S)
+
+    async def _create(
+        self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
+    ) -> MemoryQueue | None:
+        """Returns None if another transient queue has taken the name."""
+        if len(self._declared) >= NODE_QUEUES_MAX:
+            text = f"this node has {NODE_QUEUES_MAX} exclusive queues, the maximum"
+            raise RequestRefused("QUOTA", text, limit=("transient_queues", NODE_QUEUES_MAX))
+        node_id, token = self._cluster.node_id, directory.new_token()
+        target = TransientTarget(name=name, key=key, node_id=node_id, token=token)
+        queue = self._hold(target, config, owner)
+        try:
+            stored = await self._objects.write(partial(self._declaration, target), deadline)
+        except BaseException:  # If the command commits later, a scan deletes its object.
+            queue.close()
+            raise
+        if stored is None:
+            queue.close()
+            return None
+        if queue.is_closed:
+            raise _owner_closed()
+        self._declared[queue] = None
+        self._checked_version = 0
+        return queue
+
+    def _declaration(self, target: TransientTarget, request_id: int) -> PutObject | None:
+        if self.directory.get(target.key) is not None:
+            return None
+        catalog = self._objects.catalog
+        topic = catalog.topic_by_name(target.key)
+        if (QUEUE_KIND, target.key) in catalog.objects or (
+            topic is not None and catalog.subscription_by_name(topic.number, "queue") is not None
+        ):
+            raise QueueLocked(target.name)
+        definition = pb.TransientQueueDefinition(
+            name=target.name, node_id=target.node_id, token=target.token
+        )
+        return PutObject(
+            kind=QUEUE_KIND,
+            name=target.key,
+            value=definition.SerializeToString(),
+            revision=0,
+            request_id=request_id,
+        )
+
+    def _hold(self, target: TransientTarget, config: QueueConfig, owner: QueueOwner) -> MemoryQueue:
+        if owner.is_closed:
+            raise _owner_closed()
+        queue = self._held[target.token] = MemoryQueue(target, config, self)
+        self._owners[queue] = owner
+        owner.queues[queue] = None
+        return queue
+
+    def _close_lost(self) -> None:
+        """Ends the queues whose objects were deleted while this node could not be heard."""
+        if self._checked_version == self._objects.catalog.version:
+            return
+        self._checked_version = self._objects.catalog.version
+        lost = [(q, self._owners[q]) for q in self._declared if not self.directory.has(q.target)]
+        self.counters.transient_lost_queues += len(lost)
+        for queue, owner in lost:
+            if not owner.is_closed:
+                owner.on_lost(queue.name)
+            queue.close()
+
+    def _enqueue(self, token: bytes, data: bytes) -> RequestRefused | None:
+        queue = self._held.get(token)
+        return None if queue is None else queue.put(data)
+
+    def _is_gone(self, target: TransientTarget) -> bool:
+        if target.is_mailbox:
+            return self._reaper.is_dead(target.node_id)
+        return not self.directory.has(target)
+
+    def _object_of(self, target: TransientTarget) -> StoredObject | None:
+        is_there = self.directory.has(target)
+        return self._objects.catalog.objects[QUEUE_KIND, target.key] if is_there else None
+
+    async def _probe(self, target: TransientTarget) -> bool | None:
+        """Returns whether the queue's node holds it, or None if the node does not answer."""
+        if target.node_id == self._cluster.node_id:
+            return target.token in self._held
+        request = pb.TransientProbeRequest(token=target.token)
+        try:
+            answer = await self._cluster.calls.ask(
+                target.node_id, PROBE, request, timeout_s=_PROBE_S
+            )
+        except PeerError:
+            return None
+        return answer.is_held
+
+    async def _serve_probe(self, request: pb.TransientProbeRequest) -> pb.TransientProbeResponse:
+        return pb.TransientProbeResponse(is_held=request.token in self._held)
+
+
+def _owner_closed() -> RequestRefused:
+    return RequestRefused("OPERATION_CONFLICT", "the connection has closed")
