@@ -45,6 +45,7 @@ from quorumq.records import (
     RecordMetadata,
     RecordOptions,
 )
+from quorumq.routing import Routing
 from quorumq.security import Security
 from quorumq.security_options import ConnectOptions, FilePath, Token
 from quorumq.servers import bootstrap_endpoints
@@ -135,6 +136,26 @@ class BlockingSecurity(_BlockingService[Security]):
     set_quota = waiting(Security.set_quota)
     remove_quota = waiting(Security.remove_quota)
     list_quotas = waiting(Security.list_quotas)
+
+
+class BlockingRouting(_BlockingService[Routing]):
+    """Offers every call of `Routing`."""
+
+    declare_exchange = waiting(Routing.declare_exchange)
+    get_exchange = waiting(Routing.get_exchange)
+    list_exchanges = waiting(Routing.list_exchanges)
+    delete_exchange = waiting(Routing.delete_exchange)
+    declare_queue = waiting(Routing.declare_queue)
+    get_queue = waiting(Routing.get_queue)
+    list_queues = waiting(Routing.list_queues)
+    purge_queue = waiting(Routing.purge_queue)
+    delete_queue = waiting(Routing.delete_queue)
+    bind = waiting(Routing.bind)
+    unbind = waiting(Routing.unbind)
+    bind_many = waiting(Routing.bind_many)
+    list_bindings = waiting(Routing.list_bindings)
+    publish = waiting(Routing.publish)
+    publish_many = waiting(Routing.publish_many)
 
 
 class SentRecord:
@@ -492,6 +513,8 @@ class BlockingClient(Blocking[Client]):
         self.admin._reopen = self._reopen_admin
         self.security = BlockingSecurity(there.security, thread)
         self.security._reopen = self._reopen_security
+        self.routing = BlockingRouting(there.routing, thread)
+        self.routing._reopen = self._reopen_routing
 
     def _reopen_admin(self) -> BlockingAdmin:
         thread = self._own_thread()
@@ -502,6 +525,11 @@ class BlockingClient(Blocking[Client]):
         thread = self._own_thread()
         self._there.security.timeout_ms = self.security.timeout_ms
         return BlockingSecurity(self._there.security, thread)
+
+    def _reopen_routing(self) -> BlockingRouting:
+        thread = self._own_thread()
+        self._there.routing.timeout_ms = self.routing.timeout_ms
+        return BlockingRouting(self._there.routing, thread)
 
     def close(self) -> None:
         self.__exit__(None, None, None)

@@ -5,11 +5,19 @@ from __future__ import annotations
 from quorumq.channel import Kind, M, Method, N, method
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
+from quorumq.v1 import queues_pb2 as queues
+from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1 import security_pb2 as security
 
 _MESSAGING = "/quorumq.v1.MessagingService/"
 _ADMIN = "/quorumq.v1.AdminService/"
 _SECURITY = "/quorumq.v1.SecurityService/"
+_ROUTING = "/quorumq.v1.RoutingService/"
+_SERVICE_OF_MODULE = {
+    security.WhoAmIRequest.__module__: _SECURITY,
+    routing.BindRequest.__module__: _ROUTING,
+    queues.GetQueueRequest.__module__: _ROUTING,
+}
 
 
 def _once(request: type[M], response: type[N]) -> Method[M, N]:
@@ -22,7 +30,7 @@ def _repeatable(request: type[M], response: type[N]) -> Method[M, N]:
 
 def _admin_path(request: type[object]) -> str:
     """Requests are named after their method."""
-    service = _SECURITY if request.__module__ == security.WhoAmIRequest.__module__ else _ADMIN
+    service = _SERVICE_OF_MODULE.get(request.__module__, _ADMIN)
     return service + request.__name__.removesuffix("Request")
 
 
@@ -132,3 +140,17 @@ REVOKE_ACCESS = _repeatable(security.RevokeAccessRequest, security.RevokeAccessR
 LIST_ACLS = _repeatable(security.ListAclsRequest, security.ListAclsResponse)
 SET_QUOTA = _repeatable(security.SetQuotaRequest, security.SetQuotaResponse)
 LIST_QUOTAS = _repeatable(security.ListQuotasRequest, security.ListQuotasResponse)
+
+DECLARE_EXCHANGE = _repeatable(routing.DeclareExchangeRequest, routing.DeclareExchangeResponse)
+GET_EXCHANGE = _repeatable(routing.GetExchangeRequest, routing.GetExchangeResponse)
+LIST_EXCHANGES = _repeatable(routing.ListExchangesRequest, routing.ListExchangesResponse)
+DELETE_EXCHANGE = _repeatable(routing.DeleteExchangeRequest, routing.DeleteExchangeResponse)
+BIND = _repeatable(routing.BindRequest, routing.BindResponse)
+UNBIND = _repeatable(routing.UnbindRequest, routing.UnbindResponse)
+LIST_BINDINGS = _repeatable(routing.ListBindingsRequest, routing.ListBindingsResponse)
+PUBLISH = _once(routing.PublishRequest, routing.PublishResponse)
+DECLARE_QUEUE = _repeatable(queues.DeclareQueueRequest, queues.DeclareQueueResponse)
+GET_QUEUE = _repeatable(queues.GetQueueRequest, queues.GetQueueResponse)
+LIST_QUEUES = _repeatable(queues.ListQueuesRequest, queues.ListQueuesResponse)
+DELETE_QUEUE = _once(queues.DeleteQueueRequest, queues.DeleteQueueResponse)
+PURGE_QUEUE = _once(queues.PurgeQueueRequest, queues.PurgeQueueResponse)

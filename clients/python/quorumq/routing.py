@@ -1,0 +1,267 @@
+"""Exchanges, queues and bindings. routing.proto and queues.proto describe the results."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from typing import Literal
+
+from quorumq import methods
+from quorumq.admin import ServiceCalls
+from quorumq.arguments import Duration, config_message, methods_name_arguments, milliseconds
+from quorumq.errors import from_message
+from quorumq.records import Headers, encoded_header, header_pairs
+from quorumq.v1 import queues_pb2, records_pb2
+from quorumq.v1 import routing_pb2 as pb
+
+ExchangeKind = Literal["direct", "fanout", "topic", "headers"]
+
+EXCHANGE_TYPES = {
+    "direct": pb.EXCHANGE_TYPE_DIRECT,
+    "fanout": pb.EXCHANGE_TYPE_FANOUT,
+    "topic": pb.EXCHANGE_TYPE_TOPIC,
+    "headers": pb.EXCHANGE_TYPE_HEADERS,
+}
+OVERFLOWS = {
+    "drop-head": queues_pb2.QUEUE_OVERFLOW_DROP_HEAD,
+    "reject-publish": queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH,
+    "reject-publish-dlx": queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
+}
+
+_DEDUPLICATED_PUBLISH = replace(methods.PUBLISH, repeatable=True)
+
+
+@methods_name_arguments
+class Routing(ServiceCalls):
+    """Available as `Client.routing`. Names may contain `/`, so the namespace is given apart."""
+
+    async def declare_exchange(
+        self,
+        name: str,
+        type: ExchangeKind = "direct",
+        *,
+        namespace: str = "default",
+        durable: bool = True,
+        auto_delete: bool = False,
+        internal: bool = False,
+        alternate_exchange: str | None = None,
+        default_alternate_exchange: str | None = None,
+    ) -> pb.DeclareExchangeResponse:
+        """Creates an exchange unless it exists. Raises AlreadyExists if it has other settings."""
+        _check_choice("type", type, EXCHANGE_TYPES)
+        config = pb.ExchangeConfig(
+            type=EXCHANGE_TYPES[type],
+            durable=durable,
+            auto_delete=auto_delete,
+            internal=internal,
+            alternate_exchange=alternate_exchange,
+            default_alternate_exchange=default_alternate_exchange,
+        )
+        request = pb.DeclareExchangeRequest(name=name, namespace=namespace, config=config)
+        return await self._call(methods.DECLARE_EXCHANGE, request)
+
+    async def get_exchange(self, name: str, *, namespace: str = "default") -> pb.ExchangeInfo:
+        """Describes an exchange. Raises NotFound."""
+        request = pb.GetExchangeRequest(name=name, namespace=namespace)
+        return (await self._call(methods.GET_EXCHANGE, request)).exchange
+
+    async def list_exchanges(
+        self, *, namespace: str | None = None, prefix: str = ""
+    ) -> list[pb.ExchangeInfo]:
+        """Returns the exchanges of one namespace or of all, including the predeclared ones."""
+        request = pb.ListExchangesRequest(
+            namespace=namespace, all_namespaces=namespace is None, prefix=prefix
+        )
+        pages = self._pages(methods.LIST_EXCHANGES, request)
+        return [found async for page in pages for found in page.exchanges]
+
+    async def delete_exchange(
+        self, name: str, *, namespace: str = "default", if_unused: bool = False
+    ) -> bool:
+        """Deletes an exchange with its bindings, and returns whether it existed."""
+        request = pb.DeleteExchangeRequest(name=name, namespace=namespace, if_unused=if_unused)
+        return (await self._call(methods.DELETE_EXCHANGE, request)).existed
+
+    async def declare_queue(
+        self,
+        name: str,
+        *,
+        namespace: str = "default",
+        config: queues_pb2.QueueConfig | None = None,
+        policy: queues_pb2.QueueConfig | None = None,
+        **settings: int | timedelta | str | None,
+    ) -> queues_pb2.DeclareQueueResponse:
+        """Creates a queue unless it exists. Raises AlreadyExists if it has other settings.
+
+        `settings` are fields of QueueConfig, such as `length_max=1000, overflow="reject-publish"`.
+        Without `config`, the queue is durable by default. `policy` replaces the settings that apply
+        although declarations do not name them."""
+        if isinstance(overflow := settings.get("overflow"), str):
+            _check_choice("overflow", overflow, OVERFLOWS)
+            settings["overflow"] = OVERFLOWS[overflow]
+        wanted = config_message(queues_pb2.QueueConfig, {"durable": config is None, **settings})
+        if config is not None:
+            wanted.MergeFrom(config)
+        request = queues_pb2.DeclareQueueRequest(
+            name=name, namespace=namespace, config=wanted, policy=policy
+        )
+        response = await self._call(methods.DECLARE_QUEUE, request)
+        if not response.already_existed:
+            self._connection.created(response.queue.topic)
+        return response
+
+    async def get_queue(self, name: str, *, namespace: str = "default") -> queues_pb2.QueueInfo:
+        """Describes a queue. Consumers take its `topic` and `subscription`. Raises NotFound."""
+        request = queues_pb2.GetQueueRequest(name=name, namespace=namespace)
+        return (await self._call(methods.GET_QUEUE, request)).queue
+
+    async def list_queues(
+        self, *, namespace: str | None = None, prefix: str = "", with_counts: bool = False
+    ) -> list[queues_pb2.QueueInfo]:
+        """Returns the replicated queues of one namespace or of all."""
+        request = queues_pb2.ListQueuesRequest(
+            namespace=namespace,
+            all_namespaces=namespace is None,
+            prefix=prefix,
+            with_counts=with_counts,
+        )
+        pages = self._pages(methods.LIST_QUEUES, request)
+        return [found async for page in pages for found in page.queues]
+
+    async def purge_queue(self, name: str, *, namespace: str = "default") -> int:
+        """Discards the ready messages and returns their number. Raises NotFound."""
+        request = queues_pb2.PurgeQueueRequest(name=name, namespace=namespace)
+        return (await self._call(methods.PURGE_QUEUE, request)).purged_messages
+
+    async def delete_queue(
+        self,
+        name: str,
+        *,
+        namespace: str = "default",
+        if_unused: bool = False,
+        if_empty: bool = False,
+    ) -> queues_pb2.DeleteQueueResponse:
+        """Deletes a queue with its messages and bindings. Raises FailedPrecondition if a condition
+        does not hold."""
+        request = queues_pb2.DeleteQueueRequest(
+            name=name, namespace=namespace, if_unused=if_unused, if_empty=if_empty
+        )
+        return await self._call(methods.DELETE_QUEUE, request)
+
+    async def bind(
+        self,
+        source: str,
+        *,
+        queue: str | None = None,
+        exchange: str | None = None,
+        routing_key: str = "",
+        arguments: Headers = (),
+        namespace: str = "default",
+    ) -> bool:
+        """Binds a queue or an exchange to `source`, and returns whether the binding is new."""
+        binding = _binding(source, queue, exchange, routing_key, arguments)
+        return await self.bind_many([binding], namespace=namespace) == 1
+
+    async def bind_many(self, bindings: Sequence[pb.Binding], *, namespace: str = "default") -> int:
+        """Adds up to 200 bindings, all or none, and returns how many are new."""
+        request = pb.BindRequest(namespace=namespace, bindings=bindings)
+        return (await self._call(methods.BIND, request)).added
+
+    async def unbind(
+        self,
+        source: str,
+        *,
+        queue: str | None = None,
+        exchange: str | None = None,
+        routing_key: str = "",
+        arguments: Headers = (),
+        namespace: str = "default",
+    ) -> bool:
+        """Removes the binding that `bind` adds for these arguments. Returns whether it existed."""
+        binding = _binding(source, queue, exchange, routing_key, arguments)
+        request = pb.UnbindRequest(namespace=namespace, bindings=[binding])
+        return (await self._call(methods.UNBIND, request)).removed == 1
+
+    async def list_bindings(
+        self,
+        *,
+        namespace: str | None = None,
+        source: str = "",
+        queue: str | None = None,
+        exchange: str | None = None,
+    ) -> list[pb.Binding]:
+        """Returns the bindings of one namespace or of all, optionally by source or destination."""
+        if queue is not None and exchange is not None:
+            raise ValueError("a binding leads either to a queue or to an exchange")
+        request = pb.ListBindingsRequest(
+            namespace=namespace,
+            all_namespaces=namespace is None,
+            source=source,
+            queue=queue,
+            exchange=exchange,
+        )
+        pages = self._pages(methods.LIST_BINDINGS, request)
+        return [found async for page in pages for found in page.bindings]
+
+    async def publish(
+        self,
+        exchange: str,
+        value: bytes | None,
+        *,
+        routing_key: str = "",
+        headers: Headers = (),
+        key: bytes | None = None,
+        priority: int = 0,
+        ttl_ms: Duration | None = None,
+        dedup_id: str | None = None,
+        namespace: str = "default",
+    ) -> pb.PublishResult:
+        """Publishes one record, and returns when every queue that it is routed to has stored it.
+
+        A `queue_count` of 0 means that it was discarded. Raises the error of a queue that refused
+        its copy; other queues may have stored theirs. With a `dedup_id`, the call is repeated after
+        a lost connection, and each queue stores one copy."""
+        record = records_pb2.Record(
+            value=value,
+            key=key,
+            headers=map(encoded_header, header_pairs(headers)),
+            subject=routing_key,
+            priority=priority,
+            ttl_ms=milliseconds("ttl_ms", ttl_ms),
+            dedup_id=dedup_id,
+        )
+        (result,) = await self.publish_many(exchange, [record], namespace=namespace)
+        if result.HasField("error"):
+            raise from_message(result.error)
+        return result
+
+    async def publish_many(
+        self, exchange: str, records: Sequence[records_pb2.Record], *, namespace: str = "default"
+    ) -> list[pb.PublishResult]:
+        """Publishes up to 1,000 records in order, each with its `subject` as the routing key.
+
+        Returns a result for each, whose `error` the caller must check."""
+        request = pb.PublishRequest(namespace=namespace, exchange=exchange, records=records)
+        is_repeatable = all(record.dedup_id for record in request.records)
+        method = _DEDUPLICATED_PUBLISH if is_repeatable else methods.PUBLISH
+        return list((await self._call(method, request)).results)
+
+
+def _check_choice(name: str, value: str, choices: Mapping[str, object]) -> None:
+    if value not in choices:
+        raise ValueError(f"{name} is one of {', '.join(choices)}, not {value!r}")
+
+
+def _binding(
+    source: str, queue: str | None, exchange: str | None, routing_key: str, arguments: Headers
+) -> pb.Binding:
+    if (queue is None) == (exchange is None):
+        raise ValueError("a binding leads either to a queue or to an exchange")
+    return pb.Binding(
+        source=source,
+        queue=queue,
+        exchange=exchange,
+        routing_key=routing_key,
+        arguments=map(encoded_header, header_pairs(arguments)),
+    )
