@@ -54,6 +54,10 @@ class MeasuredCluster(Protocol):
     def kafka_endpoints(self) -> dict[int, str]:
         """Where nodes serve the Kafka protocol, by node id; empty unless it was asked for."""
 
+    @property
+    def amqp_urls(self) -> dict[int, str]:
+        """Where nodes serve AMQP 0-9-1, by node id; empty unless it was asked for."""
+
     async def kill(self, node_id: int) -> None: ...
     async def start(self, node_id: int) -> None:
         """Returns before the node is ready."""
@@ -84,12 +88,14 @@ class LaunchedCluster:
         http: bool = False,
         sqs: bool = False,
         kafka: bool = False,
+        amqp: bool = False,
     ) -> None:
         self.access = self.root_access = BenchAccess()
         self._secure = secure
         self._http = http
         self._sqs = sqs
         self._kafka = kafka
+        self._amqp = amqp
         self._nodes = nodes
         self._settings = dict(settings or {})
         self._process: asyncio.subprocess.Process | None = None
@@ -126,6 +132,11 @@ class LaunchedCluster:
         nodes = self._status["nodes"] if self._kafka else {}
         return {int(i): node["kafka_endpoint"] for i, node in nodes.items()}
 
+    @property
+    def amqp_urls(self) -> dict[int, str]:
+        nodes = self._status["nodes"] if self._amqp else {}
+        return {int(i): node["amqp_url"] for i, node in nodes.items()}
+
     async def kill(self, node_id: int) -> None:
         await self._ask(f"kill {node_id}")
 
@@ -145,6 +156,7 @@ class LaunchedCluster:
         arguments += ["--http"] if self._http else []
         arguments += ["--sqs"] if self._sqs else []
         arguments += ["--kafka"] if self._kafka else []
+        arguments += ["--amqp"] if self._amqp else []
         for name, value in self._settings.items():
             arguments += ["--set", f"{name}={value}"]
         self._process = await asyncio.create_subprocess_exec(
@@ -205,6 +217,7 @@ class ExternalCluster:
         self.http_urls: dict[int, str] = {}
         self.sqs_urls: dict[int, str] = {}
         self.kafka_endpoints: dict[int, str] = {}
+        self.amqp_urls: dict[int, str] = {}
 
     async def kill(self, node_id: int) -> None:
         raise ClusterFailed(f"node {node_id} of an external cluster is not ours to kill")

@@ -36,6 +36,7 @@ class Options:
     http: bool = False
     sqs: bool = False
     kafka: bool = False
+    amqp: bool = False
 
     def cluster(self) -> MeasuredCluster:
         if self.external:
@@ -47,6 +48,7 @@ class Options:
             http=self.http,
             sqs=self.sqs,
             kafka=self.kafka,
+            amqp=self.amqp,
         )
 
 
@@ -71,10 +73,10 @@ async def measure(
         if options.external:
             raise ClusterFailed("this scenario uses SQS, so it needs a cluster of its own")
         options = replace(options, sqs=True)
-    if SCENARIOS[scenario].kafka:
+    if SCENARIOS[scenario].kafka or SCENARIOS[scenario].amqp:
         if options.external or options.secure or options.nodes < REPLICATION_FACTOR_MAX:
             raise ClusterFailed("this scenario needs three or more plaintext nodes of its own")
-        options = replace(options, kafka=True)
+        options = replace(options, kafka=SCENARIOS[scenario].kafka, amqp=SCENARIOS[scenario].amqp)
     async with options.cluster() as cluster:
         setup = Setup(
             cluster=cluster,

@@ -42,7 +42,7 @@ class Scenario:
     """`sizes`: the shares of its full size that it is measured at, a line each. `settings`: node
     settings that it runs with, unless `--set` overrides them. `secure`: it implies `--secure`.
     `http`: its nodes serve the HTTP API. `sqs`: they serve the SQS protocol. `kafka`: they
-    serve the Kafka protocol."""
+    serve the Kafka protocol. `amqp`: they serve AMQP 0-9-1."""
 
     meaning: str
     targets: tuple[Target, ...]
@@ -52,6 +52,7 @@ class Scenario:
     http: bool = False
     sqs: bool = False
     kafka: bool = False
+    amqp: bool = False
 
 
 SCENARIOS: Mapping[str, Scenario] = {
@@ -188,6 +189,26 @@ SCENARIOS: Mapping[str, Scenario] = {
         "time until a confluent-kafka producer resumes after its leader is killed",
         (Target("max_ms", "<=", 1_500),),
         kafka=True,
+    ),
+    "amqp-publish": Scenario(
+        "throughput and memory with one AMQP publisher with confirms, 100 B messages",
+        (Target("rss_mb", "<=", 400),),
+        amqp=True,
+    ),
+    "amqp-consume": Scenario(
+        "throughput and memory with one AMQP consumer, prefetch 100",
+        (Target("rss_mb", "<=", 400),),
+        amqp=True,
+    ),
+    "amqp-workers": Scenario(
+        "throughput and memory with 16 AMQP consumers, prefetch 1",
+        (Target("rss_mb", "<=", 400),),
+        amqp=True,
+    ),
+    "amqp-connections": Scenario(
+        "memory of a node with 1,000 AMQP connections, each with a consumer",
+        (Target("rss_mb", "<=", 400),),
+        amqp=True,
     ),
     "restart": Scenario(
         "restart time of a killed node with 1,000,000 records",

@@ -14,7 +14,8 @@ import click
 import uvloop
 
 from bench.cluster import ClusterFailed
-from bench.compare.install import PEERS, SAME_CLIENT, install, require
+from bench.compare.amqp_workloads import CONNECTIONS
+from bench.compare.install import AMQP_PROTOCOL, PEERS, SAME_CLIENT, install, require
 from bench.compare.plot import svg
 from bench.compare.report import PLOT_FILE, ComparisonRow, markdown, with_results
 from bench.compare.rounds import compare_with
@@ -48,7 +49,8 @@ def compare(
     """Measure quorumq in alternation with RabbitMQ and Kafka. By default, all comparisons run.
 
     `rabbitmq` and `kafka` drive each broker with its own client. `kafka-protocol` drives quorumq
-    and Kafka with the same Kafka client.
+    and Kafka with the same Kafka client, and `amqp-protocol` drives quorumq and RabbitMQ with the
+    same AMQP client.
     """
     peers = peers or tuple(PEERS)
     if page:
@@ -84,7 +86,7 @@ def _restart_isolated() -> NoReturn:
 def _measure(
     peer: str, cache: Path, output: Path, rounds: int, seconds: float, warmup_s: float
 ) -> None:
-    client = " with the same client" if peer == SAME_CLIENT else ""
+    client = " with the same client" if peer in SAME_CLIENT else ""
     conditions = (
         f"{PEERS[peer]} against quorumq {measured_commit()}{client} on {os.cpu_count()} cores:"
         f" `--rounds {rounds} --seconds {seconds:g} --warmup {warmup_s:g}`."
@@ -94,7 +96,8 @@ def _measure(
     rows, memory_mb = uvloop.run(comparison)
     if memory_mb:
         peaks = " and ".join(f"{mb:,.0f} MB ({name})" for name, mb in memory_mb.items())
-        conditions += f" The peak memory of a node was {peaks}."
+        load = f" with {CONNECTIONS:,} connections" if peer == AMQP_PROTOCOL else ""
+        conditions += f" The peak memory of a node{load} was {peaks}."
     saved = {"conditions": conditions, "rows": [asdict(row) for row in rows]}
     (output / f"{peer}.json").write_text(json.dumps(saved, indent=2) + "\n")
 

@@ -19,10 +19,15 @@ class ConfirmedPublisher(Protocol):
         """Waits until at most this many records are unconfirmed. Raises if one was rejected."""
 
 
-class BrokerDriver(Protocol):
+class NamedDriver(Protocol):
     """Connects the workloads to a running cluster."""
 
     name: str
+
+
+@runtime_checkable
+class BrokerDriver(NamedDriver, Protocol):
+    """Drives a broker through a Python client."""
 
     def publisher(
         self, queue: str, *, linger_ms: int

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from bench.cluster import ClusterFailed
@@ -26,9 +26,11 @@ PEERS = {
     "rabbitmq": PeerRelease("RabbitMQ", "4.2.5", "pika", "1.3.2"),
     "kafka": PeerRelease("Kafka", "4.4.0", "confluent-kafka", "2.16.2"),
 }
-# In this comparison quorumq is driven by Kafka's client too.
-SAME_CLIENT = "kafka-protocol"
-PEERS[SAME_CLIENT] = PEERS["kafka"]
+# In these comparisons quorumq is driven by the peer's client too.
+KAFKA_PROTOCOL, AMQP_PROTOCOL = SAME_CLIENT = ("kafka-protocol", "amqp-protocol")
+PEERS[KAFKA_PROTOCOL] = PEERS["kafka"]
+PEERS[AMQP_PROTOCOL] = replace(PEERS["rabbitmq"], client="amqp091-go", client_version="1.17.0")
+AMQP_CLIENT_SOURCES = Path(__file__).with_name("amqp_client")
 
 
 def broker_folder(peer: str, cache: Path) -> Path:
@@ -47,7 +49,7 @@ def require(*programs: str) -> None:
 
 def install(peer: str, cache: Path) -> None:
     release, broker, client = PEERS[peer], broker_folder(peer, cache), client_folder(peer, cache)
-    if peer == "rabbitmq":
+    if peer in ("rabbitmq", AMQP_PROTOCOL):
         command = ["micromamba", "create", "--quiet", "--yes", "--prefix", str(broker)]
         command += ["--override-channels", "--channel", "conda-forge"]
         command += [f"rabbitmq-server=={release.version}"]
@@ -57,8 +59,26 @@ def install(peer: str, cache: Path) -> None:
         command += ["dependency:copy-dependencies", f"-Dkafka.version={release.version}"]
         command += [f"-DoutputDirectory={broker}"]
     install_once(broker, command)
+    if peer == AMQP_PROTOCOL:
+        build_amqp_client(cache)
+        return
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--target", str(client)]
     install_once(client, [*pip, f"{release.client}=={release.client_version}"])
+
+
+def amqp_client_program(cache: Path) -> Path:
+    return client_folder(AMQP_PROTOCOL, cache) / "amqp-client"
+
+
+def build_amqp_client(cache: Path) -> Path:
+    """Compiles the Go client unless it is up to date, and returns the path of the program."""
+    require("go")
+    program = amqp_client_program(cache)
+    command = ["go", "build", "-buildvcs=false", "-o", str(program), "."]
+    built = subprocess.run(command, cwd=AMQP_CLIENT_SOURCES, stdout=sys.stderr, check=False)
+    if built.returncode:
+        raise ClusterFailed(f"cannot build {program.name}: go exited with code {built.returncode}")
+    return program
 
 
 def install_once(folder: Path, command: list[str]) -> None:

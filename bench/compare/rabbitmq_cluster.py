@@ -49,6 +49,11 @@ async def rabbitmq_cluster(installation: Path, folder: Path) -> AsyncIterator[in
         yield _AMQP_PORT
 
 
+def rabbitmq_pids(folder: Path) -> dict[int, int]:
+    """Returns the process ids of the Erlang VMs, which are children of the start scripts."""
+    return {i: int((folder / f"node-{i}" / "pid").read_text()) for i in range(NODES)}
+
+
 def _configure(folder: Path, index: int) -> dict[str, str]:
     """Writes a node's configuration file and returns its environment."""
     lines = [
@@ -67,6 +72,7 @@ def _configure(folder: Path, index: int) -> dict[str, str]:
         "RABBITMQ_CONF_ENV_FILE": str(home / "rabbitmq-env.conf"),
         "RABBITMQ_ENABLED_PLUGINS_FILE": str(home / "enabled_plugins"),
         "RABBITMQ_MNESIA_BASE": str(home / "data"),
+        "RABBITMQ_PID_FILE": str(home / "pid"),
         "RABBITMQ_LOG_BASE": str(home),
         "RABBITMQ_LOGS": "-",
     }

@@ -95,7 +95,7 @@ class _Link:
             raise ClusterFailed(f"RabbitMQ: {event!r}")
         return event
 
-    def _on_close(self, source: object, reason: Exception) -> None:
+    def _on_close(self, source: object, reason: BaseException) -> None:
         self.events.put_nowait(reason)
         if source is self._connection:
             self._closed.set()

@@ -11,12 +11,21 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bench.cluster import ClusterFailed, LaunchedCluster
-from bench.compare.driver import NODES, BrokerDriver, KafkaProtocolDriver
-from bench.compare.install import SAME_CLIENT, broker_folder, client_folder
+from bench.compare.amqp_driver import AmqpDriver, QuorumqAmqpNodes, RabbitmqAmqpNodes
+from bench.compare.amqp_workloads import amqp_workloads, hold_connections
+from bench.compare.driver import NODES, KafkaProtocolDriver, NamedDriver
+from bench.compare.install import (
+    AMQP_PROTOCOL,
+    KAFKA_PROTOCOL,
+    SAME_CLIENT,
+    amqp_client_program,
+    broker_folder,
+    client_folder,
+)
 from bench.compare.kafka_cluster import kafka_cluster
 from bench.compare.listener_nodes import ListenerNodes
 from bench.compare.native_driver import QuorumqDriver
-from bench.compare.rabbitmq_cluster import rabbitmq_cluster
+from bench.compare.rabbitmq_cluster import rabbitmq_cluster, rabbitmq_pids
 from bench.compare.report import ComparisonRow
 from bench.compare.workloads import ComparedWorkload, LeaderKill, workloads_for
 
@@ -31,9 +40,9 @@ async def compare_with(
     for number in (signal.SIGTERM, signal.SIGHUP):  # Cancellation stops the nodes.
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     rows = []
-    remark = ", same client" if peer == SAME_CLIENT else ""
+    remark = ", same client" if peer in SAME_CLIENT else ""
     async with _drivers(peer, cache) as drivers:
-        for workload in workloads_for(drivers):
+        for workload in amqp_workloads() if peer == AMQP_PROTOCOL else workloads_for(drivers):
             if warmup_s and not isinstance(workload, LeaderKill):
                 for driver in drivers:
                     await _measure(workload, driver, warmup_s, "warm-up")
@@ -42,15 +51,22 @@ async def compare_with(
                 ComparisonRow(workload.title, workload.unit, driver.name + remark, ours, theirs)
                 for driver, theirs in zip(drivers[1:], others, strict=True)
             ]
-        return rows, {
-            driver.name: driver.nodes.peak_rss_mb
-            for driver in drivers
-            if peer == SAME_CLIENT and isinstance(driver, KafkaProtocolDriver)
-        }
+        if peer not in SAME_CLIENT:
+            return rows, {}
+        return rows, {driver.name: await _peak_memory_mb(driver) for driver in drivers}
+
+
+async def _peak_memory_mb(driver: NamedDriver) -> float:
+    """Returns the peak of the whole run, which for AMQP ends with many open connections."""
+    if isinstance(driver, KafkaProtocolDriver):
+        return driver.nodes.peak_rss_mb
+    assert isinstance(driver, AmqpDriver)
+    await hold_connections(driver)
+    return driver.peak_rss_mb
 
 
 async def alternate(
-    workload: ComparedWorkload, drivers: Sequence[BrokerDriver], rounds: int, seconds: float
+    workload: ComparedWorkload, drivers: Sequence[NamedDriver], rounds: int, seconds: float
 ) -> list[list[float]]:
     """Returns each driver's figures. The order reverses after each round to cancel drift."""
     figures: list[list[float]] = [[] for _ in drivers]
@@ -63,7 +79,7 @@ async def alternate(
 
 
 async def _measure(
-    workload: ComparedWorkload, driver: BrokerDriver, seconds: float, phase: str
+    workload: ComparedWorkload, driver: NamedDriver, seconds: float, phase: str
 ) -> float:
     label = f"{workload.title}: {phase}: {driver.name}"
     try:
@@ -76,14 +92,24 @@ async def _measure(
 
 
 @asynccontextmanager
-async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[BrokerDriver]]:
+async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[NamedDriver]]:
     """Starts both clusters and yields their drivers, quorumq's first."""
     # The drivers are imported late, so that they use the client libraries in the cache.
     sys.path.insert(0, str(client_folder(peer, cache)))
     installation = broker_folder(peer, cache)
-    async with LaunchedCluster(nodes=NODES, kafka=peer == SAME_CLIENT) as cluster:
+    is_amqp = peer == AMQP_PROTOCOL
+    async with LaunchedCluster(nodes=NODES, kafka=peer == KAFKA_PROTOCOL, amqp=is_amqp) as cluster:
         native = QuorumqDriver(cluster.servers)
         with TemporaryDirectory(prefix=f"bench-{peer}-") as folder:
+            if is_amqp:
+                async with rabbitmq_cluster(installation, Path(folder)) as port:
+                    theirs = RabbitmqAmqpNodes(port, rabbitmq_pids(Path(folder)))
+                    program = amqp_client_program(cache)
+                    yield [
+                        AmqpDriver(program, QuorumqAmqpNodes(cluster)),
+                        AmqpDriver(program, theirs),
+                    ]
+                return
             if peer == "rabbitmq":
                 from bench.compare.rabbitmq_driver import RabbitmqDriver
 
@@ -94,7 +120,7 @@ async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[BrokerDriver]]:
 
             async with kafka_cluster(installation, Path(folder)) as kafka:
                 durable = KafkaDriver(kafka, fsync=True)
-                if peer == SAME_CLIENT:
+                if peer == KAFKA_PROTOCOL:
                     yield [KafkaDriver(ListenerNodes(cluster), fsync=None), durable]
                 else:
                     yield [native, KafkaDriver(kafka, fsync=False), durable]

@@ -15,6 +15,7 @@ from bench.compare.driver import (
     BrokerDriver,
     ConfirmedPublisher,
     KafkaProtocolDriver,
+    NamedDriver,
     WorkQueueDriver,
 )
 from bench.latencies import back_to_back
@@ -32,7 +33,7 @@ class ComparedWorkload(Protocol):
     title: str
     unit: str
 
-    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
         """Runs on a new queue for about `seconds` and returns a figure in `unit`."""
 
 
@@ -40,7 +41,8 @@ class BulkProduce:
     title = "Bulk produce"
     unit = "records/s"
 
-    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
+        assert isinstance(driver, BrokerDriver)
         async with self.prepared(driver) as publisher:
             return await self.produce_rate(publisher, seconds)
 
@@ -63,7 +65,8 @@ class SingleProduce:
     title = "One produce at a time, p50"
     unit = "ms"
 
-    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
+        assert isinstance(driver, BrokerDriver)
         async with driver.publisher(uuid4().hex, linger_ms=0) as publisher:
             await _send_one(publisher)
             latencies = await back_to_back(lambda: _send_one(publisher), seconds)
@@ -76,7 +79,7 @@ class BacklogFetch:
     title = "Fetch"
     unit = "records/s"
 
-    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
         assert isinstance(driver, KafkaProtocolDriver)
         records = min(round(_FETCHED_PER_S * seconds), _FETCHED_MAX)
         async with backlog(driver, records) as topic:
@@ -89,7 +92,7 @@ class LeaderKill:
     title = "Writes resume after a leader kill"
     unit = "ms"
 
-    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
         assert isinstance(driver, KafkaProtocolDriver)
         topic = uuid4().hex
         async with driver.publisher(topic, linger_ms=0) as publisher:
@@ -137,25 +140,29 @@ class WorkerDrain:
     unit: str = "jobs/s"
     _rates: dict[str, float] = field(default_factory=dict)
 
-    async def measure(self, driver: BrokerDriver, seconds: float) -> float:
-        assert isinstance(driver, WorkQueueDriver)
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
         while True:
             rate = self._rates.get(driver.name, 200.0 * self.workers)
-            timer = await self._drain(driver, max(10 * self.workers, round(rate * seconds)))
-            measured = timer.timed_jobs / timer.seconds
+            jobs, took_s = await self.timed_drain(driver, self.backlog_for(rate, seconds))
+            measured = jobs / took_s
             # A backlog that fits into the prefetch windows yields a rate that is far too high.
             self._rates[driver.name] = min(measured, rate * _BACKLOG_GROWTH_MAX)
-            if timer.seconds >= seconds / 3:
+            if took_s >= seconds / 3:
                 return measured
 
-    async def _drain(self, driver: WorkQueueDriver, jobs: int) -> DrainTimer:
+    def backlog_for(self, rate: float, seconds: float) -> int:
+        return max(10 * self.workers, round(rate * seconds))
+
+    async def timed_drain(self, driver: NamedDriver, jobs: int) -> tuple[int, float]:
+        """Returns the number of jobs that were timed, and the seconds that they took."""
+        assert isinstance(driver, WorkQueueDriver)
         timer = DrainTimer(jobs)
         async with (
             backlog(driver, jobs) as queue,
             driver.workers(queue, self.workers, self.prefetch, timer.count_job),
         ):
             await timer.drained.wait()
-        return timer
+        return timer.timed_jobs, timer.seconds
 
 
 @asynccontextmanager
@@ -169,7 +176,7 @@ async def backlog(driver: BrokerDriver, records: int) -> AsyncIterator[str]:
         yield queue
 
 
-def workloads_for(drivers: Sequence[BrokerDriver]) -> list[ComparedWorkload]:
+def workloads_for(drivers: Sequence[NamedDriver]) -> list[ComparedWorkload]:
     """Returns the workloads that all of the drivers support."""
     # Latency goes first because its many requests also warm up a JVM for the bulk workload.
     workloads: list[ComparedWorkload] = [SingleProduce(), BulkProduce()]

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from bench.cluster import ClusterFailed
 from bench.compare.command import compare
-from bench.compare.install import install_once
+from bench.compare.install import AMQP_CLIENT_SOURCES, AMQP_PROTOCOL, PEERS, install_once
 from bench.compare.plot import svg
 from bench.compare.processes import spawned
 from bench.compare.report import ComparisonRow, markdown, with_results
@@ -102,3 +102,9 @@ async def test_a_failed_start_reports_the_output(tmp_path: Path) -> None:
         pytest.raises(ClusterFailed, match="disk full"),
     ):
         await node.logged("ready")
+
+
+def test_the_reported_amqp_client_is_the_one_that_is_built() -> None:
+    release = PEERS[AMQP_PROTOCOL]
+    module = (AMQP_CLIENT_SOURCES / "go.mod").read_text()
+    assert f"/{release.client} v{release.client_version}\n" in module

@@ -1,0 +1,5 @@
+module quorumq.io/bench/amqp-client
+
+go 1.26.0
+
+require github.com/rabbitmq/amqp091-go v1.17.0

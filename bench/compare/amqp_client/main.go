@@ -1,0 +1,116 @@
+// Command amqp-client generates the load of the AMQP benchmarks with RabbitMQ's Go client.
+//
+// Each invocation runs one command on one queue, verifies the outcome and prints a JSON object.
+package main
+
+import (
+	"encoding/json"
+	"flag"
+	"fmt"
+	"os"
+	"syscall"
+	"time"
+
+	amqp "github.com/rabbitmq/amqp091-go"
+)
+
+// patience bounds every wait for the broker.
+const patience = 60 * time.Second
+
+var (
+	url      = flag.String("url", "", "URL of the node")
+	queue    = flag.String("queue", "", "name of the queue")
+	seconds  = flag.Float64("seconds", 0, "publish: duration, instead of -messages")
+	messages = flag.Int("messages", 0, "publish, consume: number of messages")
+	window   = flag.Int("window", 1, "publish: maximum number of unconfirmed messages")
+	workers  = flag.Int("workers", 1, "consume, hold: number of connections")
+	prefetch = flag.Int("prefetch", 1, "consume, hold: prefetch count of each consumer")
+)
+
+// result describes the timed part of a command. CPUSeconds covers the whole process.
+type result struct {
+	Messages   int     `json:"messages"`
+	Seconds    float64 `json:"seconds"`
+	P50Ms      float64 `json:"p50_ms"`
+	CPUSeconds float64 `json:"cpu_s"`
+}
+
+var commands = map[string]func(*amqp.Channel) result{
+	"declare": declare,
+	"publish": publish,
+	"consume": consume,
+	"hold":    hold,
+	"delete":  remove,
+}
+
+func main() {
+	flag.Parse()
+	command := commands[flag.Arg(0)]
+	if command == nil || *url == "" || *queue == "" {
+		fail("usage: amqp-client -url URL -queue NAME [FLAG...] declare|publish|consume|hold|delete")
+	}
+	connection, channel := connect()
+	outcome := command(channel)
+	check(connection.Close())
+	var usage syscall.Rusage
+	check(syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
+	outcome.CPUSeconds = time.Duration(usage.Utime.Nano() + usage.Stime.Nano()).Seconds()
+	check(json.NewEncoder(os.Stdout).Encode(outcome))
+}
+
+// connect opens a connection with one channel. The program fails if the broker closes either.
+func connect() (*amqp.Connection, *amqp.Channel) {
+	connection, err := amqp.Dial(*url)
+	check(err)
+	channel, err := connection.Channel()
+	check(err)
+	closed := channel.NotifyClose(make(chan *amqp.Error, 1))
+	go func() {
+		if reason := <-closed; reason != nil {
+			fail("the channel was closed: %v", reason)
+		}
+	}()
+	return connection, channel
+}
+
+func declare(channel *amqp.Channel) result {
+	_, err := channel.QueueDeclare(*queue, true, false, false, false, amqp.Table{
+		"x-queue-type":                "quorum",
+		"x-quorum-initial-group-size": 3,
+		"x-queue-leader-locator":      "client-local",
+	})
+	check(err)
+	return result{}
+}
+
+func remove(channel *amqp.Channel) result {
+	_, err := channel.QueueDelete(*queue, false, false, false)
+	check(err)
+	return result{}
+}
+
+// expect waits until the broker reports exactly these counts for the queue.
+func expect(channel *amqp.Channel, ready, consumers int) {
+	for deadline := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
+		state, err := channel.QueueDeclarePassive(*queue, true, false, false, false, nil)
+		check(err)
+		if state.Messages == ready && state.Consumers == consumers {
+			return
+		}
+		if time.Now().After(deadline) {
+			fail("the queue has %d messages and %d consumers, expected %d and %d",
+				state.Messages, state.Consumers, ready, consumers)
+		}
+	}
+}
+
+func check(err error) {
+	if err != nil {
+		fail("%v", err)
+	}
+}
+
+func fail(format string, values ...any) {
+	fmt.Fprintf(os.Stderr, format+"\n", values...)
+	os.Exit(1)
+}

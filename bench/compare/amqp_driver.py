@@ -1,0 +1,132 @@
+"""Drives RabbitMQ, or quorumq's AMQP listener, through the Go program in `amqp_client/`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+from uuid import uuid4
+
+from bench.cluster import ClusterFailed, MeasuredCluster
+from bench.health import whole
+from bench.usage import peak_rss_mb
+
+
+@dataclass(frozen=True)
+class ClientReport:
+    """Holds the output of the program. `cpu_s` covers its whole run, not only the timed part."""
+
+    messages: int
+    seconds: float
+    p50_ms: float
+    cpu_s: float
+
+    @property
+    def rate(self) -> float:
+        return self.messages / self.seconds
+
+
+class AmqpNodes(Protocol):
+    """Locates the nodes of a cluster that serves AMQP 0-9-1."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def pids(self) -> Mapping[int, int]: ...
+
+    @property
+    def first_url(self) -> str: ...
+
+    async def leader_url(self, queue: str) -> str:
+        """Returns the URL of the node that leads a queue that was declared at `first_url`."""
+
+
+@dataclass(frozen=True)
+class RabbitmqAmqpNodes:
+    port: int
+    pids: Mapping[int, int]
+    name: str = "RabbitMQ"
+
+    @property
+    def first_url(self) -> str:
+        return f"amqp://guest:guest@127.0.0.1:{self.port}/"
+
+    async def leader_url(self, queue: str) -> str:
+        return self.first_url  # The declaration asks for a leader on the client's node.
+
+
+@dataclass(frozen=True)
+class QuorumqAmqpNodes:
+    cluster: MeasuredCluster
+    name: str = "quorumq"
+
+    @property
+    def pids(self) -> Mapping[int, int]:
+        return self.cluster.pids
+
+    @property
+    def first_url(self) -> str:
+        return next(iter(self.cluster.amqp_urls.values()))
+
+    async def leader_url(self, queue: str) -> str:
+        async with await self.cluster.access.connect(self.cluster.servers) as client:
+            await whole(client, queue)
+            (partition,) = (await client.admin.metadata(queue)).topics[0].partitions
+        return self.cluster.amqp_urls[partition.leader.node_id]
+
+
+@dataclass(frozen=True)
+class DrivenQueue:
+    """Runs the client program on one queue, through one node."""
+
+    program: Path
+    broker: str
+    url: str
+    name: str
+
+    async def run(self, command: str, **flags: float) -> ClientReport:
+        """Raises ClusterFailed if a message was refused, lost or duplicated."""
+        arguments = [f"-{flag}={value}" for flag, value in flags.items()]
+        process = await asyncio.create_subprocess_exec(
+            self.program,
+            *(f"-url={self.url}", f"-queue={self.name}", *arguments, command),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+        )
+        try:
+            output, errors = await process.communicate()
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.wait()
+        if process.returncode:
+            raise ClusterFailed(f"{self.broker}: {command}: {errors.decode().strip()}")
+        return ClientReport(**json.loads(output))
+
+
+class AmqpDriver:
+    """Connects every client to the queue's leader, so that neither broker forwards anything."""
+
+    def __init__(self, program: Path, nodes: AmqpNodes) -> None:
+        self.name = nodes.name
+        self.nodes = nodes
+        self._program = program
+
+    @property
+    def peak_rss_mb(self) -> float:
+        return max(map(peak_rss_mb, self.nodes.pids.values()))
+
+    @asynccontextmanager
+    async def queue(self) -> AsyncIterator[DrivenQueue]:
+        """Declares a quorum queue with three replicas, and deletes it on exit."""
+        name = uuid4().hex
+        await DrivenQueue(self._program, self.name, self.nodes.first_url, name).run("declare")
+        queue = DrivenQueue(self._program, self.name, await self.nodes.leader_url(name), name)
+        yield queue
+        await queue.run("delete")
