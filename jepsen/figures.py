@@ -11,7 +11,7 @@ from pathlib import Path
 
 from jepsen.history import NEMESIS, HistoryEvent, read_history
 
-WRITES = ("send", "enqueue", "append", "write", "cas", "sqs-send")
+WRITES = ("send", "enqueue", "append", "write", "cas", "sqs-send", "amqp-publish")
 LAST_LOOK = ("drain", "read-replica")
 SLICE_S = 0.5
 SLICES_MAX = 400
@@ -201,7 +201,7 @@ class RunFigures:
                 part.latencies.append(took_ms)
             elif f == "settle":
                 part.ends["settled"] += len(event["value"])
-            elif f == "sqs-delete":
+            elif f in ("sqs-delete", "amqp-ack"):
                 part.ends["settled"] += len(event["value"]["values"])
         if partition is not None:
             self._waiting[partition] -= 1

@@ -86,6 +86,16 @@ lists the values whose entries succeeded; the others are indeterminate.
     sqs-release   {queue, values} that become visible at once
     drain         null → []: with its `ok` all queues are empty
 
+**amqp**: each connection is a process. An `ok` of an ack, requeue or reject means only that the
+client sent it. A `fail` means that the node closed the channel or returned a message.
+
+    amqp-open     {}: the channel begins to confirm or to consume
+    amqp-publish  {queues that the bindings select, values} → the same and {confirmed: [value, …]},
+                  which an `info` has too
+    amqp-deliver  {queue} → the same and {messages: [[value, redelivered], …]}
+    amqp-ack, amqp-requeue, amqp-reject   {queue, values}; the last sends them to `dead-letters`
+    drain         as for sqs
+
 **registers**:
 
     read          [register, null] → [register, value]; null: it was never written

@@ -50,6 +50,7 @@ SUITES = {
             Mix("keys", "partition,pause"),
             Mix("sqs", "kill:leader,partition", seconds=20),
             Mix("log,groups,compaction,growth", THREE_FAULTS, (*KAFKA, IN_TURN, "--rate=600"), 30),
+            Mix("amqp", THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=600"), seconds=15),
         ),
     ),
     "full": (
@@ -81,6 +82,8 @@ SUITES = {
             Mix("compaction", THREE_FAULTS, (*KAFKA, IN_TURN, "--rate=300")),
             Mix("growth,growth-groups", THREE_FAULTS, (IN_TURN, "--rate=300")),
             Mix("compaction,growth,growth-groups", "kill,partition", ("--rate=450",)),
+            Mix("amqp", THREE_FAULTS, (IN_TURN,)),
+            Mix("amqp", "kill,partition", SECURE),
         ),
     ),
 }

@@ -27,7 +27,7 @@ KINDS = {
     "redelivered-held": "A record was redelivered while a live consumer held its lease.",
     "key-order": "A record was delivered before an older one with its key was settled.",
     "partition-order": "A record was delivered before an older one of its partition.",
-    "rejected": "A valid SQS or Kafka request received an error that clients do not retry.",
+    "rejected": "A valid SQS, Kafka or AMQP request received an error that clients do not retry.",
     "commit-lost": "A group's committed offset was lost or moved backwards.",
     "removed-unsettled": "Compaction removed a record that a queue had not settled.",
     "tombstone-early": "Compaction removed a tombstone before its retention had passed.",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
+from jepsen.checkers.amqp import AmqpChecker
 from jepsen.checkers.compaction import CompactionChecker
 from jepsen.checkers.coverage import CoverageChecker
 from jepsen.checkers.faults import FaultLog
@@ -22,6 +23,7 @@ from jepsen.history import NEMESIS, HistoryEvent
 GROUPS = "groups"  # the workload whose consumers get each partition in order
 DEAD_LETTER = "dead-letter"
 SQS = "sqs"
+AMQP = "amqp"
 COMPACTION = "compaction"
 GROWTH, GROWTH_GROUPS = "growth", "growth-groups"
 
@@ -69,6 +71,8 @@ def judge(
 def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker]:
     if workload == SQS:  # Its clients see neither partitions nor offsets.
         return [SqsChecker(faults)]
+    if workload == AMQP:
+        return [AmqpChecker()]
     is_compacted = workload == COMPACTION
     checkers: list[Checker] = [
         CoverageChecker(records),

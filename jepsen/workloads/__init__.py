@@ -1,5 +1,6 @@
 """What clients do while the cluster is broken."""
 
+from jepsen.workloads.amqp import AmqpWorkload
 from jepsen.workloads.compaction import CompactionWorkload
 from jepsen.workloads.compare_and_append import CompareAndAppendWorkload
 from jepsen.workloads.consuming import (
@@ -28,6 +29,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "compare-and-append": CompareAndAppendWorkload,
     "registers": RegistersWorkload,
     "sqs": SqsWorkload,
+    "amqp": AmqpWorkload,
     "compaction": CompactionWorkload,
     "growth": GrowthWorkload,
     "growth-groups": GrowthGroupsWorkload,
