@@ -8,6 +8,8 @@ from enum import Enum
 from typing import NamedTuple
 
 from node.records.compression import decompressed
+from node.records.deaths import DEATHS_HEADER as DEATHS_HEADER
+from node.records.deaths import deaths_of as deaths_of
 from node.records.ingest import CODEC_ZSTD as CODEC_ZSTD
 from node.records.ingest import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
 from node.records.ingest import HEADERS_MAX as HEADERS_MAX
@@ -20,6 +22,7 @@ from quorumq.v1 import records_pb2 as pb
 
 # Producers may not use header names that begin like this.
 RESERVED_HEADER_PREFIX = "quorumq-"
+TTL_MS_MAX = 31_536_000_000
 
 
 class DeliveredRecord(NamedTuple):
@@ -38,6 +41,7 @@ class WireProtocol(Enum):
 
     SQS = b"\x01"
     KAFKA = b"\x02"
+    AMQP = b"\x03"
 
 
 def protocol_data(protocol: WireProtocol, payload: bytes) -> bytes:

@@ -73,13 +73,13 @@ class ConsumeService:
         self._counters = counters
         self._random = platform.random
         self._clock = platform.clock
-        self._dead_letters = DeadLetterMover(router, tasks, disk)
+        self.dead_letters = DeadLetterMover(router, tasks, disk)
         self.leading = DispatcherRegistry(
             router=router,
             settings_of=self._settings_of,
             random=platform.random,
             tasks=tasks,
-            gave_up=self._dead_letters.move,
+            gave_up=self.dead_letters.move,
         )
         redriver = Redriver(router, access, tasks, disk, counters)
         RedriveCoordinator(router, access, redriver, tasks)
