@@ -11,13 +11,14 @@ TYPED += bench/scenarios/noisy_neighbour.py bench/security_cost.py bench/access.
 TYPED += bench/scenarios/backup.py bench/scenarios/console_cost.py
 TYPED += bench/sqs_client.py $(wildcard bench/scenarios/sqs*.py)
 TYPED += $(wildcard bench/scenarios/kafka*.py) clients/examples/protocols
+TYPED += $(wildcard bench/amqp*.py bench/scenarios/amqp*.py)
 TYPED += $(wildcard bench/soak*.py bench/scenarios/soak*.py)
 GENERATOR := clients/python/hatch_build.py
 
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint released format test stress test-install test-compatibility \
   stress-simulated stress-real jepsen fuzz adapters test-clients test-languages test-operations \
-  test-sqs test-kafka test-kafka-parity test-benchmarks \
+  test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-benchmarks \
   soak demo cluster wheels lock clean
 
 help: ## List these targets
@@ -91,7 +92,8 @@ stress-real: setup ## Run the long tests that use real time
 	$(PYTEST_REAL_NODES) -m longer tests/integration
 	$(PYTEST_REAL_NODES) -m 'not simulated' --ignore tests/stress/test_benchmarks.py tests/stress
 
-test-benchmarks: setup ## Run every benchmark scenario at a small size, without judging its figures
+test-benchmarks: setup ## Run every benchmark scenario at a small size, without judging its figures (needs Go)
+	cd bench/compare/amqp_client && test -z "$$(gofmt -l .)" && go vet .
 	$(PYTEST_REAL_NODES) --dist worksteal tests/stress/test_benchmarks.py
 
 test-install: setup ## Test installation into empty environments (needs a package index)
@@ -147,6 +149,15 @@ test-kafka: setup ## Test the Kafka protocol with real clients and tools (needs 
 test-kafka-parity: setup ## Compare responses with those of Apache Kafka (needs Java and Maven)
 	$(PY) -m pytest -q tests/kafka/parity
 
+test-amqp: CLUSTERS = 2
+test-amqp: setup ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Maven and Node.js)
+	$(MAKE) --no-print-directory -C tests/amqp lint programs
+	$(PYTEST_REAL_NODES) --ignore tests/amqp/parity tests/amqp
+
+# RabbitMQ is installed from conda-forge into .cache/programs.
+test-amqp-parity: setup ## Compare random method sequences with RabbitMQ (needs micromamba)
+	$(PY) -m pytest -q tests/amqp/parity
+
 soak: setup ## Check resource use over an accelerated week of traffic
 	$(PY) -m bench soak
 
@@ -178,4 +189,5 @@ clean: ## Remove .venv, generated code and caches
 	$(MAKE) --no-print-directory -C node/console clean
 	$(MAKE) --no-print-directory -C tests/sqs clean
 	$(MAKE) --no-print-directory -C tests/kafka clean
+	$(MAKE) --no-print-directory -C tests/amqp clean
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -307,7 +307,7 @@ ROOMS = (
         "jepsen",
         ("jepsen",),
         ("jepsen", "quorumq"),
-        (*GRPC, "boto3", "botocore", "click", "confluent_kafka", "rich", "uvloop"),
+        (*GRPC, "boto3", "botocore", "click", "confluent_kafka", "pika", "rich", "uvloop"),
     ),
 )
 
