@@ -198,6 +198,12 @@ def _requests(counters: NodeCounters) -> Iterator[Metric]:
     yield gauge(
         "consumers", "Consumers that have a stream to this node.", counters.consume_streams_now
     )
+    yield gauge("transient_queues", "Exclusive queues on this node.", counters.transient_queues_now)
+    yield gauge(
+        "transient_bytes",
+        "Memory that the messages of exclusive queues and reply mailboxes take on this node.",
+        counters.transient_bytes_now,
+    )
     errors = CounterMetricFamily(
         "quorumq_errors", "Errors that this node answered, by their reason.", labels=["reason"]
     )

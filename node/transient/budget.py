@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.observability.counters import NodeCounters
 from node.rpc.errors import RequestRefused
 
 NODE_BYTES_MAX = 128 << 20
@@ -20,9 +21,13 @@ class TransientBudget:
     """
 
     def __init__(
-        self, node_bytes_max: int = NODE_BYTES_MAX, queue_bytes_max: int = QUEUE_BYTES_MAX
+        self,
+        counters: NodeCounters,
+        *,
+        node_bytes_max: int = NODE_BYTES_MAX,
+        queue_bytes_max: int = QUEUE_BYTES_MAX,
     ) -> None:
-        self.used_bytes = 0
+        self._counters = counters
         self._node_bytes_max = node_bytes_max
         self._queue_bytes_max = queue_bytes_max
 
@@ -30,13 +35,13 @@ class TransientBudget:
         """Charges `size` for a queue that holds `queue_bytes`, or returns why it does not fit."""
         if queue_bytes + size > self._queue_bytes_max:
             limit = "transient_queue_bytes", self._queue_bytes_max
-            return RequestRefused("THROTTLED", "the queue's memory is full", limit=limit)
+            return RequestRefused("QUOTA", "the queue's memory is full", limit=limit)
         reserve = 0 if queue_bytes < _SMALL_QUEUE_BYTES else self._node_bytes_max // 4
-        if self.used_bytes + size + reserve > self._node_bytes_max:
+        if self._counters.transient_bytes_now + size + reserve > self._node_bytes_max:
             limit = "transient_node_bytes", self._node_bytes_max
-            return RequestRefused("THROTTLED", "the node's memory for queues is full", limit=limit)
-        self.used_bytes += size
+            return RequestRefused("QUOTA", "the node's memory for queues is full", limit=limit)
+        self._counters.transient_bytes_now += size
         return None
 
     def release(self, size: int) -> None:
-        self.used_bytes -= size
+        self._counters.transient_bytes_now -= size

@@ -72,7 +72,7 @@ class ForwardingLink:
         if self.used_bytes > LINK_BYTES_MAX:
             text = f"too many messages are on their way to node {self._node_id}"
             limit = "transient_link_bytes", LINK_BYTES_MAX
-            return self._fail(copy, RequestRefused("THROTTLED", text, limit=limit))
+            return self._fail(copy, RequestRefused("QUOTA", text, limit=limit))
         if not self._is_sending:
             try:
                 self._tasks.start(self._send_all(), name=f"transient link {self._node_id}")

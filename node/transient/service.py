@@ -60,7 +60,7 @@ class TransientQueues:
     ) -> None:
         """`spread` returns when the other nodes route by this node's version of the catalog."""
         self.directory = TransientDirectory(objects.catalog)
-        self.budget = TransientBudget()
+        self.budget = TransientBudget(counters)
         self.counters = counters
         # The composition root sets this, because the router that it uses depends on this object.
         self.dead_letters: DeadLetterRouter | None = None
@@ -177,6 +177,7 @@ class TransientQueues:
         del self._held[queue.target.token]
         del self._owners.pop(queue).queues[queue]
         self._declared.pop(queue, None)
+        self.counters.transient_queues_now = len(self._declared)
         if self.directory.has(queue.target):
             self._reaper.discard(queue.key)
 
@@ -204,6 +205,7 @@ class TransientQueues:
         if queue.is_closed:
             raise _owner_closed()
         self._declared[queue] = None
+        self.counters.transient_queues_now = len(self._declared)
         self._checked_version = 0
         return queue
 
