@@ -41,9 +41,9 @@ ENVIRONMENT_PREFIX = "QUORUMQ_"
 AUTH_MODES = ("disabled", "permissive", "required")
 TLS_MODES = ("allowed", "preferred", "required")
 # In the file, `[tls]` followed by `mode = ...` is the same as `tls_mode = ...`.
-FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs", "kafka")
+FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs", "kafka", "amqp")
 # The protocols of other brokers. Each has the settings NAME_listen and NAME_advertise.
-PROTOCOLS = ("sqs", "kafka")
+PROTOCOLS = ("sqs", "kafka", "amqp")
 LOG_FORMATS = ("json", "console")
 LOG_LEVELS = ("debug", "info", "warning", "error")
 WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
@@ -240,6 +240,19 @@ class NodeConfig:
     )
     kafka_default_partitions: int = _number(
         1, "Partitions of a topic that a Kafka client creates without giving their number."
+    )
+
+    # --- AMQP 0-9-1
+    amqp_listen: str = _endpoint("", "Listen address for AMQP 0-9-1 clients.", shown="disabled")
+    amqp_advertise: str = _endpoint(
+        "",
+        "Address that AMQP clients use to reach this node, as shown in node listings.",
+        shown="`amqp_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    amqp_connections_max: int = _number(
+        4_096,
+        "Maximum AMQP connections. At the limit, a new one replaces the oldest that has not logged"
+        " in, or is refused.",
     )
 
     # --- TLS

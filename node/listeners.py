@@ -8,6 +8,7 @@ settings, its name in `config.PROTOCOLS` and an entry in `_LISTENERS`.
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -120,6 +121,25 @@ def _kafka(parts: ListenerParts, connections_max: int) -> ListenerAdapter:
     )
 
 
+def _amqp(parts: ListenerParts, connections_max: int) -> ListenerAdapter:
+    from node.protocols.amqp.adapter import AmqpAdapter
+    from node.protocols.amqp.options import AmqpOptions
+    from node.protocols.amqp.server import AmqpServer
+
+    options = AmqpOptions(
+        node_id=parts.config.node_id,
+        version=version("quorumq-server"),
+        cluster_id=parts.cluster_id,
+        wall_ms=parts.wall_ms,
+        random_bytes=secrets.token_bytes,
+    )
+    return AmqpAdapter(
+        AmqpServer(parts.api, options, counters=parts.counters, on_failure=parts.on_failure),
+        accept_tls=None if parts.tls is None else partial(parts.tls.accept_api, port="AMQP"),
+        connections_max=connections_max,
+    )
+
+
 def _allowed_hosts(config: NodeConfig, *endpoints: str) -> tuple[str, ...]:
     own_hosts = (endpoint.rpartition(":")[0] for endpoint in (config.advertise, *endpoints))
     # In a listen address, `*` means every interface and not every name.
@@ -135,6 +155,7 @@ _LISTENERS = {
     "http": _ListenerKind("the HTTP API and the console", _http),
     "sqs": _ListenerKind("the Amazon SQS API", _sqs),
     "kafka": _ListenerKind("the Kafka protocol", _kafka),
+    "amqp": _ListenerKind("AMQP 0-9-1", _amqp),
 }
 
 

@@ -38,7 +38,7 @@ class LocalCluster:
     With `secure`, the nodes require TLS and authentication. Connect with `client_options`. With
     `http`, each node serves the HTTP API and the console at its `http_url`. With `sqs`, each node
     serves the Amazon SQS API at its `sqs_url`. With `kafka`, Kafka clients connect to
-    `kafka_bootstrap`."""
+    `kafka_bootstrap`. With `amqp`, each node serves AMQP 0-9-1 at its `amqp_url`."""
 
     def __init__(
         self,
@@ -51,6 +51,7 @@ class LocalCluster:
         http: bool = False,
         sqs: bool = False,
         kafka: bool = False,
+        amqp: bool = False,
     ) -> None:
         # Set it before the end to look at what a temporary cluster left behind.
         self.keep_files = base_dir is not None or bool(os.environ.get("QUORUMQ_KEEP_FILES"))
@@ -61,7 +62,7 @@ class LocalCluster:
         self._environment = dict(environment or {})
         self.secure = secure
         self.http = http
-        listeners = {"http": http, "sqs": sqs, "kafka": kafka}
+        listeners = {"http": http, "sqs": sqs, "kafka": kafka, "amqp": amqp}
         self._listeners = [name for name, is_on in listeners.items() if is_on]
         self.tls = TlsDirectory(self.base_dir.absolute() / "tls")
         if secure and not self.tls.ca_file.exists():

@@ -116,6 +116,17 @@ class LocalNode:
         """Returns `host:port` for Kafka clients, or "" if there is no Kafka port."""
         return str(self.settings.get("kafka_listen", ""))
 
+    @property
+    def amqp_endpoint(self) -> str:
+        """Returns `host:port` for AMQP clients, or "" if there is no AMQP port."""
+        return str(self.settings.get("amqp_listen", ""))
+
+    @property
+    def amqp_url(self) -> str:
+        """Returns the URL of the vhost `/` without credentials, or "" if there is no AMQP port."""
+        scheme = "amqps" if self.settings.get("tls_cert_file") else "amqp"
+        return f"{scheme}://{self.amqp_endpoint}/%2F" if self.amqp_endpoint else ""
+
     def _url(self, setting: str) -> str:
         endpoint = self.settings.get(setting)
         scheme = "https" if self.settings.get("tls_cert_file") else "http"

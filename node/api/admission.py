@@ -78,6 +78,14 @@ class Admission:
         self._tickets[ticket] = None
         return ticket
 
+    def replace_principal(self, connection_id: str, principal: Principal) -> None:
+        """Gives the running calls of a connection newer credentials of the same principal."""
+        for ticket in self._tickets:
+            context = ticket.context
+            is_same = context.principal.name == principal.name
+            if is_same and ticket.origin.connection_id == connection_id:
+                context.principal = principal
+
     def record_denial(self, operation: str, context: RequestContext, why: RequestRefused) -> None:
         """Audits a caller that was rejected before `admit`."""
         self._audit.denial(operation, context.principal, context.client_host(), why)

@@ -42,6 +42,15 @@ class CallerApi:
         with AS_REFUSALS:
             return await self._admission.admit(operation, context)
 
+    async def renew(self, operation: str, known: RequestContext, new: RequestContext) -> None:
+        """Lets a connection and its running calls continue with the credentials of `new`."""
+        await self.authenticate(operation, new)
+        if new.principal.name != known.principal.name:
+            refused = RequestRefused("UNAUTHENTICATED", "it belongs to another principal")
+            self._admission.record_denial(operation, new, refused)
+            raise refused
+        self._admission.replace_principal(known.origin().connection_id, new.principal)
+
     async def challenge(
         self, operation: str, exchange: ScramExchange, context: RequestContext
     ) -> bytes:

@@ -25,6 +25,7 @@ from node.cli.dev_directory import (
     NODES_MAX,
     OPTIONAL_PORT_OFFSETS,
     PORT_MAX,
+    STANDARD_PORTS,
     DevLayout,
 )
 from node.cli.session import parse_pairs
@@ -67,7 +68,13 @@ _NODE_ENVIRONMENT = {
 @click.option(
     "--kafka",
     is_flag=True,
-    help=f"Serve Kafka clients, from port {dev_directory.KAFKA_DEFAULT_PORT} on, or from 40 above"
+    help=f"Serve Kafka clients, from port {STANDARD_PORTS['kafka_listen']} on, or from 40 above"
+    " another --port. Saved in --data-dir.",
+)
+@click.option(
+    "--amqp",
+    is_flag=True,
+    help=f"Serve AMQP 0-9-1 clients, from port {STANDARD_PORTS['amqp_listen']} on, or from 20 above"
     " another --port. Saved in --data-dir.",
 )
 @click.option(
@@ -83,6 +90,7 @@ def command(
     port: int | None,
     secure: bool,
     kafka: bool,
+    amqp: bool,
     settings: tuple[str, ...],
 ) -> None:
     """Run a development cluster on 127.0.0.1 until interrupted.
@@ -96,10 +104,12 @@ def command(
     try:
         with dev_directory.locked_directory(data_dir) as directory:
             layout = dev_directory.resolve_layout(
-                directory, nodes, port, secure=secure, kafka=kafka
+                directory, nodes, port, secure=secure, kafka=kafka, amqp=amqp
             )
             if not layout.kafka:
                 overrides.setdefault("kafka_listen", "")
+            if not layout.amqp:
+                overrides.setdefault("amqp_listen", "")
             members = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
             with _reserved_ports(layout, members):
                 dev_directory.save_layout(directory, layout)
@@ -282,6 +292,7 @@ class DevSupervisor:
             *self._console_lines(),
             *self._sqs_lines(),
             *self._kafka_lines(),
+            *self._amqp_lines(),
             "\nIn another terminal:\n",
         ]
         if first.client_endpoint != f"127.0.0.1:{DEFAULT_PORT}" or os.getenv("QUORUMQ_SERVERS"):
@@ -339,6 +350,17 @@ class DevSupervisor:
             yield f"  ssl.ca.location={ca_file}"
         if token_file := first.settings.get("auth_root_token_file"):
             yield f"\nLog in as a user, or as :token with the password in {token_file}"
+
+    def _amqp_lines(self) -> Iterator[str]:
+        first = self._nodes[0]
+        if not first.amqp_url:
+            return
+        yield "\nFor AMQP clients:\n"
+        yield from (f"  {node.amqp_url}" for node in self._nodes if node.amqp_url)
+        if ca_file := first.settings.get("tls_ca_file"):
+            yield f"\nTrust the CA in {ca_file}"
+        if token_file := first.settings.get("auth_root_token_file"):
+            yield f"Log in as a user, or as :token with the password in {token_file}"
 
 
 def _report(text: str) -> None:

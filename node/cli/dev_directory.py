@@ -19,8 +19,8 @@ DEFAULT_PORT = 9400
 NODES_MAX = 15
 _PORT_OFFSETS = {"listen": 0, "peer_listen": 100, "metrics_listen": 200}
 # A cluster also starts if the port of an optional listener is taken.
-OPTIONAL_PORT_OFFSETS = {"http_listen": 80, "sqs_listen": 60, "kafka_listen": 40}
-KAFKA_DEFAULT_PORT = 9092
+OPTIONAL_PORT_OFFSETS = {"http_listen": 80, "sqs_listen": 60, "kafka_listen": 40, "amqp_listen": 20}
+STANDARD_PORTS = {"kafka_listen": 9092, "amqp_listen": 5672}
 PORT_MAX = 65_535 - max(_PORT_OFFSETS.values()) - NODES_MAX
 _LAYOUT_FILE = "dev.json"
 
@@ -33,6 +33,7 @@ class DevLayout:
     port: int
     secure: bool = False
     kafka: bool = False
+    amqp: bool = False
 
     @property
     def node_ids(self) -> range:
@@ -44,8 +45,8 @@ class DevLayout:
 
     def optional_port(self, setting: str, node_id: int) -> int:
         """Returns the preferred port of an optional listener. Nothing stored depends on it."""
-        if setting == "kafka_listen" and self.port == DEFAULT_PORT:
-            return KAFKA_DEFAULT_PORT + node_id - 1
+        if setting in STANDARD_PORTS and self.port == DEFAULT_PORT:
+            return STANDARD_PORTS[setting] + node_id - 1
         return self.port + OPTIONAL_PORT_OFFSETS[setting] + node_id - 1
 
 
@@ -67,7 +68,7 @@ def locked_directory(path: Path | None) -> Iterator[Path]:
 
 
 def resolve_layout(
-    directory: Path, nodes: int | None, port: int | None, *, secure: bool, kafka: bool
+    directory: Path, nodes: int | None, port: int | None, *, secure: bool, kafka: bool, amqp: bool
 ) -> DevLayout:
     """Returns the saved layout, or a new one. Raises CommandFailed if the options contradict it.
 
@@ -78,7 +79,7 @@ def resolve_layout(
     if not path.exists():
         if (directory / "node-1").exists():
             raise _rejected(f"{directory} contains node data that `quorumq dev` did not create")
-        return DevLayout(nodes or 1, port or DEFAULT_PORT, secure, kafka)
+        return DevLayout(nodes or 1, port or DEFAULT_PORT, secure, kafka, amqp)
     try:
         fields = json.loads(path.read_bytes())
         saved = DevLayout(
@@ -86,6 +87,7 @@ def resolve_layout(
             int(fields["port"]),
             secure or bool(fields.get("secure")),
             kafka or bool(fields.get("kafka")),
+            amqp or bool(fields.get("amqp")),
         )
     except (ValueError, KeyError, TypeError):
         raise _rejected(f'{path} is not of the form {{"nodes": 3, "port": 9400}}') from None

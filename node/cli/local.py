@@ -49,6 +49,7 @@ from node.local_node import NodeEnded
 @click.option("--http", is_flag=True, help="Serve the HTTP API and the console on every node.")
 @click.option("--sqs", is_flag=True, help="Serve the Amazon SQS API on every node.")
 @click.option("--kafka", is_flag=True, help="Serve the Kafka protocol on every node.")
+@click.option("--amqp", is_flag=True, help="Serve AMQP 0-9-1 on every node.")
 def command(
     nodes: int,
     base_dir: Path | None,
@@ -58,12 +59,20 @@ def command(
     http: bool,
     sqs: bool,
     kafka: bool,
+    amqp: bool,
 ) -> None:
     """Run a local cluster on free ports until interrupted."""
     pairs = dict(setting.partition("=")[::2] for setting in settings)
     try:
         cluster = LocalCluster(
-            nodes, base_dir=base_dir, settings=pairs, secure=secure, http=http, sqs=sqs, kafka=kafka
+            nodes,
+            base_dir=base_dir,
+            settings=pairs,
+            secure=secure,
+            http=http,
+            sqs=sqs,
+            kafka=kafka,
+            amqp=amqp,
         )
         uvloop.run(_run(cluster, control=control))
     except KeyboardInterrupt:
@@ -114,6 +123,7 @@ def _welcome(cluster: LocalCluster) -> str:
         *(["", f"Console: {cluster.nodes[1].http_url}/"] if cluster.http else []),
         *(["", f"SQS: {cluster.nodes[1].sqs_url}"] if cluster.nodes[1].sqs_url else []),
         *(["", f"Kafka: {cluster.kafka_bootstrap}"] if cluster.nodes[1].kafka_endpoint else []),
+        *(["", f"AMQP: {cluster.nodes[1].amqp_url}"] if cluster.nodes[1].amqp_url else []),
         "",
         "Talk to it from another terminal:",
         "",
@@ -176,6 +186,7 @@ def _status(cluster: LocalCluster) -> dict[str, Any]:
             "http_url": node.http_url,
             "sqs_url": node.sqs_url,
             "kafka_endpoint": node.kafka_endpoint,
+            "amqp_url": node.amqp_url,
             "data_dir": str(node.data_dir),
             "log": str(node.log_path),
         }

@@ -183,5 +183,7 @@ async def test_a_port_in_use_leaves_the_directory_reusable(
 
 
 def test_a_restart_keeps_the_kafka_port(tmp_path: Path) -> None:
-    save_layout(tmp_path, resolve_layout(tmp_path, None, None, secure=False, kafka=True))
-    assert resolve_layout(tmp_path, None, None, secure=False, kafka=False).kafka
+    save_layout(tmp_path, resolve_layout(tmp_path, None, None, secure=False, kafka=True, amqp=True))
+    saved = resolve_layout(tmp_path, None, None, secure=False, kafka=False, amqp=False)
+    assert saved.kafka
+    assert saved.amqp

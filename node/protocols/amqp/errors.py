@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-from node.api.context import DEFAULT_NAMESPACE
+from node.protocols.amqp.vhosts import vhost_of
 from node.rpc.errors import RequestRefused, refused_of
 
 _TEXT_BYTES_MAX = 255
@@ -52,10 +52,6 @@ class AmqpError(Exception):
         if len(data) > _TEXT_BYTES_MAX:
             data = data[: _TEXT_BYTES_MAX - 3] + b"..."
         return data.decode(errors="ignore")
-
-
-def vhost_of(namespace: str) -> str:
-    return "/" if namespace == DEFAULT_NAMESPACE else namespace
 
 
 def resource(kind: str, name: str, namespace: str) -> str:

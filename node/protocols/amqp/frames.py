@@ -12,6 +12,32 @@ FRAME_OVERHEAD = FRAME_HEAD.size + len(FRAME_END)
 CONTENT_HEAD = struct.Struct(">HHQ")  # class, weight and body size
 BASIC_CLASS = 60
 HEARTBEAT = FRAME_HEAD.pack(HEARTBEAT_FRAME, 0, 0) + FRAME_END
+# These layouts begin at the end octet of the previous frame.
+_NEXT_HEADER = struct.Struct(">BBHIIQ")
+_NEXT_BODY = struct.Struct(">BBHI")
+_BASIC_WITHOUT_WEIGHT = BASIC_CLASS << 16
+
+
+def whole_content(
+    data: bytes, at: int, channel: int, size_max: int
+) -> tuple[bytes, bytes, int] | None:
+    """Returns properties, body and the end if a valid header frame and one body frame with the
+    whole body follow the end octet at `at`. This is only a shortcut for the usual case."""
+    try:
+        mark, kind, number, size, class_id, body_size = _NEXT_HEADER.unpack_from(data, at)
+        if not (mark == 0xCE and kind == HEADER_FRAME and number == channel):
+            return None
+        if class_id != _BASIC_WITHOUT_WEIGHT or not 14 <= size <= size_max >= body_size > 0:
+            return None
+        middle = at + 8 + size
+        end = middle + 8 + body_size
+        if _NEXT_BODY.unpack_from(data, middle) != (0xCE, BODY_FRAME, channel, body_size):
+            return None
+        if data[end] != 0xCE:
+            return None
+    except (struct.error, IndexError):
+        return None
+    return data[at + 20 : middle], data[middle + 8 : end], end + 1
 
 
 def frame(kind: int, channel: int, payload: bytes) -> bytes:

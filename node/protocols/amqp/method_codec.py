@@ -9,7 +9,7 @@ import struct
 from dataclasses import dataclass, field, fields
 from typing import Any, ClassVar, TypeAlias, dataclass_transform
 
-from node.protocols.amqp.errors import AmqpError, frame_error
+from node.protocols.amqp.errors import frame_error
 from node.protocols.amqp.frames import METHOD_FRAME, frame
 from node.protocols.amqp.tables import decode_table, encode_table
 
@@ -58,8 +58,7 @@ def encode_method(method: AmqpMethod) -> bytes:
         elif kind in _INTEGER_BYTES:
             data += value.to_bytes(_INTEGER_BYTES[kind])
         else:
-            content = encode_table(value) if kind == "Table" else value
-            data += len(content).to_bytes(4) + content
+            data += encode_table(value) if kind == "Table" else len(value).to_bytes(4) + value
         bit = bit + 1 if kind == "bool" else 0
     return bytes(data)
 
@@ -78,8 +77,8 @@ def decode_method(payload: bytes) -> AmqpMethod:
         return method(**_decode_fields(method, payload))
     except UnicodeDecodeError:
         raise frame_error("Malformed UTF-8 in shortstr") from None
-    except (ValueError, IndexError, AmqpError) as error:
-        raise frame_error(f"cannot decode {method.NAME}: {getattr(error, 'text', error)}") from None
+    except (ValueError, IndexError) as error:
+        raise frame_error(f"cannot decode {method.NAME}: {error}") from None
 
 
 def _decode_fields(method: type[AmqpMethod], payload: bytes) -> dict[str, Any]:

@@ -10,14 +10,16 @@ from __future__ import annotations
 import base64
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.observability.counters import ProtocolCounters
+from node.protocols.amqp.errors import AmqpError
 from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.options import AmqpOptions
+from node.protocols.amqp.output import FrameOutput
 
 Waiting = Awaitable[None] | None
 
@@ -41,18 +43,25 @@ class AmqpParts:
 class ConnectionLink(Protocol):
     """Describes a connection to the handlers of its channels."""
 
-    # This has the principal and the namespace, and no deadline. A new secret replaces it.
-    context: RequestContext
-    # This identifies the connection among all connections that the cluster ever has.
-    connection_id: str
-    user: str
     frame_max: int
     # These are the capabilities that the client announced, such as `consumer_cancel_notify`.
     capabilities: frozenset[str]
-    # Deliveries must stop while this is false. `ConsumingSide.resume` is called afterwards.
-    is_writable: bool
     # Modules keep what they need per connection here, under a key of their own.
     state: dict[object, Any]
+
+    @property
+    def context(self) -> RequestContext:
+        """Returns the principal and the namespace. A new secret changes the principal."""
+
+    @property
+    def user(self) -> str: ...
+
+    @property
+    def is_writable(self) -> bool:
+        """Deliveries must stop while this is false. `ConsumingSide.resume` is called afterwards."""
+
+    def close(self, error: AmqpError, ids: tuple[int, int] = (0, 0)) -> None:
+        """Closes the connection. `ids` are those of the method that has failed."""
 
     def new_context(self) -> RequestContext:
         """Returns a copy of `context` that the caller may change."""
@@ -77,6 +86,9 @@ class ChannelLink(Protocol):
     number: int
     # Once this is false, whatever is sent is discarded.
     is_open: bool
+    # Once this is true, no further method is executed.
+    has_failed: bool
+    last_queue: str
 
     @property
     def connection(self) -> ConnectionLink: ...
@@ -96,6 +108,9 @@ class ChannelLink(Protocol):
 
     def fail(self, failure: BaseException, method: type[AmqpMethod] | None = None) -> None:
         """Closes the channel or the connection, for a failure that occurs outside a handler."""
+
+    async def catch_up(self) -> None:
+        """Waits until the earlier publishes and acknowledgements have taken effect."""
 
     def queue_name(self, given: str) -> str:
         """Resolves the empty name to the queue that was declared last. Raises AmqpError."""
@@ -151,3 +166,43 @@ class AmqpModule(Protocol):
 
     async def close(self) -> None:
         """Releases resources after all connections have closed."""
+
+
+class TopologyModule(Protocol):
+    """Executes the methods that manage exchanges, queues and bindings."""
+
+    def handles(self, method: AmqpMethod) -> bool: ...
+
+    async def handle(self, channel: ChannelLink, method: AmqpMethod) -> None: ...
+
+
+class AmqpModules(NamedTuple):
+    publishing: AmqpModule
+    consuming: AmqpModule
+    topology: TopologyModule
+
+
+class ChannelHost(ConnectionLink, Protocol):
+    """Describes a connection to its channels."""
+
+    parts: AmqpParts
+    modules: AmqpModules
+    output: FrameOutput
+    is_lost: bool
+    has_failed: bool
+
+    def hold(self, size: int, *, is_partial: bool) -> None:
+        """Counts bytes of incomplete messages or of a backlog. A negative size releases them.
+
+        Raises AmqpError if the incomplete messages are too large.
+        """
+
+    def reserve(self, size: int) -> None:
+        """Pauses reading until the node has room for a large body."""
+
+    def release(self, size: int) -> None: ...
+
+    def remove_channel(self, channel: Any) -> None: ...
+
+    def report(self, error: AmqpError, what: str) -> None:
+        """Counts and logs an error."""

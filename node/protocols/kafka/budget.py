@@ -6,6 +6,7 @@ import asyncio
 from typing import Protocol
 
 from node.auth.quotas import Traffic
+from node.protocols.transit_bytes import TransitBytes, TransitHolder
 
 PRODUCING_BYTES_MAX = 48 << 20
 OTHER_BYTES_MAX = 16 << 20
@@ -13,50 +14,15 @@ SMALL_REQUEST_BYTES = 64 << 10  # A connection may always have one such request 
 RECEIVING_BYTES_MAX = 96 << 20
 # Fetches wait above the first bound. Above the second, connections are closed at once.
 SENDING_BYTES_HIGH, SENDING_BYTES_MAX = 48 << 20, 128 << 20
-STALLED_S = 5.0
 # After this long, a large request that is not a produce gives way to those that wait for memory.
 LINGERING_S = 15.0
 
 
-class BudgetHolder(Protocol):
+class BudgetHolder(TransitHolder, Protocol):
     """Describes a connection to the budget."""
 
     def advance(self) -> None:
         """Starts the requests that can start."""
-
-    def abort(self, why: str) -> None:
-        """Closes the connection, and releases what it holds."""
-
-
-class TransitBytes:
-    """Counts bytes that wait for clients. At its limit, it aborts the oldest large transfer."""
-
-    def __init__(self, bytes_max: int) -> None:
-        self.total = 0
-        self._bytes_max = bytes_max
-        self._held: dict[BudgetHolder, tuple[int, float]] = {}  # bytes and start, oldest first
-
-    def hold(self, holder: BudgetHolder, size: int) -> None:
-        """Sets how much a connection holds. A transfer ends when that is 0."""
-        if not size:
-            self.total -= self._held.pop(holder, (0, 0.0))[0]
-            return
-        before, since = self._held.get(holder) or (0, asyncio.get_running_loop().time())
-        self._held[holder] = size, since
-        self.total += size - before
-        while self.total > self._bytes_max:
-            # A small request that only waits for its turn is often older, but frees nothing.
-            average = self.total // len(self._held)
-            self._evict(next(one for one, (held, _) in self._held.items() if held >= average))
-
-    def evict_stalled(self) -> None:
-        limit = asyncio.get_running_loop().time() - STALLED_S
-        for holder in [holder for holder, (_, since) in self._held.items() if since <= limit]:
-            self._evict(holder)
-
-    def _evict(self, holder: BudgetHolder) -> None:
-        self.hold(holder, 0)
-        holder.abort("its transfer is the slowest, and other connections need the memory")
 
 
 class ConnectionBudget:

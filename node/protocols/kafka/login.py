@@ -12,17 +12,16 @@ from kafka.protocol.sasl import SaslAuthenticateResponse, SaslHandshakeResponse
 from node.api.callers import CallerApi
 from node.api.context import RequestContext
 from node.auth import scram
-from node.auth.credentials import BearerToken, Credentials, Origin, Password
+from node.auth.credentials import BearerToken, Credentials, Origin
 from node.auth.options import AuthMode
 from node.auth.scram_exchange import ScramExchange
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.routes import CloseConnection
+from node.protocols.plain_login import plain_credentials
 from node.rpc.errors import RequestRefused
 
 MECHANISMS = ("PLAIN", scram.SHA_256, scram.SHA_512, "OAUTHBEARER")
-# With this name, which no user can have, the password of PLAIN is a token.
-TOKEN_USER = ":token"
 
 _OPERATION = "KafkaConnect"
 _BEARER = re.compile(rb"[ny],[^,]*,\x01(?:[^\x01]*\x01)*?auth=(?i:bearer) +([!-~]+)\x01.*", re.S)
@@ -101,7 +100,7 @@ class KafkaLogin:
         answer = b""
         credentials: Credentials
         if self._mechanism == "PLAIN":
-            credentials = _plain(message)
+            credentials = plain_credentials(message)
         elif self._mechanism == "OAUTHBEARER":
             credentials = _bearer(message)
         elif self._exchange is None:
@@ -122,17 +121,6 @@ class KafkaLogin:
         self.is_complete, self.expects_bare_message = True, False
         if self._has_ended:
             self.end()
-
-
-def _plain(message: bytes) -> Credentials:
-    """Parses the message of RFC 4616."""
-    try:
-        acts_as, user, password = message.decode().split("\0")
-    except ValueError:
-        raise RequestRefused("UNAUTHENTICATED", "the PLAIN message is malformed") from None
-    if acts_as not in ("", user):
-        raise RequestRefused("UNAUTHENTICATED", "a user cannot act as another one")
-    return BearerToken(password) if user == TOKEN_USER else Password(user, password)
 
 
 def _bearer(message: bytes) -> Credentials:

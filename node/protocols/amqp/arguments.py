@@ -1,0 +1,135 @@
+"""Converts the arguments of queue and exchange declarations to the broker's typed settings.
+
+As in RabbitMQ, unknown arguments are ignored. The functions are pure, and take the values of an
+AMQP table or of JSON.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from quorumq.v1 import queues_pb2 as pb
+from quorumq.v1 import routing_pb2
+
+ALTERNATE_EXCHANGE = "alternate-exchange"
+EXCHANGE_TYPES = {
+    "direct": routing_pb2.EXCHANGE_TYPE_DIRECT,
+    "fanout": routing_pb2.EXCHANGE_TYPE_FANOUT,
+    "topic": routing_pb2.EXCHANGE_TYPE_TOPIC,
+    "headers": routing_pb2.EXCHANGE_TYPE_HEADERS,
+}
+_OVERFLOWS = {
+    "drop-head": pb.QUEUE_OVERFLOW_DROP_HEAD,
+    "reject-publish": pb.QUEUE_OVERFLOW_REJECT_PUBLISH,
+    "reject-publish-dlx": pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
+}
+_TEN_YEARS_MS = 315_360_000_000
+_LENGTH_MAX = 2**53 - 1
+_DELIVERY_LIMIT_MAX = 9_999
+_NAME_BYTES_MAX = 255
+_TYPE_NAMES = {
+    bool: "bool",
+    int: "long",
+    float: "double",
+    str: "longstr",
+    bytes: "binary",
+    list: "array",
+    dict: "table",
+    type(None): "void",
+}
+
+
+class InvalidArgument(ValueError):
+    """Reports an argument whose type or value is not acceptable."""
+
+    def __init__(self, name: str, why: str) -> None:
+        super().__init__(f"invalid arg '{name}': {why}")
+        self.name, self.why = name, why
+
+
+def _typed(value: object, kind: type) -> Any:
+    if type(value) is not kind:
+        raise ValueError(f"{{unacceptable_type,{_TYPE_NAMES.get(type(value), 'other')}}}")
+    return value
+
+
+def _number(value: object, *, least: int = 0, most: int = 2**64) -> int:
+    number: int = _typed(value, int)
+    if number < least:
+        raise ValueError(f"{{value_{'negative' if number else 'zero'},{number}}}")
+    if number > most:
+        raise ValueError(f"{{value_too_large,{number}}}")
+    return number
+
+
+def _length(value: object) -> int:
+    return min(_number(value), _LENGTH_MAX)
+
+
+def _delivery_limit(value: object) -> int | None:
+    """A negative limit means none."""
+    return None if _typed(value, int) < 0 else _number(value, most=_DELIVERY_LIMIT_MAX)
+
+
+def _name(value: object) -> str:
+    text: str = _typed(value, str)
+    if len(text.encode()) > _NAME_BYTES_MAX:
+        raise ValueError(f"it is longer than {_NAME_BYTES_MAX} bytes")
+    return text
+
+
+def _keyword(value: object, *, known: tuple[str, ...]) -> str:
+    if _typed(value, str) not in known:
+        raise ValueError(f"'{value}' is not one of {', '.join(known)}")
+    return str(value)
+
+
+# An argument without a field is checked, but has no effect.
+_QUEUE_ARGUMENTS: dict[str, tuple[str, Callable[[object], object]]] = {
+    "x-queue-type": ("", partial(_keyword, known=("classic", "quorum"))),
+    "x-expires": ("idle_expiry_ms", partial(_number, least=1, most=_TEN_YEARS_MS)),
+    "x-message-ttl": ("message_ttl_ms", partial(_number, most=_TEN_YEARS_MS)),
+    "x-dead-letter-exchange": ("dead_letter_exchange", _name),
+    "x-dead-letter-routing-key": ("dead_letter_routing_key", _name),
+    "x-dead-letter-strategy": ("", partial(_keyword, known=("at-most-once", "at-least-once"))),
+    "x-max-length": ("length_max", _length),
+    "x-max-length-bytes": ("length_bytes_max", _length),
+    "x-max-priority": ("priority_max", partial(_number, most=255)),
+    "x-overflow": ("overflow", lambda value: _OVERFLOWS[_keyword(value, known=(*_OVERFLOWS,))]),
+    "x-single-active-consumer": ("single_active_consumer", partial(_typed, kind=bool)),
+    "x-delivery-limit": ("delivery_limit", _delivery_limit),
+}
+ARGUMENT_OF_FIELD = {field: name for name, (field, _) in _QUEUE_ARGUMENTS.items() if field}
+# These have an effect on a queue.
+QUEUE_ARGUMENTS = frozenset(ARGUMENT_OF_FIELD.values())
+
+
+def queue_config(
+    arguments: Mapping[str, object], *, durable: bool = False, auto_delete: bool = False
+) -> pb.QueueConfig:
+    """Returns the settings that a declaration asks for. Raises InvalidArgument."""
+    fields: dict[str, Any] = {}
+    for name, (field, convert) in _QUEUE_ARGUMENTS.items():
+        if name in arguments:
+            fields[field] = _converted(name, convert, arguments[name])
+    fields.pop("", None)
+    if "dead_letter_routing_key" in fields and "dead_letter_exchange" not in fields:
+        raise InvalidArgument("x-dead-letter-routing-key", "routing_key_but_no_dlx_defined")
+    fields["shows_delivery_count"] = arguments.get("x-queue-type") == "quorum"
+    return pb.QueueConfig(durable=durable, auto_delete=auto_delete, **fields)
+
+
+def alternate_exchange(arguments: Mapping[str, object]) -> str | None:
+    """Returns the alternate exchange that a declaration asks for. Raises InvalidArgument."""
+    if ALTERNATE_EXCHANGE not in arguments:
+        return None
+    return str(_converted(ALTERNATE_EXCHANGE, _name, arguments[ALTERNATE_EXCHANGE]))
+
+
+def _converted(name: str, convert: Callable[[object], object], value: object) -> object:
+    try:
+        return convert(value)
+    except ValueError as error:
+        raise InvalidArgument(name, str(error)) from None

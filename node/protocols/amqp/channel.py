@@ -1,0 +1,358 @@
+"""Runs the methods of one channel in order, and closes it.
+
+A channel normally executes each command as it arrives, without a task. Only while a handler waits
+does it have a task, and a backlog of the commands that arrive meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections import deque
+from collections.abc import Awaitable
+from typing import Any
+
+from node.protocols.amqp import methods as m
+from node.protocols.amqp.budget import LARGE_BODY_BYTES
+from node.protocols.amqp.content import PartialMessage, unexpected_frame
+from node.protocols.amqp.declarations import stripped
+from node.protocols.amqp.errors import (
+    AmqpError,
+    ReplyCode,
+    error_of,
+    not_implemented,
+    precondition_failed,
+)
+from node.protocols.amqp.frames import HEADER_FRAME, METHOD_FRAME
+from node.protocols.amqp.method_codec import (
+    AmqpMethod,
+    decode_method,
+    encode_method,
+    method_frame,
+    method_ids,
+)
+from node.protocols.amqp.options import MESSAGE_BYTES_MAX
+from node.protocols.amqp.parts import ChannelHost, ConsumingSide, PublishingSide, Waiting
+
+PUBLISH = struct.pack(">HH", *m.BasicPublish.IDS)
+_ACK, _NACK, _REJECT, _CLOSE = (
+    struct.pack(">HH", *method.IDS)
+    for method in (m.BasicAck, m.BasicNack, m.BasicReject, m.ChannelClose)
+)
+_CLOSE_OK = encode_method(m.ChannelCloseOk())
+_SETTLEMENT = struct.Struct(">4sQB")
+_COMMAND_OVERHEAD_BYTES = 160
+_COMMANDS_PER_TURN = 256
+
+_CONSUMING = (m.BasicQos, m.BasicConsume, m.BasicCancel, m.BasicRecover, m.BasicRecoverAsync)
+_PUBLISHING = (m.ConfirmSelect, m.TxSelect, m.TxCommit, m.TxRollback)
+
+# This is a method with properties and a body. A number stands for a body above the size limit.
+_Command = tuple[bytes, bytes, bytes | int]
+
+
+class AmqpChannel:
+    """Implements `ChannelLink`."""
+
+    def __init__(self, connection: ChannelHost, number: int) -> None:
+        self.connection = connection
+        self.number = number
+        self.is_open = True
+        # The channel takes `publish` calls, which bypass `take`.
+        self.is_direct = True
+        self.last_queue = ""
+        self.task: asyncio.Task[None] | None = None
+        self._publishing: PublishingSide | None = None
+        self._consuming: ConsumingSide | None = None
+        self._partial: PartialMessage | None = None
+        self._backlog: deque[_Command] | None = None
+        self._current = b""  # This is the method for which the task waits.
+        self._waiting: Waiting = None
+        self._failure: m.ChannelClose | None = None
+        self._is_ending = self.has_failed = self._awaits_close_ok = False
+
+    @property
+    def publishing(self) -> Any:
+        if self._publishing is None:
+            self._publishing = self.connection.modules.publishing.for_channel(self)
+        return self._publishing
+
+    @property
+    def consuming(self) -> Any:
+        if self._consuming is None:
+            self._consuming = self.connection.modules.consuming.for_channel(self)
+        return self._consuming
+
+    def send(self, frames: bytes) -> None:
+        if self.is_open:
+            self.connection.output.send(frames)
+
+    def send_method(self, method: AmqpMethod) -> None:
+        self.send(method_frame(self.number, method))
+
+    def queue_name(self, given: str) -> str:
+        if not (given or self.last_queue):
+            raise AmqpError(ReplyCode.NOT_FOUND, "no previously declared queue")
+        return stripped(given) or given or self.last_queue
+
+    def resume_deliveries(self) -> None:
+        if self._consuming is not None and self.is_open:
+            self._consuming.resume()
+
+    async def catch_up(self) -> None:
+        """Waits until the earlier publishes and acknowledgements have taken effect."""
+        if self._publishing is not None and (waiting := self._publishing.stored()) is not None:
+            await waiting
+        if self._consuming is not None and (waiting := self._consuming.settled()) is not None:
+            await waiting
+
+    # --- input
+
+    def take(self, kind: int, payload: bytes) -> None:
+        """Takes a frame. Raises AmqpError if the frames are out of order."""
+        if self._awaits_close_ok:
+            self._take_while_closing(kind, payload)
+        elif self._partial is not None:
+            self._add_content(self._partial, kind, payload)
+        elif kind != METHOD_FRAME:
+            raise unexpected_frame("expected method frame, got non method frame instead")
+        elif payload.startswith(PUBLISH):
+            self._partial, self.is_direct = PartialMessage(payload), False
+            self.connection.hold(len(payload), is_partial=True)
+        else:
+            self._submit((payload, b"", b""))
+
+    def publish(self, method: bytes, properties: bytes, body: bytes) -> None:
+        """Takes a whole message while `is_direct` is true."""
+        try:
+            waiting = (self._publishing or self.publishing).publish(method, properties, body)
+        except Exception as failure:
+            self.fail(failure, m.BasicPublish)
+        else:
+            if waiting is not None:
+                self._wait(waiting, method)
+
+    def _add_content(self, message: PartialMessage, kind: int, payload: bytes) -> None:
+        before = message.held_bytes
+        message.add(kind, payload)
+        if kind == HEADER_FRAME and _is_reserved(message):
+            self.connection.reserve(message.body_size)
+        self.connection.hold(message.held_bytes - before, is_partial=True)
+        if not message.missing_bytes and self._partial is message:
+            self._drop_partial()
+            self.is_direct = self.task is None and self.is_open
+            body = message.body_size if message.is_too_large else bytes(message.body)
+            self._submit((message.method, message.properties, body))
+
+    def _drop_partial(self) -> None:
+        message, self._partial = self._partial, None
+        if message is not None:
+            self.connection.hold(-message.held_bytes, is_partial=True)
+            if _is_reserved(message):
+                self.connection.release(message.body_size)
+
+    def _take_while_closing(self, kind: int, payload: bytes) -> None:
+        if kind == METHOD_FRAME and payload.startswith(_CLOSE):
+            self._send_last(m.ChannelCloseOk())
+        elif kind == METHOD_FRAME and payload == _CLOSE_OK:
+            self.connection.remove_channel(self)
+
+    def _submit(self, command: _Command) -> None:
+        if self._backlog is not None:
+            self._backlog.append(command)
+            self.connection.hold(_size_of(command), is_partial=False)
+        elif self.is_open and (waiting := self._try(command)) is not None:
+            self._wait(waiting, command[0])
+
+    # --- execution
+
+    def _try(self, command: _Command) -> Waiting:
+        try:
+            return self._execute(*command)
+        except Exception as failure:
+            self._fail(failure, method_ids(command[0]))
+            return None
+
+    def _execute(self, payload: bytes, properties: bytes, body: bytes | int) -> Waiting:
+        count = self.connection.parts.counted.count
+        waiting: Waiting
+        if properties:
+            count("basic.publish")
+            if isinstance(body, int):
+                limit = f"configured max size {MESSAGE_BYTES_MAX}"
+                raise precondition_failed(f"message size {body} is larger than {limit}")
+            waiting = self.publishing.publish(payload, properties, body)
+            return waiting
+        if len(payload) == _SETTLEMENT.size:
+            ids, tag, bits = _SETTLEMENT.unpack(payload)
+            if ids == _ACK:
+                count("basic.ack")
+                waiting = self.consuming.ack(tag, bool(bits & 1))
+                return waiting
+            if ids in (_NACK, _REJECT):
+                count("basic.nack" if ids == _NACK else "basic.reject")
+                bits = bits if ids == _NACK else bits << 1
+                waiting = self.consuming.nack(tag, bool(bits & 1), bool(bits & 2))
+                return waiting
+        method = decode_method(payload)
+        count(method.NAME)
+        return self._dispatch(method)
+
+    def _dispatch(self, method: AmqpMethod) -> Waiting:
+        waiting: Waiting = None
+        if isinstance(method, m.BasicConsume | m.BasicGet) and self.connection.is_lost:
+            pass  # Nobody could receive the messages.
+        elif isinstance(method, m.BasicGet):
+            waiting = self._get(method)
+        elif isinstance(method, _CONSUMING):
+            waiting = self.consuming.handle(method)
+        elif isinstance(method, _PUBLISHING):
+            waiting = self.publishing.handle(method)
+        elif self.connection.modules.topology.handles(method):
+            waiting = self.connection.modules.topology.handle(self, method)
+        elif isinstance(method, m.ChannelClose):
+            waiting = self._close_for_client()
+        elif isinstance(method, m.ChannelFlow):
+            if not method.active:
+                raise not_implemented("active=false")
+            self.send_method(m.ChannelFlowOk(active=True))
+        elif isinstance(method, m.AccessRequest):
+            self.send_method(m.AccessRequestOk(ticket=1))
+        elif isinstance(method, m.ChannelOpen):
+            raise AmqpError(ReplyCode.CHANNEL_ERROR, "second 'channel.open' seen")
+        elif not isinstance(method, m.BasicCancelOk):  # Some clients answer the server's cancel.
+            raise AmqpError(ReplyCode.COMMAND_INVALID, "unimplemented method")
+        return waiting
+
+    async def _get(self, method: m.BasicGet) -> None:
+        if self._publishing is not None and (waiting := self._publishing.stored()) is not None:
+            await waiting
+        if not self.has_failed and (waiting := self.consuming.handle(method)) is not None:
+            await waiting
+
+    def _wait(self, waiting: Waiting, method: bytes) -> None:
+        """Starts the task. If the handler has called `fail`, the task exists already."""
+        self._current, self._waiting = method, waiting
+        if self.task is None:
+            self.is_direct, self._backlog = False, deque()
+            self.task = self.connection.parts.tasks.start(self._work(self._backlog), name="channel")
+
+    async def _work(self, backlog: deque[_Command]) -> None:
+        executed = 0
+        while True:
+            waiting, self._waiting = self._waiting, None
+            if waiting is not None:
+                try:
+                    await waiting
+                except Exception as failure:
+                    self._fail(failure, method_ids(self._current))
+            if self.has_failed or not backlog:
+                break
+            command = backlog.popleft()
+            self.connection.hold(-_size_of(command), is_partial=False)
+            self._current, self._waiting = command[0], self._try(command)
+            executed += 1
+            if self._waiting is None and not executed % _COMMANDS_PER_TURN:
+                await asyncio.sleep(0)
+        if self.is_open and (self.has_failed or self._is_ending):
+            await self._release()
+        if self._failure is not None and not self._is_ending:
+            self._send_failure(self._failure, backlog)
+        self._drop_backlog()
+        self.task, self.is_direct = None, self.is_open and self._partial is None
+
+    def _drop_backlog(self) -> None:
+        backlog, self._backlog = self._backlog, None
+        if backlog:
+            self.connection.hold(-sum(map(_size_of, backlog)), is_partial=False)
+            backlog.clear()
+
+    # --- closing
+
+    def fail(self, failure: BaseException, method: type[AmqpMethod] | None = None) -> None:
+        self._fail(failure, (0, 0) if method is None else method.IDS)
+
+    def _fail(self, failure: BaseException, ids: tuple[int, int]) -> None:
+        error = error_of(failure)
+        if self.has_failed or not self.is_open:
+            return
+        self.has_failed = True
+        self._wait(self._waiting, self._current)
+        if error.closes_connection:
+            self.connection.close(error, ids)
+            return
+        self.connection.report(error, f"channel {self.number}")
+        self._failure = m.ChannelClose(
+            reply_code=error.code, reply_text=error.reply_text, class_id=ids[0], method_id=ids[1]
+        )
+
+    def _send_failure(self, close: m.ChannelClose, backlog: deque[_Command]) -> None:
+        self._awaits_close_ok = True
+        self._drop_partial()
+        self._send_last(close)
+        if any(command[0].startswith(_CLOSE) for command in backlog):
+            self._send_last(m.ChannelCloseOk())
+
+    async def _close_for_client(self) -> None:
+        await self._release()
+        self.has_failed = True
+        if self._failure is not None:
+            # A publish has failed meanwhile, and the client must learn of it.
+            self._send_failure(self._failure, deque([(_CLOSE, b"", b"")]))
+            self._failure = None
+        elif not self.connection.has_failed:
+            self._drop_partial()
+            self.connection.remove_channel(self)
+            self._send_last(m.ChannelCloseOk())
+
+    def end(self) -> None:
+        """Executes the backlog and releases the channel, because its connection is closing."""
+        self._is_ending = True
+        self._drop_partial()
+        if self.is_open and (self._publishing or self._consuming or self.task):
+            self._wait(self._waiting, self._current)
+
+    def abandon(self) -> None:
+        """Releases the channel without waiting for anything."""
+        self._is_ending = self.has_failed = True
+        self._drop_partial()
+        self._drop_backlog()
+        if self.task is not None:
+            self.task.cancel()
+        if asyncio.iscoroutine(self._waiting):
+            self._waiting.close()
+        if self.is_open and (waiting := self._close_sides()) is not None:
+            self.connection.parts.tasks.start(quietly(waiting), name="channel end")
+
+    async def _release(self) -> None:
+        if self._publishing is not None:
+            await quietly(self._publishing.stored())
+        await quietly(self._close_sides())
+
+    def _close_sides(self) -> Waiting:
+        if self._publishing is not None:
+            self._publishing.close()
+        self.is_open = self.is_direct = False
+        return None if self._consuming is None else self._consuming.close()
+
+    def _send_last(self, method: AmqpMethod) -> None:
+        self.connection.output.send(method_frame(self.number, method))
+
+
+async def quietly(waiting: Awaitable[None] | None) -> None:
+    """Waits for a step of closing, whose failure can no longer be reported to the client."""
+    try:
+        if waiting is not None:
+            await waiting
+    except Exception as failure:
+        error_of(failure)  # This logs a bug.
+
+
+def _is_reserved(message: PartialMessage) -> bool:
+    return LARGE_BODY_BYTES < message.body_size <= MESSAGE_BYTES_MAX
+
+
+def _size_of(command: _Command) -> int:
+    method, properties, body = command
+    body_size = 0 if isinstance(body, int) else len(body)
+    return _COMMAND_OVERHEAD_BYTES + len(method) + len(properties) + body_size

@@ -1,0 +1,122 @@
+"""Splits the received bytes of a connection into frames, and hands them to their channels."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from node.observability.counters import ProtocolCounters
+from node.protocols.amqp.channel import PUBLISH, AmqpChannel
+from node.protocols.amqp.errors import frame_error
+from node.protocols.amqp.frames import (
+    BODY_FRAME,
+    FRAME_HEAD,
+    HEADER_FRAME,
+    HEARTBEAT_FRAME,
+    METHOD_FRAME,
+    PROTOCOL_HEADER,
+    whole_content,
+)
+
+LOGIN_FRAME_BYTES_MAX = 32 << 10
+# A connection that sends more frames than this at once lets others have a turn.
+_FRAMES_PER_TURN = 1_024
+_KINDS = (METHOD_FRAME, HEADER_FRAME, BODY_FRAME, HEARTBEAT_FRAME)
+
+
+class FrameInput:
+    """Keeps the bytes that have not been taken. Frames without a channel go to `take_other`."""
+
+    def __init__(
+        self, take_other: Callable[[int, int, bytes], None], counted: ProtocolCounters
+    ) -> None:
+        self.channels: dict[int, AmqpChannel] = {}
+        # Like RabbitMQ, this tolerates clients that apply frame_max to the payload alone.
+        self.payload_bytes_max = LOGIN_FRAME_BYTES_MAX
+        self.is_stopped = False
+        self._take_other = take_other
+        self._requests = counted.requests
+        self._data, self._at = b"", 0
+        self._later = bytearray()  # These follow `_data`, and are joined to it once they suffice.
+        self._needed = 0
+
+    @property
+    def size(self) -> int:
+        return len(self._data) + len(self._later)
+
+    def feed(self, data: bytes) -> None:
+        if self._data or self._later:
+            self._later += data
+        else:
+            self._data = data
+
+    def clear(self) -> None:
+        self._data, self._at, self._later, self._needed = b"", 0, bytearray(), 0
+
+    def protocol_header(self) -> bytes | None:
+        """Takes the first bytes of the connection, if they have arrived."""
+        data, size = self._data + self._later, len(PROTOCOL_HEADER)
+        if len(data) < size:
+            return None
+        self._data, self._later = data[size:], bytearray()
+        return data[:size]
+
+    def advance(self) -> bool:
+        """Takes frames until it is stopped. Returns whether it wants another turn.
+
+        Raises AmqpError, after which the rest of the input has no meaning.
+        """
+        if len(self._data) - self._at + len(self._later) < self._needed:
+            return False
+        if self._later:
+            self._data, self._at = self._data[self._at :] + self._later, 0
+            self._later = bytearray()
+        data, self._needed = self._data, 0
+        at, wants_turn = self._take_frames(data, self._at)
+        if self._data is data:  # Otherwise a handler has cleared the input.
+            is_exhausted = self._needed or at == len(data)
+            self._data, self._at = (data[at:], 0) if is_exhausted else (data, at)
+        return wants_turn
+
+    def _take_frames(self, data: bytes, at: int) -> tuple[int, bool]:
+        channels, unpack, end = self.channels, FRAME_HEAD.unpack_from, len(data)
+        published, frames_left = 0, _FRAMES_PER_TURN
+        while at < end and frames_left and not self.is_stopped:
+            start = at + 7
+            if start > end:
+                self._needed = 7
+                break
+            kind, number, size = unpack(data, at)
+            size_max, stop = self.payload_bytes_max, start + size
+            if size > size_max or kind not in _KINDS:
+                what = (
+                    f"frame_too_large, {size} > {size_max}" if kind in _KINDS else "unknown_frame"
+                )
+                raise frame_error(f"type {kind}: {what}")
+            if stop >= end:
+                self._needed = size + 8
+                break
+            frames_left -= 1
+            payload, channel = data[start:stop], channels.get(number)
+            if (
+                channel is not None
+                and channel.is_direct
+                and kind == METHOD_FRAME
+                and payload.startswith(PUBLISH)
+                and (content := whole_content(data, stop, number, size_max)) is not None
+            ):
+                properties, body, at = content
+                published += 1
+                channel.publish(payload, properties, body)
+                continue
+            if data[stop] != 0xCE:
+                raise frame_error(f"type {kind}: invalid_frame_end_marker {data[stop]}")
+            at = stop + 1
+            if channel is None or kind == HEARTBEAT_FRAME:
+                self._take_other(kind, number, payload)
+            else:
+                channel.take(kind, payload)
+            if size > 1_024 and kind == METHOD_FRAME:  # Tables take long to decode.
+                frames_left = max(0, frames_left - size // 16)
+        if published:
+            self._requests["basic.publish"] = self._requests.get("basic.publish", 0) + published
+        return at, not frames_left and at < end

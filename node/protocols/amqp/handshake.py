@@ -1,0 +1,64 @@
+"""Builds and checks the methods with which a connection is negotiated."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from node.protocols.amqp import methods as m
+from node.protocols.amqp.errors import not_allowed
+from node.protocols.amqp.options import (
+    CHANNELS_MAX,
+    FRAME_BYTES_MAX,
+    FRAME_BYTES_MIN,
+    HEARTBEAT_S,
+    AmqpOptions,
+)
+
+CAPABILITIES = (
+    "publisher_confirms",
+    "exchange_exchange_bindings",
+    "basic.nack",
+    "consumer_cancel_notify",
+    "connection.blocked",
+    "consumer_priorities",
+    "authentication_failure_close",
+    "per_consumer_qos",
+    "direct_reply_to",
+)
+TUNE = m.ConnectionTune(channel_max=CHANNELS_MAX, frame_max=FRAME_BYTES_MAX, heartbeat=HEARTBEAT_S)
+
+
+def start_method(options: AmqpOptions, mechanisms: list[str]) -> m.ConnectionStart:
+    properties = {
+        "product": "quorumq",
+        "version": options.version,
+        "platform": "Python",
+        "cluster_name": options.cluster_id(),
+        "capabilities": dict.fromkeys(CAPABILITIES, True),
+    }
+    return m.ConnectionStart(
+        version_minor=9,
+        server_properties=properties,
+        mechanisms=" ".join(mechanisms).encode(),
+        locales=b"en_US",
+    )
+
+
+def capabilities_of(method: m.ConnectionStartOk) -> frozenset[str]:
+    announced = method.client_properties.get("capabilities")
+    if not isinstance(announced, Mapping):
+        return frozenset()
+    return frozenset(name for name in CAPABILITIES if announced.get(name) is True)
+
+
+def check_tuning(method: m.ConnectionTuneOk) -> None:
+    """Raises AmqpError unless the client's limits are within the server's. 0 means no limit."""
+    for name, value, least, most in (
+        ("frame_max", method.frame_max, FRAME_BYTES_MIN, FRAME_BYTES_MAX),
+        ("channel_max", method.channel_max, 1, CHANNELS_MAX),
+    ):
+        negotiated = f"negotiated {name} = {value or '0 (no limit)'}"
+        if not 0 < value <= most:
+            raise not_allowed(f"{negotiated} is higher than the maximum allowed value ({most})")
+        if value < least:
+            raise not_allowed(f"{negotiated} is lower than the minimum allowed value ({least})")

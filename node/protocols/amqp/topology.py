@@ -1,0 +1,70 @@
+"""Executes the methods that manage exchanges, queues and bindings, and waits out elections."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from node.protocols.amqp import methods as m
+from node.protocols.amqp.declarations import stripped
+from node.protocols.amqp.exchanges import ExchangeMethods
+from node.protocols.amqp.method_codec import AmqpMethod
+from node.protocols.amqp.parts import AmqpParts, ChannelLink
+from node.protocols.amqp.queues import QueueMethods
+from node.rpc.errors import RequestRefused
+
+RETRY_S_MAX = 30.0
+_PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 1.0
+
+T = TypeVar("T")
+
+
+class TopologyMethods:
+    """Implements `TopologyModule`."""
+
+    def __init__(self, parts: AmqpParts) -> None:
+        self._parts = parts
+        self._queues, exchanges = QueueMethods(parts), ExchangeMethods(parts)
+        self._handlers: dict[type[AmqpMethod], Callable[..., Awaitable[AmqpMethod]]] = {
+            m.ExchangeDeclare: exchanges.declare,
+            m.ExchangeDelete: exchanges.delete,
+            m.ExchangeBind: exchanges.bind,
+            m.ExchangeUnbind: exchanges.unbind,
+            m.QueueBind: exchanges.bind_queue,
+            m.QueueUnbind: exchanges.unbind_queue,
+            m.QueueDeclare: self._queues.declare,
+            m.QueuePurge: self._queues.purge,
+            m.QueueDelete: self._queues.delete,
+        }
+
+    def handles(self, method: AmqpMethod) -> bool:
+        return type(method) in self._handlers
+
+    async def handle(self, channel: ChannelLink, method: AmqpMethod) -> None:
+        await channel.catch_up()
+        if channel.has_failed:
+            return
+        more: list[Any] = []
+        if isinstance(method, m.QueueDeclare):  # Every attempt must use the same generated name.
+            name = stripped(method.queue)
+            more.append(name if name or method.passive else self._parts.new_name("amq.gen"))
+        answer = await patiently(partial(self._handlers[type(method)], channel, method, *more))
+        if not getattr(method, "nowait", False):
+            channel.send_method(answer)
+
+
+async def patiently(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeats a call while the cluster is unavailable, because AMQP has no retriable error."""
+    loop = asyncio.get_running_loop()
+    deadline, pause_s = loop.time() + RETRY_S_MAX, _PAUSE_S_MIN
+    while True:
+        try:
+            return await call()
+        except RequestRefused as refused:
+            is_passing = refused.error.retriable or refused.reason == "OUTCOME_UNKNOWN"
+            if not is_passing or refused.reason == "NODE_DRAINING" or loop.time() >= deadline:
+                raise
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, _PAUSE_S_MAX)
