@@ -1,0 +1,36 @@
+"""Sends connection.blocked while a channel of the connection has been waiting to publish."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+
+from node.protocols.amqp.parts import ConnectionLink
+
+# Shorter waits are ordinary flow control, about which clients need not hear.
+BLOCKED_AFTER_S = 1.0
+_REASON = "the node cannot accept messages now, or a quota is exhausted"
+_BLOCKED_CHANNELS = object()
+
+
+async def wait_as_blocked(connection: ConnectionLink, room: Awaitable[None]) -> None:
+    is_blocked = False
+
+    def block() -> None:
+        nonlocal is_blocked
+        is_blocked = True
+        _count(connection, 1)
+
+    timer = asyncio.get_running_loop().call_later(BLOCKED_AFTER_S, block)
+    try:
+        await room
+    finally:
+        timer.cancel()
+        if is_blocked:
+            _count(connection, -1)
+
+
+def _count(connection: ConnectionLink, change: int) -> None:
+    channels = connection.state.get(_BLOCKED_CHANNELS, 0) + change
+    connection.state[_BLOCKED_CHANNELS] = channels
+    connection.notify_blocked(_REASON if channels else None)

@@ -1,0 +1,63 @@
+"""Turns the outcomes of a channel's messages into basic.ack and basic.nack frames."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from itertools import groupby
+
+from node.protocols.amqp.frames import BASIC_CLASS, FRAME_END, METHOD_FRAME
+
+_CONFIRM = struct.Struct(">BHIHHQ?c")
+_PAYLOAD_BYTES = 13
+_ACK, _NACK = 80, 120
+
+
+class ConfirmSequence:
+    """Numbers the messages of a channel in confirm mode from 1, and confirms them in any order.
+
+    `multiple` covers every lower number, so it is used only when none of those is unconfirmed.
+    """
+
+    __slots__ = ("_ahead", "_channel", "_confirmed_through", "_numbered")
+
+    def __init__(self, channel: int) -> None:
+        self._channel = channel
+        self._numbered = 0
+        self._confirmed_through = 0
+        # This maps the number before each run that was confirmed early to the run's last number.
+        self._ahead: dict[int, int] = {}
+
+    def take(self, count: int) -> int:
+        """Numbers the next messages, and returns the number of the first."""
+        self._numbered += count
+        return self._numbered - count + 1
+
+    def frames(self, first: int, is_stored: Sequence[bool]) -> bytes:
+        """Confirms the consecutive messages from the number `first` on."""
+        parts = []
+        for is_ack, run in groupby(is_stored):
+            last = first + len(list(run)) - 1
+            method = _ACK if is_ack else _NACK
+            if first == self._confirmed_through + 1:
+                parts.append(self._frame(method, last, multiple=last > first))
+                self._confirmed_through = last
+                while self._confirmed_through in self._ahead:
+                    self._confirmed_through = self._ahead.pop(self._confirmed_through)
+            else:
+                parts += (self._frame(method, n, multiple=False) for n in range(first, last + 1))
+                self._ahead[first - 1] = last
+            first = last + 1
+        return b"".join(parts)
+
+    def _frame(self, method: int, number: int, *, multiple: bool) -> bytes:
+        return _CONFIRM.pack(
+            METHOD_FRAME,
+            self._channel,
+            _PAYLOAD_BYTES,
+            BASIC_CLASS,
+            method,
+            number,
+            multiple,
+            FRAME_END,
+        )

@@ -1,0 +1,175 @@
+"""Checks the method and the properties of a published message, and maps them to a record."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from node.api.exchange_publishing import EXCHANGE_HEADER
+from node.api.records import (
+    DEATHS_HEADER,
+    HEADER_NAME_BYTES_MAX,
+    HEADERS_MAX,
+    NUMBER_MAX,
+    RESERVED_HEADER_PREFIX,
+    TTL_MS_MAX,
+    WireProtocol,
+    protocol_data,
+)
+from node.protocols.amqp.errors import frame_error, not_implemented, precondition_failed
+from node.protocols.amqp.properties import (
+    BasicProperty,
+    PropertyValues,
+    join_properties,
+    split_properties,
+)
+from node.protocols.amqp.record_headers import (
+    KEY_HEADER,
+    PROPERTY_HEADERS,
+    headers_of,
+    is_text,
+    text_or_bytes,
+    typed_bytes,
+)
+from node.protocols.amqp.tables import FieldTable, MalformedTable, decode_table, raw_fields
+from quorumq.v1 import records_pb2 as pb
+
+ROUTING_KEYS_MAX = 1_000
+
+_DIRECT_REPLY_TO = b"amq.rabbitmq.reply-to"
+_EXPIRATION = re.compile(rb"[+-]?[0-9]+")
+_EXPIRATION_MS_MAX = 315_360_000_000  # RabbitMQ accepts ten years.
+# The broker appends headers of its own, and the properties add some.
+_TABLE_HEADERS_MAX = HEADERS_MAX - 100
+_MANDATORY, _IMMEDIATE = 1, 2
+
+
+class PublishEnvelope(NamedTuple):
+    """Holds everything about a message except its body."""
+
+    exchange: str
+    routing_keys: tuple[str, ...]  # The first is that of the method.
+    is_mandatory: bool
+    properties: bytes  # as consumers will receive them
+    record_fields: bytes  # a serialized record without value
+    headers: Callable[[], Iterable[pb.Header]]  # for headers exchanges
+    asks_for_direct_reply: bool
+
+
+def open_envelope(
+    method: bytes, properties: bytes, *, user: str, reply_address: Callable[[], str | None]
+) -> PublishEnvelope:
+    """Takes the payload of a basic.publish frame and the properties. Raises AmqpError."""
+    exchange, routing_key, flags = _parse_method(method)
+    try:
+        values = split_properties(properties)
+        table = decode_table(values.get(BasicProperty.HEADERS, b""))
+    except MalformedTable as error:
+        raise frame_error(f"cannot decode the message properties: {error}") from error
+    if (claimed := values.get(BasicProperty.USER_ID)) not in (None, user.encode()):
+        raise precondition_failed(
+            f"user_id property set to '{_shown(claimed)}' but authenticated user was '{user}'"
+        )
+    routing_keys = (routing_key, *_extra_routing_keys(table))
+    if asks_for_direct_reply := values.get(BasicProperty.REPLY_TO) == _DIRECT_REPLY_TO:
+        if (address := reply_address()) is None:
+            raise precondition_failed("fast reply consumer does not exist")
+        values[BasicProperty.REPLY_TO] = address.encode()
+    if has_bcc := "BCC" in table:
+        del table["BCC"]
+        fields = raw_fields(values[BasicProperty.HEADERS])
+        values[BasicProperty.HEADERS] = b"".join(raw for name, raw in fields if name != b"BCC")
+    if asks_for_direct_reply or has_bcc:
+        properties = join_properties(values)
+    record = _record_of(values, table)
+    record.subject = routing_key
+    record.protocol_data = protocol_data(WireProtocol.AMQP, properties)
+    return PublishEnvelope(
+        exchange,
+        routing_keys,
+        bool(flags & _MANDATORY),
+        properties,
+        record.SerializeToString(),
+        lambda: headers_of(table),
+        asks_for_direct_reply,
+    )
+
+
+def _parse_method(method: bytes) -> tuple[str, str, int]:
+    try:
+        exchange_end = 7 + method[6]
+        key_end = exchange_end + 1 + method[exchange_end]
+        (flags,) = method[key_end:]
+    except (IndexError, ValueError) as error:
+        raise frame_error("cannot decode basic.publish") from error
+    if flags & _IMMEDIATE:
+        raise not_implemented("immediate=true")
+    try:
+        return method[7:exchange_end].decode(), method[exchange_end + 1 : key_end].decode(), flags
+    except UnicodeDecodeError as error:
+        raise precondition_failed("exchange names and routing keys must be UTF-8") from error
+
+
+def _extra_routing_keys(table: FieldTable) -> list[str]:
+    keys = []
+    for name in ("CC", "BCC"):
+        if name in table:
+            if not isinstance(listed := table[name], list):
+                raise precondition_failed(f"invalid message: the header {name} must be an array")
+            keys += [key for key in listed if isinstance(key, str) and len(key) < 256]
+    if len(keys) > ROUTING_KEYS_MAX:
+        raise precondition_failed(f"invalid message: CC and BCC have over {ROUTING_KEYS_MAX} keys")
+    return keys
+
+
+def _record_of(values: PropertyValues, table: FieldTable) -> pb.Record:
+    """Exposes what queues and other protocols need. AMQP consumers get the raw properties."""
+    record = pb.Record()
+    headers = record.headers
+    for name, value in table.items():
+        if name == KEY_HEADER and isinstance(value, str | bytes):
+            record.key = value.encode() if isinstance(value, str) else value
+        elif not isinstance(value, list | dict) and _is_ordinary(name):
+            kind, data = typed_bytes(value)
+            headers.add(name=name, value=data, type=kind)
+            if len(headers) == _TABLE_HEADERS_MAX:
+                break
+    for flag, data in values.items():
+        if (header := PROPERTY_HEADERS.get(flag)) is not None and header not in table:
+            kind, _ = typed_bytes(text_or_bytes(data))
+            headers.add(name=header, value=data, type=kind)
+    if priority := values.get(BasicProperty.PRIORITY):
+        record.priority = priority[0]
+    if (expiration := values.get(BasicProperty.EXPIRATION)) is not None:
+        record.ttl_ms = _ttl_ms(expiration)
+    timestamp = values.get(BasicProperty.TIMESTAMP)
+    if timestamp and (timestamp_ms := int.from_bytes(timestamp) * 1000) <= NUMBER_MAX:
+        record.timestamp_ms = timestamp_ms
+    return record
+
+
+def _is_ordinary(name: str) -> bool:
+    return (
+        is_text(name)
+        and 0 < len(name.encode()) <= HEADER_NAME_BYTES_MAX
+        and not name.startswith(RESERVED_HEADER_PREFIX)
+        and name not in (DEATHS_HEADER, EXCHANGE_HEADER)
+    )
+
+
+def _ttl_ms(expiration: bytes) -> int:
+    """Maps 0 to 1, because 0 would mean that the record never expires."""
+    if _EXPIRATION.fullmatch(expiration) is None:
+        problem = "no_integer"
+    elif (ttl_ms := int(expiration)) < 0:
+        problem = f"{{value_negative,{ttl_ms}}}"
+    elif ttl_ms > _EXPIRATION_MS_MAX:
+        problem = f"{{value_too_large,{ttl_ms}}}"
+    else:
+        return min(max(1, ttl_ms), TTL_MS_MAX)
+    raise precondition_failed(f"invalid expiration '{_shown(expiration)}': {problem}")
+
+
+def _shown(value: bytes | None) -> str:
+    return (value or b"").decode(errors="replace")

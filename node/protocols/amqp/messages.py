@@ -1,0 +1,177 @@
+"""Converts a record of any producer to the AMQP message that a consumer receives."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from node.api.exchange_publishing import EXCHANGE_HEADER
+from node.api.records import DEATHS_HEADER, WireProtocol, deaths_of, payload_of
+from node.protocols.amqp.options import FRAME_BYTES_MAX
+from node.protocols.amqp.properties import (
+    SHORT_STRING_BYTES_MAX,
+    BasicProperty,
+    PropertyValues,
+    join_properties,
+    split_properties,
+)
+from node.protocols.amqp.record_headers import (
+    KEY_HEADER,
+    PROPERTY_HEADERS,
+    epoch_seconds,
+    field_value,
+    text_or_bytes,
+)
+from node.protocols.amqp.tables import (
+    FieldValue,
+    MalformedTable,
+    decode_table,
+    encode_fields,
+    raw_fields,
+)
+from quorumq.v1 import queues_pb2
+from quorumq.v1.records_pb2 import Record
+
+# The rest of a header frame is for the other properties, which take less than 3 KiB.
+_TABLE_BYTES_MAX = FRAME_BYTES_MAX - (3 << 10)
+_CACHED_BYTES_MAX = 256
+_PERSISTENT = b"\x02"
+_HEADER_PROPERTIES = {name: flag for flag, name in PROPERTY_HEADERS.items()}
+_REASONS = {
+    queues_pb2.DEATH_REASON_REJECTED: "rejected",
+    queues_pb2.DEATH_REASON_EXPIRED: "expired",
+    queues_pb2.DEATH_REASON_MAXLEN: "maxlen",
+    queues_pb2.DEATH_REASON_DELIVERY_LIMIT: "delivery_limit",
+}
+
+
+class OutgoingMessage(NamedTuple):
+    """Holds the parts of basic.deliver or basic.get-ok that depend on the message."""
+
+    address: bytes  # the exchange and the routing key, as two short strings
+    properties: bytes  # the flags and the property list
+    body: bytes
+
+
+def outgoing(record: Record, *, delivery_count: int = 0, queue: str = "") -> OutgoingMessage:
+    """Returns an AMQP publisher's properties unchanged, unless the broker has headers to add.
+
+    A `delivery_count` above 1 adds `x-delivery-count`. `queue` is the routing key of a record that
+    has neither a subject nor an exchange.
+    """
+    exchange, history = b"", None
+    for header in record.headers:
+        if (name := header.name) == EXCHANGE_HEADER:
+            exchange = _fitted(header.value)
+        elif name == DEATHS_HEADER:
+            history = deaths_of(record)
+    key = _fitted((record.subject or ("" if exchange else queue)).encode())
+    properties = payload_of(record, WireProtocol.AMQP)
+    if properties is None or not _is_valid(properties):
+        properties = _foreign_properties(record)
+    if history is not None or delivery_count > 1:
+        properties = _annotated(properties, history, delivery_count)
+    address = b"%c%b%c%b" % (len(exchange), exchange, len(key), key)
+    return OutgoingMessage(address, properties, record.value)
+
+
+def _fitted(text: bytes) -> bytes:
+    if len(text) <= SHORT_STRING_BYTES_MAX and text.isascii():
+        return text
+    return text[:SHORT_STRING_BYTES_MAX].decode(errors="ignore").encode()
+
+
+def _is_valid(properties: bytes) -> bool:
+    """Any producer can write protocol data, and clients disconnect if they cannot decode it."""
+    if len(properties) <= _CACHED_BYTES_MAX:
+        return _is_decodable_cached(properties)
+    return len(properties) <= FRAME_BYTES_MAX and _is_decodable(properties)
+
+
+def _is_decodable(properties: bytes) -> bool:
+    try:
+        decode_table(split_properties(properties).get(BasicProperty.HEADERS, b""))
+    except MalformedTable:
+        return False
+    return True
+
+
+_is_decodable_cached = lru_cache(maxsize=256)(_is_decodable)
+
+
+def _foreign_properties(record: Record) -> bytes:
+    values: PropertyValues = {BasicProperty.DELIVERY_MODE: _PERSISTENT}
+    table: dict[str, FieldValue] = {}
+    if record.HasField("key"):
+        table[KEY_HEADER] = text_or_bytes(record.key)
+    for header in record.headers:
+        flag, value = _HEADER_PROPERTIES.get(header.name), field_value(header)
+        # Consumers trust the property user_id, which only the AMQP port verifies.
+        is_property = flag is not BasicProperty.USER_ID and isinstance(value, str)
+        if flag is not None and is_property and len(header.value) <= SHORT_STRING_BYTES_MAX:
+            values.setdefault(flag, header.value)
+        elif header.name not in (EXCHANGE_HEADER, DEATHS_HEADER):
+            table.setdefault(header.name, value)
+    if table:
+        fields = [encode_fields({name: value}) for name, value in table.items()]
+        values[BasicProperty.HEADERS] = _within_frame(fields)
+    if record.priority:
+        values[BasicProperty.PRIORITY] = bytes([min(record.priority, 255)])
+    if record.HasField("timestamp_ms"):
+        values[BasicProperty.TIMESTAMP] = epoch_seconds(record.timestamp_ms).to_bytes(8)
+    return join_properties(values)
+
+
+def _within_frame(fields: list[bytes]) -> bytes:
+    """Omits the fields that do not fit, because properties cannot span frames."""
+    room, kept = _TABLE_BYTES_MAX, []
+    for field in fields:
+        if len(field) <= room:
+            room -= len(field)
+            kept.append(field)
+    return b"".join(kept)
+
+
+def _annotated(
+    properties: bytes, history: queues_pb2.DeathHistory | None, delivery_count: int
+) -> bytes:
+    values = split_properties(properties)
+    added: dict[str, FieldValue] = {}
+    if history is not None:
+        added = _death_fields(history, values.pop(BasicProperty.EXPIRATION, None))
+    if delivery_count > 1:
+        added["x-delivery-count"] = delivery_count - 1
+    own = raw_fields(values.get(BasicProperty.HEADERS, b""))
+    replaced = {name.encode() for name in added}
+    fields = [raw for name, raw in own if name not in replaced]
+    fields += [encode_fields({name: value}) for name, value in added.items()]
+    values[BasicProperty.HEADERS] = _within_frame(fields)
+    return join_properties(values)
+
+
+def _death_fields(
+    history: queues_pb2.DeathHistory, expiration: bytes | None
+) -> dict[str, FieldValue]:
+    fields: dict[str, FieldValue] = {
+        "x-death": [_death_table(death, expiration) for death in history.deaths]
+    }
+    for which, death in (("first", history.first), ("last", history.deaths[0])):
+        fields[f"x-{which}-death-exchange"] = death.exchange
+        fields[f"x-{which}-death-queue"] = death.queue
+        fields[f"x-{which}-death-reason"] = _REASONS.get(death.reason, "")
+    return fields
+
+
+def _death_table(death: queues_pb2.Death, expiration: bytes | None) -> dict[str, FieldValue]:
+    table: dict[str, FieldValue] = {
+        "count": min(death.count, 2**63 - 1),
+        "reason": _REASONS.get(death.reason, ""),
+        "queue": death.queue,
+        "time": epoch_seconds(death.first_at_ms),
+        "exchange": death.exchange,
+        "routing-keys": list(death.routing_keys),
+    }
+    if death.HasField("original_ttl_ms"):
+        stated = text_or_bytes(expiration) if expiration else str(death.original_ttl_ms)
+        table["original-expiration"] = stated
+    return table

@@ -1,0 +1,243 @@
+"""Executes basic.publish, and the methods that select confirms or transactions."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from node.api.exchange_publishing import ExchangePublisher, Route, RoutedMessage
+from node.protocols.amqp import methods as m
+from node.protocols.amqp.blocking import wait_as_blocked
+from node.protocols.amqp.confirms import ConfirmSequence
+from node.protocols.amqp.envelopes import PublishEnvelope, open_envelope
+from node.protocols.amqp.errors import ReplyCode, not_found, precondition_failed
+from node.protocols.amqp.frames import METHOD_FRAME, content_frames, frame
+from node.protocols.amqp.method_codec import AmqpMethod
+from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
+from node.protocols.amqp.transactions import OpenTransaction, TransactionBudget
+from node.rpc.errors import RequestRefused
+from quorumq.v1.records_pb2 import Record
+
+# A channel submits what it has collected at the end of a turn of the event loop, or at these sizes.
+_COLLECTED_MAX = 1_000
+_COLLECTED_BYTES_MAX = 256 << 10
+_REMEMBERED_PROPERTIES_BYTES_MAX = 256
+# These are the class and method ids, the reply code and the reply text of basic.return.
+_NO_ROUTE = b"\x00\x3c\x00\x32" + ReplyCode.NO_ROUTE.to_bytes(2) + b"\x08NO_ROUTE"
+# Sending the message again cannot help, so these close the channel instead of causing a nack.
+_CLIENT_ERRORS = frozenset(
+    {
+        "PERMISSION_DENIED",
+        "UNAUTHENTICATED",
+        "RECORD_TOO_LARGE",
+        "BATCH_TOO_LARGE",
+        "MALFORMED_BATCH",
+    }
+)
+
+
+class AmqpPublishing:
+    """Holds what the publishing channels of a node share."""
+
+    def __init__(self, parts: AmqpParts) -> None:
+        self._parts = parts
+        self._budget = TransactionBudget()
+
+    def for_channel(self, channel: ChannelLink) -> ChannelPublishing:
+        return ChannelPublishing(self._parts, channel, self._budget)
+
+    async def close(self) -> None:
+        """Has nothing to release, because channels end their own transactions."""
+
+
+class ChannelPublishing:
+    """Routes each message as it arrives, and submits the messages of a turn together."""
+
+    def __init__(self, parts: AmqpParts, channel: ChannelLink, budget: TransactionBudget) -> None:
+        self._api = parts.api
+        self._channel = channel
+        self._budget = budget
+        self._publisher: ExchangePublisher | None = None
+        self._confirms: ConfirmSequence | None = None
+        self._transaction: OpenTransaction | None = None
+        # Many publishers repeat their method and properties, so the last ones are kept parsed.
+        self._last: tuple[bytes, bytes, PublishEnvelope] | None = None
+        self._collected: list[RoutedMessage] = []
+        self._collected_bytes = 0
+        self._unanswered = 0
+        self._all_answered: asyncio.Event | None = None
+
+    def publish(self, method: bytes, properties: bytes, body: bytes) -> Waiting:
+        last = self._last
+        if last is not None and last[0] == method and last[1] == properties:
+            envelope = last[2]
+        else:
+            envelope = self._open(method, properties)
+        publisher = self._publisher
+        if publisher is not None and (self._collected or publisher.has_room):
+            route = publisher.route(envelope.exchange, envelope.routing_keys, envelope.headers)
+            if route is not None:
+                self._accept(route, envelope, method, body)
+                return None
+        return self._publish_after_waiting(envelope, method, body)
+
+    def handle(self, method: AmqpMethod) -> Waiting:
+        if isinstance(method, m.ConfirmSelect):
+            self._select_confirms(method)
+        elif isinstance(method, m.TxSelect):
+            self._select_transactions()
+        elif self._transaction is None:
+            raise precondition_failed("channel is not transactional")
+        elif isinstance(method, m.TxCommit):
+            return self._commit(self._transaction)
+        else:
+            self._transaction.end()
+            self._channel.consuming.rollback()
+            self._channel.send_method(m.TxRollbackOk())
+        return None
+
+    def stored(self) -> Waiting:
+        self._submit()
+        return self._wait_for_answers() if self._unanswered else None
+
+    def close(self) -> None:
+        self._submit()
+        if self._transaction is not None:
+            self._transaction.end()
+        if self._publisher is not None:
+            self._publisher.close()
+
+    def _open(self, method: bytes, properties: bytes) -> PublishEnvelope:
+        channel = self._channel
+        envelope = open_envelope(
+            method,
+            properties,
+            user=channel.connection.user,
+            reply_address=lambda: channel.consuming.reply_address,
+        )
+        is_small = len(properties) <= _REMEMBERED_PROPERTIES_BYTES_MAX
+        if is_small and not envelope.asks_for_direct_reply:
+            self._last = method, properties, envelope
+        return envelope
+
+    async def _publish_after_waiting(
+        self, envelope: PublishEnvelope, method: bytes, body: bytes
+    ) -> None:
+        connection = self._channel.connection
+        if self._publisher is None:
+            self._publisher = await self._api.routing.open_publisher(connection.new_context())
+        await self._room(self._publisher)
+        address = envelope.exchange, envelope.routing_keys, envelope.headers
+        try:
+            route = self._publisher.route(*address) or await self._publisher.resolve(*address)
+        except RequestRefused as refused:
+            if refused.reason != "EXCHANGE_NOT_FOUND":
+                raise
+            raise not_found("exchange", envelope.exchange, connection.context.namespace) from None
+        self._accept(route, envelope, method, body)
+
+    async def _room(self, publisher: ExchangePublisher) -> None:
+        if not publisher.has_room:
+            await wait_as_blocked(self._channel.connection, publisher.room())
+
+    def _accept(self, route: Route, envelope: PublishEnvelope, method: bytes, body: bytes) -> None:
+        # Serialized messages merge by concatenation.
+        data = Record(value=body).SerializeToString() + envelope.record_fields
+        message = RoutedMessage(route, data)
+        returned = b""
+        if envelope.is_mandatory and not route.is_routed:
+            returned = self._return_frames(method, envelope.properties, body)
+        if self._transaction is not None:
+            self._transaction.add(message, returned)
+            return
+        if returned:
+            self._channel.send(returned)
+        if not self._collected:
+            asyncio.get_running_loop().call_soon(self._submit)
+        self._collected.append(message)
+        self._collected_bytes += len(data)
+        if len(self._collected) >= _COLLECTED_MAX or self._collected_bytes >= _COLLECTED_BYTES_MAX:
+            self._submit()
+
+    def _return_frames(self, method: bytes, properties: bytes, body: bytes) -> bytes:
+        number, exchange_and_key = self._channel.number, method[6:-1]
+        content = content_frames(number, properties, body, self._channel.connection.frame_max)
+        return frame(METHOD_FRAME, number, _NO_ROUTE + exchange_and_key) + content
+
+    def _submit(self) -> None:
+        if not self._collected:
+            return
+        assert self._publisher is not None
+        messages, self._collected, self._collected_bytes = self._collected, [], 0
+        first = None if self._confirms is None else self._confirms.take(len(messages))
+        self._unanswered += 1
+        self._publisher.submit(messages, partial(self._answer, first))
+
+    def _answer(self, first: int | None, refusals: list[RequestRefused | None]) -> None:
+        """Takes the outcomes of one submission. `first` is None without confirms."""
+        self._unanswered -= 1
+        if not self._unanswered and self._all_answered is not None:
+            self._all_answered.set()
+        if first is not None and self._confirms is not None:
+            self._channel.send(self._confirms.frames(first, [why is None for why in refusals]))
+        for refused in filter(None, refusals):
+            # Without confirms, only an error can show the publisher that a message was lost.
+            if refused.reason in _CLIENT_ERRORS or (first is None and not _is_overflow(refused)):
+                self._channel.fail(refused, m.BasicPublish)
+                break
+
+    async def _wait_for_answers(self) -> None:
+        while self._unanswered:
+            if self._all_answered is None or self._all_answered.is_set():
+                self._all_answered = asyncio.Event()
+            await self._all_answered.wait()
+
+    def _select_confirms(self, method: m.ConfirmSelect) -> None:
+        if self._transaction is not None:
+            raise precondition_failed("cannot switch from tx to confirm mode")
+        self._submit()
+        self._confirms = self._confirms or ConfirmSequence(self._channel.number)
+        if not method.nowait:
+            self._channel.send_method(m.ConfirmSelectOk())
+
+    def _select_transactions(self) -> None:
+        if self._confirms is not None:
+            raise precondition_failed("cannot switch from confirm to tx mode")
+        if self._transaction is None:
+            self._submit()
+            self._transaction = OpenTransaction(self._budget)
+            self._channel.consuming.hold()
+        self._channel.send_method(m.TxSelectOk())
+
+    async def _commit(self, transaction: OpenTransaction) -> None:
+        """Stores the messages before the acknowledgements, so that a failure loses no input."""
+        if self._publisher is not None:
+            await self._room(self._publisher)
+        messages, returned = transaction.end()
+        if returned:
+            self._channel.send(returned)
+        if messages:
+            await self._store(messages)
+        self._channel.consuming.commit()
+        if (settling := self._channel.consuming.settled()) is not None:
+            await settling
+        self._channel.send_method(m.TxCommitOk())
+
+    async def _store(self, messages: list[RoutedMessage]) -> None:
+        assert self._publisher is not None
+        refusals: list[RequestRefused] = []
+        is_answered = asyncio.Event()
+
+        def answer(outcomes: list[RequestRefused | None]) -> None:
+            refusals.extend(filter(None, outcomes))
+            is_answered.set()
+
+        self._publisher.submit(messages, answer)
+        await is_answered.wait()
+        if refusals:
+            raise precondition_failed(f"partial tx completion: {refusals[0].error.message}")
+
+
+def _is_overflow(refused: RequestRefused) -> bool:
+    """Returns whether a queue refused the message because it is full, as it was declared to."""
+    return refused.reason == "QUOTA" and refused.error.limit.name != "stored_bytes_per_namespace"
