@@ -11,17 +11,22 @@ from typing import Any
 from cluster.api import Cluster
 from cluster.tasks import TaskGroup
 from node.admin.limits import LIMITS
+from node.admin.named_queues import NamedQueues
 from node.admin.queue_declarations import QueueDeclarations
+from node.admin.queue_views import QueueViews
 from node.admin.service import AdminService
 from node.api.admission import Admission
 from node.api.backup import BackupApi
 from node.api.broker import BrokerApi
+from node.api.consuming import ConsumingApi
 from node.api.groups import GroupApi
 from node.api.log_reading import LogReadingApi
 from node.api.log_writing import LogWritingApi
 from node.api.objects import ObjectApi
 from node.api.publishing import PublisherApi
 from node.api.queues import QueueApi
+from node.api.routing import RoutingApi
+from node.api.transient import TransientApi
 from node.auth.audit import AuditLog
 from node.auth.authenticator import Authenticator
 from node.auth.credentials import Origin
@@ -32,6 +37,7 @@ from node.auth.service import SecurityAdmin
 from node.backup.service.exporter import BackupExporter
 from node.backup.service.importer import BackupImporter
 from node.config import default_of
+from node.consume.dead_letters.exchange_router import DeadLetterRouter
 from node.consume.groups.coordinator import GroupCoordinator
 from node.consume.service import ConsumeService
 from node.metadata.catalog_access import CatalogAccess
@@ -49,10 +55,13 @@ from node.read.fetch import FetchService
 from node.read.newest import NewestRecords
 from node.read.offsets import Offsets
 from node.read.service import ReadService
+from node.routing.barrier import TopologyBarrier
+from node.routing.service import RoutingCore
 from node.rpc import methods as own
 from node.rpc.call import Deadline, Handler
 from node.rpc.peer_channel import NodeChannels, SharedChannels
 from node.storage.disk_watch import DiskRoom
+from node.transient.service import TransientQueues
 from quorumq.channel import Method
 
 
@@ -126,7 +135,39 @@ class Services:
             advertise(self._objects, cluster.node_id, options.protocol_endpoints), name="endpoints"
         )
         admin = self._admin(cluster, router, access, disk, counters, options)
-        self.api = self._api(cluster, router, access, counters, admin, options.security)
+        self._connect_queues(cluster, router, counters, admin)
+        self.api = self._api(cluster, router, access, disk, counters, admin, options.security)
+
+    def _connect_queues(
+        self, cluster: Cluster, router: PartitionRouter, counters: NodeCounters, admin: AdminService
+    ) -> None:
+        """Builds named queues and exchanges, which dead-lettering joins into a cycle."""
+        tasks = self._tasks
+        barrier = TopologyBarrier(cluster, tasks)
+        self._transient = transient = TransientQueues(
+            cluster, router, self._objects, counters, tasks, spread=barrier.spread
+        )
+        self._routing = RoutingCore(
+            cluster,
+            router,
+            publisher=self._publisher,
+            transient=transient,
+            barrier=barrier,
+            counters=counters,
+        )
+        declarations = QueueDeclarations(self._objects, admin.topics, admin.subscriptions)
+        dead_letters = DeadLetterRouter(
+            self._routing.republish,
+            declarations.directory.names_of,
+            tasks,
+            cluster.platform.clock.wall_ms,
+        )
+        transient.dead_letters = self._consuming.dead_letters.exchanges = dead_letters
+        views = QueueViews(router, self._consuming.leading, declarations, dead_letters, tasks)
+        self._producing.gate = views.admit
+        self._queues = NamedQueues(
+            router, declarations, views, lambda key, deadline: transient.lookup(key, None, deadline)
+        )
 
     def _new_publisher(
         self, cluster: Cluster, router: PartitionRouter, options: ServiceOptions
@@ -146,6 +187,7 @@ class Services:
         cluster: Cluster,
         router: PartitionRouter,
         access: CatalogAccess,
+        disk: DiskRoom,
         counters: NodeCounters,
         admin: AdminService,
         options: SecurityOptions,
@@ -162,7 +204,8 @@ class Services:
         usage = NamespaceUsage(cluster, router)
         self._tasks.start(usage.run(), name="namespace usage")
         fetching = FetchService(router, self._offsets, self._reading)
-        return BrokerApi(
+        queues = QueueApi(self._queues, admission, self._routing.barrier.spread)
+        api = BrokerApi(
             produce=self._producing,
             producers=ProducerService(cluster, router, counters),
             read=self._reading,
@@ -180,9 +223,7 @@ class Services:
                 counters=counters,
             ),
             log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission),
-            queues=QueueApi(
-                QueueDeclarations(self._objects, admin.topics, admin.subscriptions), admission
-            ),
+            queues=queues,
             objects=ObjectApi(self._objects, admission),
             groups=GroupApi(
                 GroupCoordinator(cluster, router, access, self._objects, self._tasks), admission
@@ -192,6 +233,10 @@ class Services:
             usage=usage,
             wall_ms=wall_ms,
         )
+        api.routing = RoutingApi(self._routing, queues, admission, usage, disk)
+        api.transient = TransientApi(self._transient, admission)
+        api.consuming = ConsumingApi(self._consuming.sources, self._queues.count_ready, admission)
+        return api
 
     def _admin(
         self,
@@ -252,7 +297,8 @@ class Services:
         """Take nothing in any more, answer what was, for at most `grace_s`, and end."""
         self.draining.set()
         deadline = Deadline(grace_s)
-        await self._publisher.stop(within_s=grace_s)
+        await self._transient.stop(within_s=grace_s)
+        await self._publisher.stop(within_s=deadline.left_s())
         await self._producing.stop(within_s=deadline.left_s())
         await self._links.close()
         self._consuming.leading.close()

@@ -95,7 +95,8 @@ class QueueDeclarations:
             raise not_known(f"queue {key}")
         return queue
 
-    async def list(self, namespace: str, call: Call) -> Sequence[NamedQueue]:
+    async def list(self, namespace: str | None, call: Call) -> Sequence[NamedQueue]:
+        """Returns the queues of a namespace, or of all for None, ordered by name."""
         await self._objects.refresh(Deadline.of(call))
         queues = []
         for number, key in enumerate(self.directory.keys_in(namespace), start=1):

@@ -62,9 +62,11 @@ class QueueDirectory:
             self._queues[key] = queue
         return queue
 
-    def keys_in(self, namespace: str) -> list[str]:
-        """Returns the keys under which the namespace may have queues."""
+    def keys_in(self, namespace: str | None) -> list[str]:
+        """Returns the keys under which the namespace, or any for None, may have queues."""
         names = (row.name for row in self._catalog.objects_of(QUEUE_KIND))
+        if namespace is None:
+            return sorted({*names, *(topic.name for topic in self._catalog.topics())})
         keys = {name for name in names if namespace_of(name) == namespace}
         return sorted(keys.union(topic.name for topic in self._catalog.topics_in(namespace)))
 
@@ -76,6 +78,17 @@ class QueueDirectory:
         for key in dict.fromkeys((name, *(row.name for row in rows if row.kind == QUEUE_KIND))):
             if (queue := self.get(key)) is not None and queue.topic == name:
                 yield queue
+
+    def of_subscription(self, subscription_id: str) -> NamedQueue | None:
+        row = self._catalog.subscription_by_id(subscription_id)
+        topic = self._catalog.topic(row.topic) if row is not None else None
+        queues = self.of_topic(topic.name) if topic is not None else ()
+        return next((queue for queue in queues if queue.subscription_id == subscription_id), None)
+
+    def names_of(self, subscription_id: str) -> tuple[str, str] | None:
+        """Returns the namespace and the name of the subscription's queue."""
+        queue = self.of_subscription(subscription_id)
+        return None if queue is None else (namespace_of(queue.key), queue.name)
 
     def _build(self, key: str) -> NamedQueue | None:
         catalog = self._catalog

@@ -60,6 +60,7 @@ class AdminSubscriptions:
                 f"{request.name!r} is not a subscription name: 1 to 200 characters of A-Za-z0-9._-",
             )
         settings.check(request.config, topic=request.topic)
+        settings.refuse_declared_fields(request.config, pb.SubscriptionConfig())
         await self._ensure_version(request.config)
         if request.HasField("start"):
             check_start("start", request.start)
@@ -144,6 +145,9 @@ class AdminSubscriptions:
         refuse_unknown_fields(request.config, "config")
         topic, row = await self._named(request, deadline)
         await self._ensure_version(request.config)
+        current = settings.with_defaults(row.kind, row.settings)
+        altered = merged(current, request.config, request.update_mask)
+        settings.refuse_declared_fields(altered, current)
         await self._access.command(
             lambda: self.alter_command(row.subscription_id, request),
             t.SubscriptionAltered,

@@ -2,34 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 
-from node.admin.queue_declarations import QueueChange, QueueDeclarations, QueueSpec
+from node.admin.named_queues import NamedQueues
+from node.admin.queue_declarations import QueueChange, QueueSpec
 from node.admin.queue_directory import SUBSCRIPTION
 from node.admin.queue_directory import NamedQueue as Queue
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.changes import admitted_change, require
 from node.api.context import RequestContext
+from node.api.named_queues import NamedQueueApi
 from node.auth.permissions import Action, Permission
 from node.metadata.names import escape
+from node.metadata.subscription_settings import effective_config
 from node.rpc.errors import RequestRefused
 from node.v1.objects_pb2 import AuditedQueue
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 
-__all__ = ["Queue", "QueueApi", "QueueChange", "QueueSpec"]
+__all__ = ["Queue", "QueueApi", "QueueChange", "QueueSpec", "effective_config"]
 
 
-class QueueApi:
-    """Takes queue names as clients give them, in the caller's namespace.
+class QueueApi(NamedQueueApi):
+    """Adds the calls of adapters that keep their own settings in a queue.
+
+    These take queue names as clients give them, in the caller's namespace.
 
     Any right on a queue's topic lets a caller see the queue, and `admin` lets it manage the queue.
     The name of a missing queue counts as a topic name.
     """
 
-    def __init__(self, service: QueueDeclarations, admission: Admission) -> None:
-        self._service = service
-        self._directory = service.directory
+    def __init__(
+        self, service: NamedQueues, admission: Admission, spread: Callable[[], Awaitable[object]]
+    ) -> None:
+        super().__init__(service, admission, spread)
+        self._directory = service.declarations.directory
         self._admission = admission
 
     async def find(
@@ -40,7 +47,7 @@ class QueueApi:
             key = _key(name, context)
             if context.authorizer is not None:
                 await self._admission.authorize(ticket, key, self._describe_rule)
-            queue = await self._service.find(key, context, fresh=fresh)
+            queue = await self._declarations.find(key, context, fresh=fresh)
             if queue is not None and context.authorizer is not None:
                 require(context, [_describe(queue)])
             return queue
@@ -48,7 +55,7 @@ class QueueApi:
     async def list(self, context: RequestContext, *, prefix: str = "") -> Sequence[Queue]:
         """Returns the queues that the caller may see, ordered by name."""
         with AS_REFUSALS, await self._admission.admit("ListQueues", context):
-            queues = await self._service.list(context.namespace, context)
+            queues = await self._declarations.list(context.namespace, context)
             return [q for q in queues if q.name.startswith(prefix) and context.has(_describe(q))]
 
     def of_topic(self, topic: str, context: RequestContext) -> Queue | None:
@@ -70,8 +77,9 @@ class QueueApi:
             yield from _dead_letter_rights(config)
 
         async def run() -> tuple[Queue, bool]:
-            queue, is_new = await self._service.declare(key, name, spec, context)
+            queue, is_new = await self._declarations.declare(key, name, spec, context)
             require(context, [_describe(queue)])
+            await self._spread()
             return queue, is_new
 
         audited = AuditedQueue(
@@ -126,7 +134,7 @@ class QueueApi:
                 context,
                 audited=audited,
                 needs=lambda: self._admin_rights(key),
-                run=lambda: self._service.update(key, checked, context),
+                run=lambda: self._declarations.update(key, checked, context),
             )
         except RequestRefused:
             if not failures:
@@ -138,10 +146,10 @@ class QueueApi:
         key = _key(name, context)
 
         async def run() -> bool:
-            if (queue := await self._service.current(key, context)) is None:
+            if (queue := await self._declarations.current(key, context)) is None:
                 return False
             require(context, [Permission(Action.ADMIN, queue.topic)])
-            await self._service.delete(queue, context)
+            await self._declarations.delete(queue, context)
             return True
 
         return await admitted_change(

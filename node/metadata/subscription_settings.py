@@ -93,6 +93,17 @@ class QueueRules:
     def drops_head(self) -> bool:
         return self.has_length_limit and not self.rejects_overflow
 
+    @property
+    def needs_rows(self) -> bool:
+        """Whether even plain records must be classified into waiting rows."""
+        return self.message_ttl_ms is not None or self.priority_max > 0 or self.drops_head
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether the leader must act promptly even while the queue has no consumer."""
+        timed = self.message_ttl_ms, self.idle_expiry_ms, self.dead_letter_exchange
+        return self.auto_delete or self.has_length_limit or timed != (None, None, None)
+
 
 @dataclass(frozen=True, slots=True)
 class QueueSettings:
@@ -115,6 +126,12 @@ class QueueSettings:
     count_every_delivery: bool
     lease_total_ms_max: int
     rules: QueueRules | None = None  # of a queue that DeclareQueue created
+
+    @property
+    def gives_up_expired(self) -> bool:
+        """Whether expired records become dead letters."""
+        has_exchange = self.rules is not None and self.rules.dead_letter_exchange is not None
+        return self.dead_letter_expired or has_exchange
 
     def retry_after_ms(self, failed_attempts: int) -> int:
         """How long a record waits that failed so often before, without jitter: twice as long each

@@ -157,6 +157,29 @@ class NodeCounters:
     skewed_stamps: int = _counter(
         "Timestamps taken from the median of the nodes' clocks, because this node's clock was off."
     )
+    transient_enqueued_messages: int = _counter(
+        "Messages that exclusive queues and reply mailboxes on this node accepted."
+    )
+    transient_delivered_messages: int = _counter(
+        "Messages that exclusive queues and reply mailboxes here delivered, repeated ones included."
+    )
+    transient_dropped_messages: int = _counter(
+        "Messages of exclusive queues on this node that expired, overflowed or were rejected."
+    )
+    transient_refused_messages: int = _counter(
+        "Messages that exclusive queues and reply mailboxes on this node refused at a limit."
+    )
+    transient_forwarded_messages: int = _counter(
+        "Messages that this node passed to exclusive queues and reply mailboxes on other nodes."
+    )
+    transient_unforwarded_messages: int = _counter(
+        "Messages for exclusive queues and reply mailboxes on other nodes that this node gave up."
+    )
+    transient_lost_queues: int = _counter(
+        "Exclusive queues on this node that the cluster deleted because the node was silent."
+    )
+    transient_queues_now: int = 0
+    transient_bytes_now: int = 0
     calls_now: int = 0
     read_streams_now: int = 0
     consume_streams_now: int = 0

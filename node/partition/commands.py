@@ -18,12 +18,13 @@ from node.partition.queue_turn import QueueTurn
 # 2 added queues and shared partitions, 3 dead letters of expired records, 4 `lost_majority`.
 # 5 added suspects, per-record lease deadlines, final dead-lettering and counts of dropped records.
 # 6 added the commands that restore a backup, 7 the lease operations of protocol adapters.
-# 8 added key compaction.
+# 8 added key compaction, 9 the evictions and consumer counts of declared queues.
 MACHINE_VERSION = 9
 MACHINE_VERSION_MIN = 1
 LEASE_OPTIONS_VERSION = 7
 COMPACTION_VERSION = 8
 GROUPS_VERSION = 8
+DECLARED_QUEUES_VERSION = 9
 
 # Bounds of one partition's state. What happens at each of them stands where it is checked.
 PRODUCER_WINDOW_BATCHES = 64
@@ -335,11 +336,15 @@ class SeekQueue:
 @dataclass(slots=True)
 class PurgeQueue:
     """Settles all records below `position`, even if they are leased. Sessions stay open, and
-    records that were given up still become dead letters."""
+    records that were given up still become dead letters.
+
+    From machine version 9 on, `spares_leases` leaves the leased records unsettled.
+    """
 
     stamp: Stamp
     subscription_id: str
     position: int
+    spares_leases: bool = False
 
 
 @dataclass(slots=True)

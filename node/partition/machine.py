@@ -15,6 +15,7 @@ from node.partition.commands import (
     ADDRESSED,
     CANCELLED_MAX,
     COMPACTION_VERSION,
+    DECLARED_QUEUES_VERSION,
     EXPIRE_PRODUCERS_MAX,
     LEASE_OPTIONS_VERSION,
     MACHINE_VERSION_MIN,
@@ -437,7 +438,10 @@ class PartitionMachine:
         if queue is None:
             return _UNKNOWN_QUEUE
         position, pending = self._within(command.position), queue.pending_records(self.next_offset)
-        queue.trim(position)
+        if command.spares_leases and self.machine_version >= DECLARED_QUEUES_VERSION:
+            queue.purge_ready(position)
+        else:
+            queue.trim(position)
         return QueueSought(position, pending - queue.pending_records(self.next_offset))
 
     def _redrive(self, command: Redrive | EndRedrive) -> Reply:

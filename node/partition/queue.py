@@ -19,6 +19,7 @@ from dataclasses import replace
 
 from node.partition.commands import (
     DEAD_LETTERS_MAX,
+    DECLARED_QUEUES_VERSION,
     DEPARTED_AHEAD_MAX,
     LEASE_OPTIONS_VERSION,
     QUEUE_ROWS_MAX,
@@ -28,6 +29,7 @@ from node.partition.compacted import CompactedOffsets, skip_gaps
 from node.partition.holes import Hole, Holes
 from node.partition.lease_deadlines import overdue, reduced_to, with_deadline
 from node.partition.offset_bits import SettledOffsets, lowest, run_bits
+from node.partition.presence import SessionPresence
 from node.partition.queue_rows import (
     ROWS_PER_BLOCK,
     DeadLetters,
@@ -104,6 +106,8 @@ class Queue:
         self.dead_letters: dict[int, DeadLetters] = {}
         self.sessions: dict[int, Session] = {}
         self.session_numbers: dict[str, int] = {}
+        self.presence: dict[int, SessionPresence] = {}  # of shared sessions, by number
+        self.had_consumer = False
         self.leases_of: dict[int, dict[int, None]] = {}
         self.held_by: dict[int, int] = {}
         self.settled_leases: dict[int, None] = {}
@@ -211,6 +215,11 @@ class Queue:
         if turn.dead_lettered_below:
             self._dead_lettered(turn.dead_lettered_below)
         self._grant(turn, next_offset, log_time_ms)
+        if machine_version >= DECLARED_QUEUES_VERSION:
+            if turn.evicted:
+                self._evict(turn)
+            if turn.presence or turn.had_consumer:
+                self._record_presence(turn)
         return bytes(outcomes)
 
     def _begin_turn(self, turn: QueueTurn, wall_time_ms: int, machine_version: int) -> None:
@@ -252,6 +261,7 @@ class Queue:
         del self.session_numbers[session.session_id]
         del self.leases_of[number]
         del self.held_by[number]
+        self.presence.pop(number, None)
         self.sessions_changed = True
 
     def _drop_waiting(self, row_id: int, row: Waiting, bits: int) -> None:
@@ -413,6 +423,17 @@ class Queue:
         else:
             self.settled.add(row.base_offset, row.bits)
 
+    def _evict(self, turn: QueueTurn) -> None:
+        for eviction in turn.evicted:
+            row = self.waiting.get(eviction.source)
+            if row is None or not (bits := eviction.bits & row.bits):
+                continue
+            self._drop_waiting(eviction.source, row, bits)
+            if turn.evicted_reason:
+                self._give_up(row, bits, turn.evicted_reason, b"", has_failed=False)
+            else:
+                self.settled.add(row.base_offset, bits)
+
     def _lease_again(self, session: int, expires_at_ms: int, source: int, bits: int) -> None:
         """Lease those records of a Waiting row that are still there."""
         row = self.waiting.get(source)
@@ -505,20 +526,25 @@ class Queue:
     def _return_all(self, turn: QueueTurn) -> bytearray:
         has_options = self._machine_version >= LEASE_OPTIONS_VERSION
         undelivered = dict.fromkeys(turn.undelivered if has_options else ())
+        purged_below = turn.purged_below if self._machine_version >= DECLARED_QUEUES_VERSION else 0
         released = _RELEASED if self._counts_every_delivery else None
         numbers, reasons, outcomes = iter(turn.returned), dict(turn.reasons), bytearray()
         returned = zip(*[numbers] * 5, strict=True)
         for entry, (lease_id, first, count, has_failed, due_at_ms) in enumerate(returned):
             if entry in undelivered:
-                outcomes.append(self._undeliver(lease_id, first, count))
+                outcomes.append(self._undeliver(lease_id, first, count, purged_below))
                 continue
             reason = reasons.get(entry, "processing failed") if has_failed else released
             outcomes.append(self._return(lease_id, first, count, due_at_ms, reason))
         return outcomes
 
-    def _undeliver(self, lease_id: int, first: int, count: int) -> SettlementOutcome:
+    def _undeliver(
+        self, lease_id: int, first: int, count: int, purged_below: int
+    ) -> SettlementOutcome:
         outcome, lease, bits = self._take(lease_id, first, count)
-        if lease is not None:
+        if lease is not None and lease_id < purged_below:
+            self.settled.add(lease.base_offset, bits)
+        elif lease is not None:
             self._wait(replace(lease, history=lease.history.undelivered()), bits, 0)
         return outcome
 
@@ -710,6 +736,14 @@ class Queue:
         )
         self.sessions_changed = True
 
+    def _record_presence(self, turn: QueueTurn) -> None:
+        self.had_consumer |= turn.had_consumer
+        self.sessions_changed = True
+        numbers = iter(turn.presence)
+        for number, consumers, is_exclusive in zip(numbers, numbers, numbers, strict=True):
+            if number in self.sessions:
+                self.presence[number] = SessionPresence(consumers, bool(is_exclusive))
+
     def _close_session(self, number: int, *, is_lost: bool, turn: QueueTurn | None = None) -> None:
         """Ends a session. Its records may be leased again at once."""
         is_only_partition = turn is not None and turn.is_only_partition
@@ -717,6 +751,7 @@ class Queue:
         if session is None:
             return
         del self.session_numbers[session.session_id]
+        self.presence.pop(number, None)
         self.sessions_changed = True
         self._counts.lost_sessions += is_lost
         held_records = self.held_by[number]
@@ -808,12 +843,26 @@ class Queue:
         self._forget_cancelled(position if position > self.cursor else None)
         for table in (self.sessions, self.session_numbers, self.leases_of, self.held_by):
             table.clear()
+        self.presence.clear()
         for row_id, row in list(self.dead_letters.items()):
             if again := row.bits ^ below(row, position):
                 self._drop_dead_letters(row_id, row, again)
         self.settled.move(position)
         self.cursor = position
         return passed
+
+    def purge_ready(self, position: int) -> None:
+        """Settles the records below `position` that are neither leased nor given up."""
+        self.has_changed = True
+        self.withdrawals += 1
+        for row_id, row in list(self.waiting.items()):
+            if bits := below(row, position):
+                self._drop_waiting(row_id, row, bits)
+                self.settled.add(row.base_offset, bits)
+        if position > self.cursor:
+            self.settled.add_run(self.cursor, position)
+            self.cursor = position
+            self._forget_cancelled(position)
 
     def trim(self, first_offset: int) -> None:
         """Records below it are gone, whatever became of them here. None of them is a dead letter on

@@ -87,6 +87,14 @@ class Selection:
 
 
 @dataclass(slots=True)
+class Eviction:
+    """Names records of a waiting row, as a Selection does, that exceed the queue's length."""
+
+    source: int
+    bits: int
+
+
+@dataclass(slots=True)
 class GrantsAhead:
     """Leases of records that were proposed before the turn, and not applied when it was decided;
     `granted` is a column as in QueueTurn. If one of these appends came to nothing, the next offset
@@ -120,11 +128,16 @@ class QueueTurn:
     a stream; if their leases expire, the consumer counts as lost. `is_only_partition` means that a
     lost consumer cannot have held records elsewhere.
 
-    The remaining fields are ignored before machine version 7. With `settles_waiting`, an entry of
-    `settled` may name a waiting row whose records were delivered before. With
+    The fields after those are ignored before machine version 7. With `settles_waiting`, an entry
+    of `settled` may name a waiting row whose records were delivered before. With
     `counts_every_delivery`, every lease that ends without an acknowledgement is a failed attempt.
     `lease_total_ms_max` limits the time from a delivery to its extended deadline, unless it is 0.
     `undelivered` numbers the entries of `returned` whose delivery is not counted.
+
+    The remaining fields are ignored before machine version 9. The `evicted` records are given up
+    for `evicted_reason`, or settled without one. `presence` has three numbers for each entry:
+    session, the consumers that it stands for, whether they are exclusive. `had_consumer` is
+    remembered. An undelivered lease with an id below `purged_below` is settled, not requeued.
     """
 
     queue: int
@@ -153,3 +166,8 @@ class QueueTurn:
     counts_every_delivery: bool = False
     lease_total_ms_max: int = 0
     undelivered: tuple[int, ...] = ()
+    evicted: tuple[Eviction, ...] = ()
+    evicted_reason: str = ""
+    presence: tuple[int, ...] = ()
+    had_consumer: bool = False
+    purged_below: int = 0

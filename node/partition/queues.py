@@ -1,7 +1,8 @@
 """The queue subscriptions of a partition: by number, as commands name them, and in checkpoints.
 
-Segments: `queues/<number>/core`, `/dropped`, `/rows/<block>`, `/sessions`, `/settled/<block>`.
-A checkpoint writes what changed: a record that is held for hours costs nothing more.
+Segments: `queues/<number>/core`, `/dropped`, `/presence`, `/rows/<block>`, `/sessions`,
+`/settled/<block>`. A checkpoint writes what changed: a record that is held for hours costs nothing
+more.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from node.partition.commands import (
 from node.partition.compacted import CompactedOffsets
 from node.partition.holes import Hole, Holes
 from node.partition.offset_bits import runs
+from node.partition.presence import decode_presence, encode_presence
 from node.partition.queue import Queue
 from node.partition.queue_rows import (
     ROWS_PER_BLOCK,
@@ -222,6 +224,8 @@ class Queues:
                 known.session_numbers[session.session_id] = session_number
                 known.leases_of.setdefault(session_number, {})
                 known.held_by.setdefault(session_number, 0)
+        elif kind == b"presence":
+            known.had_consumer, known.presence = decode_presence(name, data)
         elif kind == b"dropped":
             known.dropped = DroppedRecords(*SegmentReader(name, data).numbers(_DROPPED))
         elif kind == b"settled":
@@ -250,6 +254,11 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
         frozen.append(
             (prefix + b"sessions", partial(encode_sessions, sessions) if sessions else None)
         )
+        if queue.had_consumer or queue.presence:
+            presence = encode_presence(queue.had_consumer, queue.presence)
+            frozen.append((prefix + b"presence", lambda: presence))
+        elif prefix + b"presence" in stored:
+            frozen.append((prefix + b"presence", None))
     frozen += queue.settled.freeze(prefix + b"settled/")
     queue.changed_blocks = {}
     queue.has_changed = queue.sessions_changed = False

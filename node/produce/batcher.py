@@ -15,6 +15,7 @@ from node.metadata.tables import TopicTables
 from node.metadata.topic_settings import settings_of
 from node.partition.dedup import RECORDS_MAX
 from node.produce.batch import Budget
+from node.produce.overflow import Overflow, overflow_of
 from node.produce.publications import RECORD_OVERHEAD_BYTES, Outcome, PendingRecord, PublishedRecord
 from node.produce.service import ProduceService
 from node.records.batches import batch_of
@@ -69,6 +70,7 @@ class PartitionBatcher:
         self._is_running = False
         self._producer_id = 0  # 0 means that the next batch needs a new one
         self._sequence = 0
+        self._records_max = RECORDS_MAX  # of the next batch
 
     def add(self, record: PendingRecord) -> None:
         if not self._is_running:
@@ -98,7 +100,8 @@ class PartitionBatcher:
         """Removes the records of the next batch, and drops those that nobody waits for."""
         records: list[PendingRecord] = []
         room = min(BATCH_BYTES_MAX, limits.batch_bytes_max)
-        while self._waiting and len(records) < RECORDS_MAX:
+        records_max, self._records_max = self._records_max, RECORDS_MAX
+        while self._waiting and len(records) < records_max:
             record = self._waiting[0]
             if record.publication.is_over:
                 self._finish(self._waiting.popleft(), None)
@@ -123,6 +126,8 @@ class PartitionBatcher:
         except RequestRefused as failure:
             if failure.reason in _BAD_CONTENT:  # The leader may know of newer settings.
                 self._isolate(records, failure, limits)
+            elif (overflow := overflow_of(failure.error)) and not records[0].has_dedup_id:
+                self._split(records, overflow, failure)
             else:
                 self._fail(records, RequestRefused.from_error(failure.error))
         except asyncio.CancelledError:
@@ -194,6 +199,14 @@ class PartitionBatcher:
                 record.is_alone = not has_culprit
                 record.publication.in_flight.discard(record.place)
                 self._waiting.appendleft(record)
+
+    def _split(self, records: list[PendingRecord], overflow: Overflow, why: RequestRefused) -> None:
+        """Fails only the records that a full queue has refused, and sends the others again."""
+        self._fail(records[: overflow.refused], RequestRefused.from_error(why.error))
+        self._records_max = overflow.fitting or RECORDS_MAX
+        for record in reversed(records[overflow.refused :]):
+            record.publication.in_flight.discard(record.place)
+            self._waiting.appendleft(record)
 
     def _fail(self, records: Sequence[PendingRecord], why: RequestRefused) -> None:
         for record in records:

@@ -25,6 +25,7 @@ from node.partition import commands
 from node.partition.commands import Append, Appended
 from node.produce.batch import Budget, ProducedBatch, State
 from node.produce.links import Links
+from node.produce.overflow import AppendGate, overflow_of
 from node.produce.split_answer import SplitAnswer, results_of
 from node.records.ingest import BatchRefused
 from node.replica import codec
@@ -65,7 +66,9 @@ class SendQueue:
         counters: NodeCounters,
         bytes_max: int,
         became_idle: Callable[[SendQueue], None],
+        gate: AppendGate,
     ) -> None:
+        self._gate = gate
         self.group_id = group_id
         self.budget = Budget(bytes_max=bytes_max)
         self._router = router
@@ -257,6 +260,13 @@ class SendQueue:
             batch.append = replace(batch.append)  # the log may still hold the earlier copy
         append, term = batch.append, local.store.leader_term
         append.stamp, append.partition_epoch = local.store.stamp(), batch.partition_epoch
+        try:
+            if not self._gate(local, append):
+                self._try_again_soon()
+                return False
+        except RequestRefused as refused:
+            self._fail(batch, refused.error)
+            return True
         append.grants = local.store.grants(append) if local.store.granters else ()
         try:
             future = local.group.propose(codec.encode_append(append), append, expected_term=term)
@@ -452,7 +462,8 @@ class SendQueue:
         self._finish(batch, response)
 
     def _fail(self, batch: ProducedBatch, error: pb.Error) -> None:
-        if batch.in_doubt and reason_of(error) not in _OF_ALL_COPIES:
+        # A queue that is full now may still accept an earlier copy that arrives late.
+        if batch.in_doubt and (reason_of(error) not in _OF_ALL_COPIES or overflow_of(error)):
             retriable = batch.is_repeatable()
             error = RequestRefused("OUTCOME_UNKNOWN", error.message, retriable=retriable).error
         self._finish(batch, self._failure(batch, error))

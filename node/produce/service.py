@@ -21,6 +21,7 @@ from node.partition.commands import ProducerSequence, SequenceRules
 from node.produce.batch import Budget, ProducedBatch
 from node.produce.keyed_requests import KeyedRequest, KeyedRequests, KeyedShares
 from node.produce.links import Links
+from node.produce.overflow import AppendGate
 from node.produce.send_queue import SendQueue
 from node.produce.split_answer import Answer
 from node.produce.stream import ProduceSession, StreamRequest
@@ -45,7 +46,8 @@ class ProduceLimits:
 
 
 class ProduceService:
-    """One per node. `queue_bytes_max`: of each partition's queue."""
+    """One per node. `queue_bytes_max`: of each partition's queue. The composition root sets
+    `gate`."""
 
     def __init__(
         self,
@@ -63,6 +65,7 @@ class ProduceService:
         self._counters = counters
         self._keyed = KeyedRequests(router, random, self._send)
         self._limits = limits
+        self.gate: AppendGate = lambda _local, _append: True
         self._new_queue = partial(
             SendQueue,
             router=router,
@@ -344,7 +347,7 @@ class ProduceService:
     def _send(self, batch: ProducedBatch) -> None:
         queue = self._queues.get(batch.group_id)
         if queue is None:
-            queue = self._queues[batch.group_id] = self._new_queue(batch.group_id)
+            queue = self._queues[batch.group_id] = self._new_queue(batch.group_id, gate=self.gate)
         queue.add(batch)
 
     def _drop(self, batches: list[ProducedBatch]) -> None:

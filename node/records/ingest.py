@@ -76,7 +76,7 @@ CODEC_ZSTD = 1
 # What a decoder may allocate for its window, whatever a frame's header asks for.
 _WINDOW_BYTES_MAX = 1 << 24
 
-PRIORITY_MAX = 9
+PRIORITY_MAX, ADAPTED_PRIORITY_MAX = 9, 255
 _YEAR_MS = 31_536_000_000
 # When a record is to be delivered: column, feature, greatest value.
 _SCHEDULE = (
@@ -148,7 +148,8 @@ def ingest(
     timestamps = content.timestamp_ms[:]
     content.ClearField("timestamp_ms")  # what plain records have is not measured below
     content.ClearField("value")
-    if not allows_protocol_data and any(content.protocol_data):
+    has_protocol_data = any(content.protocol_data)
+    if has_protocol_data and not allows_protocol_data:
         raise _not_enabled("protocol_data", "protocol_data needs machine version 7 on all nodes")
     content.ClearField("protocol_data")
     refuse_unknown(content, "of a record", len(text))
@@ -171,11 +172,8 @@ def ingest(
         if limits.checks_headers:  # the broker stores its own as one
             check_dedup_records(append.record_count)
         dedup_ids = _dedup_ids(opaque)
-    for name, feature, greatest in _SCHEDULE:
-        if any(values := getattr(content, name)):
-            append.features |= _required(feature, limits)
-            if not 0 <= min(values) <= max(values) <= greatest:
-                raise _malformed(f"{name} is not within 0 to {greatest}")
+    is_adapted = has_protocol_data or not limits.checks_headers
+    append.features |= _schedule_features(content, limits, is_adapted=is_adapted)
     if append.features & SCHEDULED:
         append.columns = _columns(opaque)
     if timestamps:
@@ -186,6 +184,20 @@ def ingest(
         if timestamps[0] < 0 or timestamps[-1] > NUMBER_MAX:
             raise _malformed(f"timestamp_ms from {timestamps[0]} to {timestamps[-1]}")
     return append, dedup_ids
+
+
+def _schedule_features(
+    content: wire.MergedRecords, limits: BatchLimits, *, is_adapted: bool
+) -> int:
+    """Checks priorities, delays and TTLs. Records of protocol adapters have more priorities."""
+    features = 0
+    for name, feature, greatest in _SCHEDULE:
+        if any(values := getattr(content, name)):
+            features |= _required(feature, limits)
+            most = ADAPTED_PRIORITY_MAX if is_adapted and name == "priority" else greatest
+            if not 0 <= min(values) <= max(values) <= most:
+                raise _malformed(f"{name} is not within 0 to {most}")
+    return features
 
 
 def decompress(compressed: bytes, uncompressed_bytes: int, bytes_max: int) -> bytes:

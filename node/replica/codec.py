@@ -52,6 +52,7 @@ from node.partition.commands import (
 )
 from node.partition.holes import Hole
 from node.partition.queue_turn import (
+    Eviction,
     GiveUp,
     GrantsAhead,
     QueueTurn,
@@ -441,6 +442,11 @@ def add_turn(deliver: pb.Deliver, turn: QueueTurn) -> None:
         counts_every_delivery=turn.counts_every_delivery,
         lease_total_ms_max=turn.lease_total_ms_max,
         undelivered=turn.undelivered,
+        evicted=[pb.Eviction(source=one.source, bits=bytes_of(one.bits)) for one in turn.evicted],
+        evicted_reason=turn.evicted_reason,
+        presence=turn.presence,
+        had_consumer=turn.had_consumer,
+        purged_below=turn.purged_below,
         sorted=map(_sorting_message, turn.sorted),
         selected=[
             pb.Selection(
@@ -498,6 +504,11 @@ def decode_turn(turn: pb.QueueTurn) -> QueueTurn:
         turn.counts_every_delivery,
         turn.lease_total_ms_max,
         tuple(turn.undelivered),
+        tuple(Eviction(one.source, bits_of(one.bits)) for one in turn.evicted),
+        turn.evicted_reason,
+        tuple(turn.presence),
+        turn.had_consumer,
+        turn.purged_below,
     )
 
 

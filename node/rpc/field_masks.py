@@ -37,10 +37,9 @@ def merged(old: M, new: M, mask: FieldMask | None) -> M:
         if path not in old.DESCRIPTOR.fields_by_name:
             raise bad_request("update_mask", f"{path!r} is no field of {old.DESCRIPTOR.name}")
     for name in paths or [field.name for field, _ in new.ListFields()]:
+        result.ClearField(name)
         if new.HasField(name):
-            setattr(result, name, getattr(new, name))
-        else:
-            result.ClearField(name)
+            result.MergeFrom(type(old)(**{name: getattr(new, name)}))
     return result
 
 

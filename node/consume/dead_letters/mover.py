@@ -5,18 +5,22 @@ That they are given up is in the source's log before anything else happens, with
 topic's partition remembers the last number of each source, and the source settles them when they
 are stored there. So whoever leads by then goes on, and a repeat is known as one. Dead letters of a
 partition go to one partition of the topic, in order.
+
+A declared queue publishes them through its dead-letter exchange instead. There, the number is part
+of a dedup id.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
 
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
+from node.consume.dead_letters.exchange_router import DeadLetterRouter, dead_letter
 from node.consume.dead_letters.letters import (
     LIMITS,
     batch_of,
@@ -26,9 +30,10 @@ from node.consume.dead_letters.letters import (
     with_room,
 )
 from node.consume.queue.leader.dispatcher import Dispatcher
-from node.consume.queue.leader.queue_leader import QueueLeader
+from node.consume.queue.leader.queue_leader import EXPIRED, MAXLEN, QueueLeader
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.subscription_settings import QueueSettings
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
@@ -41,6 +46,8 @@ from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.storage.disk_watch import DiskRoom
 from node.v1 import consume_pb2 as pb
+from quorumq.v1 import queues_pb2
+from quorumq.v1.records_pb2 import Record
 
 logger = logging.getLogger(__name__)
 
@@ -50,10 +57,13 @@ _BATCHES_READ_MAX, _READ_BYTES_MAX = 256, 4 << 20  # for it
 _RECORD_COST_BYTES = 64  # decoding takes time even for an empty record
 _RETRY_S, _RETRY_S_MAX = 0.1, 10.0
 _ASK_S = 10.0
+_REJECTED = "rejected"  # the reason that protocol adapters give
 
 
 class DeadLetterMover:
     """One per node, for the queues that it leads."""
+
+    exchanges: DeadLetterRouter  # The composition root sets this.
 
     def __init__(self, router: PartitionRouter, tasks: TaskGroup, disk: DiskRoom) -> None:
         self._router = router
@@ -104,6 +114,8 @@ class DeadLetterMover:
     async def _moved(self, local: LocalReplica, leader: QueueLeader) -> int:
         """Below which number all are stored now, 0 if there are none. Raises RequestRefused."""
         settings, deadline, target = leader.settings(), Deadline(_ASK_S), None
+        if settings.rules is not None and settings.rules.dead_letter_exchange is not None:
+            return await self._routed(local, leader, settings)
         if settings.dead_letter_topic:
             target = await self._router.topic(settings.dead_letter_topic, None, deadline)
         # Only now: while the topic was looked for, its records may have been trimmed.
@@ -129,6 +141,32 @@ class DeadLetterMover:
         # A repeat is recognized only by the same partition, so added ones are not used.
         group_id = target.group_ids[local.partition % target.initial_partitions]
         return (await self._router.ask(group_id, self._operation, request, deadline)).next_number
+
+    async def _routed(
+        self, local: LocalReplica, leader: QueueLeader, settings: QueueSettings
+    ) -> int:
+        """Does the work of `_moved` for a queue with a dead-letter exchange."""
+        rules, subscription_id = settings.rules, leader.queue.subscription_id
+        assert rules is not None
+        assert rules.dead_letter_exchange is not None
+        source = self._router.catalog.topic(local.topic)
+        names = self.exchanges.names_of(subscription_id)
+        if source is None or names is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
+        namespace, name = names
+        origin = f"{numbered_by(self._router, local, source)}/{local.partition}/{subscription_id}"
+        number = next(iter(leader.queue.dead_letters.values())).first_number
+        letters, size = [], 0
+        for row, _, data in _stored_records(local, leader.queue):
+            record, key = Record.FromString(data), rules.dead_letter_routing_key
+            reason = _death_reason(row, settings)
+            letters.append(dead_letter(record, name, reason, row.given_up_at_ms, key))
+            record.dedup_id = f"{origin}/{number}"
+            number, size = number + 1, size + len(data)
+            if size > _BATCH_BYTES or len(letters) == _BATCH_RECORDS:
+                break
+        await self.exchanges.route(namespace, rules.dead_letter_exchange, letters)
+        return number
 
     async def _store_here(
         self, local: LocalReplica, request: pb.DeadLettersRequest
@@ -162,6 +200,16 @@ class DeadLetterMover:
         )
 
 
+def _death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathReason.ValueType:
+    if row.reason == EXPIRED:
+        return queues_pb2.DEATH_REASON_EXPIRED
+    if row.reason == MAXLEN:
+        return queues_pb2.DEATH_REASON_MAXLEN
+    if row.reason != _REJECTED and 0 < settings.failed_attempts_max <= row.history.failed_attempts:
+        return queues_pb2.DEATH_REASON_DELIVERY_LIMIT
+    return queues_pb2.DEATH_REASON_REJECTED
+
+
 def _told(attempt: FailedAttempt) -> str:
     at = datetime.fromtimestamp(attempt.at_ms / 1000, tz=UTC)
     return f"{at.isoformat(timespec='milliseconds').replace('+00:00', 'Z')} {attempt.reason}"
@@ -178,7 +226,22 @@ def _first_records(
     """Those with the next numbers, as they are stored in the dead-letter topic. Whoever gives up
     record by record leaves a row for each. Raises CorruptRow, CorruptEntry."""
     found: list[bytes] = []
-    size = batch_count = read_bytes = 0
+    size, last_row, common = 0, None, b""
+    for row, offset, data in _stored_records(local, queue):
+        if row is not last_row:
+            last_row, common = row, headers(row) + row.headers
+        record = with_room(data) + common + encoded([("offset", offset)])
+        size += len(record)
+        if found and (size > _BATCH_BYTES or len(found) == _BATCH_RECORDS):
+            break
+        found.append(record)
+    return found
+
+
+def _stored_records(local: LocalReplica, queue: Queue) -> Iterator[tuple[DeadLetters, int, bytes]]:
+    """Yields the dead letters with the next numbers, each with its row and offset, until it has
+    read enough. Raises CorruptRow, CorruptEntry."""
+    batch_count = read_bytes = 0
     stored: StoredBatch | None = None
     bodies: Sequence[bytes] = ()
     next_number = next(iter(queue.dead_letters.values())).first_number
@@ -186,21 +249,14 @@ def _first_records(
         if row.first_number != next_number:
             break  # those between are gone, and a command has numbers without gap
         next_number += row.bits.bit_count()
-        common = headers(row) + row.headers
         for first, last in runs(row.base_offset, row.bits):
             for offset in range(first, last + 1):
                 # What expired together may lie in several batches.
                 if stored is None or not 0 <= offset - stored.row.base_offset < len(bodies):
                     if batch_count == _BATCHES_READ_MAX or read_bytes >= _READ_BYTES_MAX:
-                        return found
+                        return
                     (stored,) = local.store.read(offset, bytes_max=0)
                     bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
                     batch_count += 1
                     read_bytes += sum(map(len, bodies)) + _RECORD_COST_BYTES * len(bodies)
-                record = with_room(bodies[offset - stored.row.base_offset])
-                record += common + encoded([("offset", offset)])
-                size += len(record)
-                if found and (size > _BATCH_BYTES or len(found) == _BATCH_RECORDS):
-                    return found
-                found.append(record)
-    return found
+                yield row, offset, bodies[offset - stored.row.base_offset]

@@ -46,7 +46,7 @@ def refuse_other_config(name: str, *, asked: pb.QueueConfig, current: pb.QueueCo
         return
     for field in pb.QueueConfig.DESCRIPTOR.fields:
         received, stored = _text(asked, field.name), _text(current, field.name)
-        if received != stored:
+        if received != stored and field.name != "shows_delivery_count":
             text = f"received {received} but current is {stored}"
             raise RequestRefused(
                 "ALREADY_EXISTS",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
+from node.consume.queue.leader.census import ConsumerCensus
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.partition.queue import Queue
@@ -41,6 +42,7 @@ class ConsumerTable:
         self._pulls: dict[str, dict[str, None]] = {}  # session ids by caller; some have ended
         self._pulls_added = 0
         self._volunteers: dict[AttachedConsumer, None] = {}
+        self.census = ConsumerCensus(queue, self._by_id.__contains__)
         self._index_pulls()
 
     def __len__(self) -> int:
@@ -117,8 +119,8 @@ class ConsumerTable:
         """Returns the selector, prepared for the grants of the entry at `index`."""
         self.selector.begin(index)
         sessions, number = self._queue.sessions, self._active_number if single_active else 0
-        if single_active and number not in sessions:
-            number = min(sessions, default=0)
+        if single_active and not (number in sessions and self.census.is_consumer(number)):
+            number = min(filter(self.census.is_consumer, sessions), default=0)
         if number != self._active_number:
             self._active_number = number
             self.active_session_id = sessions[number].session_id if number else ""

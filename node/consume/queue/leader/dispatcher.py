@@ -26,6 +26,7 @@ from node.consume.queue.scheduling.budget import TURN_US
 from node.growth.order import GrowthOrder, QueueHold
 from node.metadata.subscription_settings import QueueSettings
 from node.partition.commands import Append, Deliver, Delivered, Stamp
+from node.produce.overflow import Overflow
 from node.replica import codec
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
@@ -69,6 +70,7 @@ class Dispatcher:
         self._gave_up = gave_up
         self._damaged = damaged
         self._queues: dict[int, QueueLeader] = {}  # by number
+        self._declared: dict[int, QueueLeader] = {}  # those that have QueueRules
         self._followed = -1  # as many changes of them
         self._busy: dict[int, QueueLeader] = {}
         self._idle: dict[int, int] = {}  # the others: where the partition ended at the last look
@@ -127,6 +129,19 @@ class Dispatcher:
         index = self.local.group.last_index + 1
         for leader in self._busy.values():
             yield from leader.grant_appended(append, index=index)
+
+    def admit(self, append: Append) -> tuple[QueueLeader, Overflow] | bool:
+        """Returns the full queue that refuses the next Append. False means that it must wait."""
+        self._follow_queues()
+        for leader in self._declared.values():
+            verdict = leader.admit(append, index=self.local.group.last_index + 1)
+            if verdict is not True:
+                return verdict and (leader, verdict)
+        return True
+
+    def abandoned(self, elapsed_ms: int) -> list[QueueLeader]:
+        """Returns the declared queues that are to be deleted, now that this time has passed."""
+        return [leader for leader in self._declared.values() if leader.is_abandoned(elapsed_ms)]
 
     def pass_time(self, elapsed_ms: int) -> None:
         """So long the loop ran."""
@@ -189,6 +204,7 @@ class Dispatcher:
         for number in [n for n in self._queues if queues.numbered(n) is None]:
             gone = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted")
             self._queues.pop(number).end(gone, gone)
+            self._declared.pop(number, None)
             self._busy.pop(number, None)
             self._idle.pop(number, None)
         for queue in queues:
@@ -224,6 +240,8 @@ class Dispatcher:
             damaged=lambda error: self._damaged(self.local, error),
             hold=QueueHold(order, self.local, queue, wake) if order.is_added(self.local) else None,
         )
+        if settings.rules is not None:
+            self._declared[number] = self._queues[number]
         self._use(number)
         if queue.dead_letters:
             gave_up()

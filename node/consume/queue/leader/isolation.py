@@ -7,6 +7,7 @@ consumer has drained that far, and keeps the window until the leader ends the is
 
 from __future__ import annotations
 
+import sys
 from heapq import nsmallest
 
 from node.consume.queue.leader.consumer_table import ConsumerTable
@@ -45,6 +46,10 @@ class SuspectIsolation:
         """Whether the leader has to call `update` from time to time."""
         return self._has_suspects or bool(self._since_ms)
 
+    def waive(self) -> None:
+        """Treats all suspects as ordinary records, for as long as this leader lasts."""
+        self.waived_below = sys.maxsize
+
     def attach(self, consumer: AttachedConsumer) -> None:
         """Keeps a returning consumer isolated if its session holds a suspect."""
         self._search_at_ms = 0
@@ -59,7 +64,8 @@ class SuspectIsolation:
         if not self._stalled_since_ms:
             self._stalled_since_ms = now_ms
         elif now_ms - self._stalled_since_ms >= STALL_MS_MAX:
-            self.waived_below, self._stalled_since_ms = self._queue.next_id, 0
+            self.waived_below = max(self.waived_below, self._queue.next_id)
+            self._stalled_since_ms = 0
         self._has_suspects = suspects > 0
         working, volunteers = self._release(now_ms), self._consumers.take_volunteers()
         if not (self.is_active and len(self._consumers)):

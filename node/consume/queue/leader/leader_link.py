@@ -16,6 +16,7 @@ from node.consume.queue.leader.supply import SupplyWatcher
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.messages import delivery_of
 from node.partition.offset_bits import first_bit
+from node.partition.presence import SessionPresence
 from node.partition.queue_rows import Lease
 from node.read.request import record_skipped
 from node.replica.local import LocalReplica
@@ -68,6 +69,9 @@ class LeaderLink:
                 # One that was detached was told so, or will be.
                 if attached := self._attached.get(request.allow.partition):
                     attached.consumer.allow(request.allow)
+                    attached.leader.lifetime.renew()
+            case "presence":
+                self._report_presence(request.presence.partition, request.presence)
             case "detach":
                 self._detach(request.detach.partition)
             case "alive":
@@ -132,7 +136,20 @@ class LeaderLink:
             wake=leader.wake,
         )
         self._attached[request.partition] = AttachedPartition(local, leader, consumer)
-        leader.attach(consumer)
+        leader.attach(consumer, is_shared=request.HasField("presence"))
+        if request.HasField("presence"):
+            self._report_presence(request.partition, request.presence)
+
+    def _report_presence(self, partition: int, request: pb.Presence) -> None:
+        if (attached := self._attached.get(partition)) is None:
+            return
+        presence = SessionPresence(request.consumers, request.is_exclusive)
+        is_admitted = attached.leader.report_presence(attached.consumer, presence)
+        if attached.consumer.detached is None:
+            result = pb.PresenceResult(
+                partition=partition, number=request.number, is_refused=not is_admitted
+            )
+            self._answer(presence_result=result)
 
     def _detach(self, partition: int) -> None:
         attached = self._attached.pop(partition, None)

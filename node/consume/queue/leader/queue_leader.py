@@ -21,6 +21,7 @@ from node.consume.queue.leader.ack_batching import AckBatcher
 from node.consume.queue.leader.consumer_table import ConsumerTable
 from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.leader.late_settlements import LateSettlements
+from node.consume.queue.leader.lifetime import QueueLifetime
 from node.consume.queue.leader.retry_times import with_due_times
 from node.consume.queue.leader.session_timeouts import SessionTimeouts
 from node.consume.queue.leader.settle_calls import SettleCall, SettleCalls, SettlementBatch
@@ -32,14 +33,19 @@ from node.consume.queue.scheduling.deadlines import Deadlines
 from node.consume.queue.scheduling.scheduler import LeaseScheduler, TurnPlan
 from node.growth.order import QueueHold
 from node.metadata.subscription_settings import QueueSettings
-from node.partition.commands import SESSIONS_MAX, Append, Stamp
+from node.partition.commands import DECLARED_QUEUES_VERSION, SESSIONS_MAX, Append, Stamp
+from node.partition.presence import SessionPresence
 from node.partition.queue import Queue
 from node.partition.queue_rows import Lease
 from node.partition.queue_turn import QueueTurn, SessionOpening
+from node.produce.overflow import Overflow
 from node.rpc.errors import RequestRefused, refused_of
 from node.v1 import consume_pb2 as pb
 
 EXPIRED = "expired"  # the reason that such a dead letter tells
+MAXLEN = "maxlen"  # and one that exceeded the queue's length
+_ONE_CONSUMER = SessionPresence(1, is_exclusive=False)
+_SETTLING_TURNS_MAX = 8
 _ATTEMPTS_VERSION = 3  # the machine version from which failed attempts are kept
 _RETRY_ROWS_MAX = 10_000  # see QueueTurn
 _LEASES_MEASURED = 100  # of a consumer that comes back
@@ -78,6 +84,10 @@ class QueueLeader:
         self._damaged = damaged
         self._damage: StorageError | None = None  # what the last turn came upon
         self._consumers = ConsumerTable(queue)
+        self.census = self._consumers.census
+        self.lifetime = QueueLifetime(self.census)
+        self._purged_below = 0  # the ids of the leases that a purge has spared
+        self._is_removing = False  # the last plan expires or evicts records
         self._isolation = SuspectIsolation(queue, self._consumers)
         self._scheduler = LeaseScheduler(queue, reader, settings(), self._isolation)
         self.supply = SupplyReporter(self._consumers)
@@ -120,8 +130,10 @@ class QueueLeader:
     @property
     def is_idle(self) -> bool:
         """Nobody consumes or waits for an answer: nothing is urgent."""
+        rules = self.settings().rules
         return not (
             self._consumers
+            or (rules is not None and rules.is_watched)
             or self.supply.watchers
             or self.queue.sessions
             or self._calls.waiting
@@ -132,10 +144,16 @@ class QueueLeader:
 
     # --- consumers -------------------------------------------------------------------------------
 
-    def attach(self, consumer: AttachedConsumer) -> None:
+    def attach(self, consumer: AttachedConsumer, *, is_shared: bool = False) -> None:
         """It takes the place of whoever held the session here. But a node that was cut off may not
-        know yet that its consumer went on through another one."""
+        know yet that its consumer went on through another one.
+
+        A session that `is_shared` must call `report_presence` next.
+        """
         self.look()
+        if (refusal := self._refusal(consumer, is_shared=is_shared)) is not None:
+            consumer.detach(refusal)
+            return
         former = self._consumers.get(consumer.session.session_id)
         if former is not None:
             opened_at_ms = consumer.session.opened_at_ms
@@ -150,6 +168,38 @@ class QueueLeader:
         self._consumers.add(consumer)
         self._find_session(consumer)
         self.wake()
+
+    def _refusal(self, consumer: AttachedConsumer, *, is_shared: bool) -> RequestRefused | None:
+        if self.is_abandoned():
+            return abandoned()
+        self.lifetime.renew()
+        if is_shared:
+            if not self.settings().count_every_delivery:
+                self._isolation.waive()  # A window of one record would stall all its consumers.
+        elif consumer.session.session_timeout_ms:
+            if not self.census.admits(consumer.session.session_id, _ONE_CONSUMER):
+                return RequestRefused("OPERATION_CONFLICT", "the queue has an exclusive consumer")
+            self.census.had_consumer |= self.settings().rules is not None
+        return None
+
+    def report_presence(self, consumer: AttachedConsumer, presence: SessionPresence) -> bool:
+        """Sets the consumers of a shared session. Returns False if exclusive use forbids them."""
+        if presence.consumers and self.is_abandoned():
+            self.detach(consumer)
+            consumer.detach(abandoned())
+        if consumer.detached is not None:
+            return True  # Its node learns the reason from that.
+        self.lifetime.renew()
+        self.wake()
+        return self.census.report(consumer.session.session_id, presence)
+
+    def is_abandoned(self, elapsed_ms: int = 0) -> bool:
+        """Returns whether the queue is to be deleted, after this much more time has passed."""
+        rules = self.settings().rules
+        # The leader cannot see consumers of other partitions.
+        if rules is not None and self._is_only_partition:
+            self.lifetime.review(rules, elapsed_ms)
+        return self.lifetime.is_abandoned
 
     def detach(self, consumer: AttachedConsumer) -> None:
         """Its session goes on, and keeps what it holds."""
@@ -222,6 +272,11 @@ class QueueLeader:
             if consumer.number:
                 self._check_session(consumer)
         self.wake()
+
+    def purged(self, spared_below: int) -> None:
+        """Notes a purge that spared the leases below this id, unless they reach no client."""
+        self._purged_below = spared_below
+        self.changed()
 
     def served(self, session: int) -> tuple[int, int]:
         """The node that its stream goes through, 0 = none just now, and for how many ms it has been
@@ -374,6 +429,32 @@ class QueueLeader:
             if not (self.supply.current.is_partial or self.is_expiring):
                 return
 
+    async def catch_up(self) -> None:
+        """Returns when expired and excess records are removed, or after a few turns under load."""
+        for _ in range(_SETTLING_TURNS_MAX):
+            if self.has_ended:
+                return
+            self.wake()
+            await self.supply.next_update()
+            if not (self.supply.current.is_partial or self._is_removing):
+                return
+
+    def admit(self, append: Append, *, index: int) -> Overflow | bool:
+        """Decides on an Append that is to be proposed at `index`. False means not yet."""
+        settings, length = self.settings(), self._scheduler.length
+        if settings.rules is None or not settings.rules.rejects_overflow:
+            return True
+        self.look()
+        try:
+            if not length.sync_from_state(settings.rules):
+                return False
+        except (CorruptRow, CorruptEntry) as error:
+            self._damaged(error)
+            return False
+        single_active = settings.single_active_consumer
+        consumers = self._consumers.begin_entry(index, single_active=single_active)
+        return length.admit(append, settings.rules, consumers, index=index) or True
+
     def grant_appended(self, append: Append, *, index: int) -> list[int]:
         """Leases that are to ride on an Append of this queue's partition, see its `grants`."""
         if not self._consumers:
@@ -410,6 +491,8 @@ class QueueLeader:
         turn.settles_waiting = bool(late_acks)
         if requeues:
             self._add_retry_rules(turn, settings, said)
+        if self._store.machine.machine_version >= DECLARED_QUEUES_VERSION:
+            self._add_declared_rules(turn, settings, plan)
         if turn != QueueTurn(self.queue.number, settings.failed_attempts_max):
             return turn
         self._calls.turn_ended(b"")
@@ -436,7 +519,7 @@ class QueueLeader:
             expired=expired,
             disconnected=self._disconnected(expired) if expired else (),
             dropped=plan.dropped,
-            dropped_reason=EXPIRED if plan.dropped and settings.dead_letter_expired else "",
+            dropped_reason=EXPIRED if plan.dropped and settings.gives_up_expired else "",
             sorted=tuple(plan.sorted),
             dead_lettered_below=self._dead_lettered_below,
             granted=plan.granted,
@@ -461,6 +544,14 @@ class QueueLeader:
             if not (settings.ordered_by_key or settings.accept_late_acks):
                 turn.retry_rows_max = _RETRY_ROWS_MAX
                 self._late.reset()
+
+    def _add_declared_rules(self, turn: QueueTurn, settings: QueueSettings, plan: TurnPlan) -> None:
+        turn.presence = self.census.unrecorded()
+        turn.had_consumer = self.census.had_consumer and not self.queue.had_consumer
+        turn.purged_below = self._purged_below if turn.undelivered else 0
+        if plan.evicted:
+            turn.evicted = plan.evicted
+            turn.evicted_reason = MAXLEN if settings.gives_up_expired else ""
 
     def turn_ended(self, outcomes: bytes) -> None:
         """It is applied here."""
@@ -559,7 +650,7 @@ class QueueLeader:
         plan = self._scheduler.schedule(
             selector, now.wall_time_ms, settings, index=index, settled=settled, late_acks=late_acks
         )
-        self._damage = plan.damage
+        self._damage, self._is_removing = plan.damage, bool(plan.dropped or plan.evicted)
         if plan.damage is not None:
             self._damaged(plan.damage)
         if plan.has_more_work:
@@ -617,3 +708,7 @@ class QueueLeader:
         )
         self.detach(consumer)
         consumer.detach(RequestRefused("SESSION_EXPIRED", text))
+
+
+def abandoned() -> RequestRefused:
+    return RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted because it was unused")

@@ -24,6 +24,8 @@ from node.consume.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.consume.queue.scheduling.budget import WorkBudget
 from node.growth.order import GrowthOrder
 from node.metadata.partition_router import PartitionRouter
+from node.partition.commands import Append
+from node.produce.overflow import Overflow
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
 from node.v1 import consume_pb2 as pb
@@ -42,7 +44,8 @@ class LinkCall(Protocol):
 
 class DispatcherRegistry:
     """Owns a dispatcher for each partition that this node leads, and drives their timers. It calls
-    `gave_up` when a queue has dead letters to move."""
+    `gave_up` when a queue has dead letters to move, and `on_abandoned` on every tick for a declared
+    queue that is to be deleted."""
 
     def __init__(
         self,
@@ -58,6 +61,7 @@ class DispatcherRegistry:
         self._random = random
         self._tasks = tasks
         self._gave_up = gave_up
+        self.on_abandoned: Callable[[QueueLeader], None] = lambda _leader: None
         self.growth_order = GrowthOrder(router, tasks)
         self._budget = WorkBudget()
         self._batches = BatchCache()
@@ -83,6 +87,10 @@ class DispatcherRegistry:
         if self._is_opening(dispatcher.local, subscription_id):
             raise RequestRefused("NO_LEADER", "the partition was just added, and is not ready yet")
         return dispatcher.local, dispatcher.queue(subscription_id)
+
+    def admit(self, local: LocalReplica, append: Append) -> tuple[QueueLeader, Overflow] | bool:
+        """Asks the queues of a partition that this node leads. See `Dispatcher.admit`."""
+        return not len(local.store.machine.queues) or self._dispatcher(local).admit(append)
 
     def _is_opening(self, local: LocalReplica, subscription_id: str) -> bool:
         """Returns whether node/growth/subscriptions.py has yet to open the queue here."""
@@ -144,7 +152,10 @@ class DispatcherRegistry:
         async for elapsed_ms in passing_ms(_TICK_S):
             for local in self._router.consumed():
                 if len(local.store.machine.queues):
-                    self._dispatcher(local).pass_time(elapsed_ms)
+                    dispatcher = self._dispatcher(local)
+                    dispatcher.pass_time(elapsed_ms)
+                    for leader in dispatcher.abandoned(elapsed_ms):
+                        self.on_abandoned(leader)
             for group_id in [g for g, known in self._dispatchers.items() if known.has_ended]:
                 del self._dispatchers[group_id]
 

@@ -37,7 +37,7 @@ class BacklogIndex:
         self._stale: dict[int, None] = {}  # rows whose eligible bits are to be computed again
         self._withdrawals = queue.withdrawals
         self._next_id = queue.next_id
-        self.ready = ReadyRows()
+        self.ready = ReadyRows(is_strict=settings.rules is not None)
         self.suspects = ReadyRows()  # also ready, but only for isolated consumers
         self.classifier = Classifier(queue, reader, settings)
         self.delay = DelayPolicy(queue, reader, self.mark_changed)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import RECORD_US, ROW_US
 from node.consume.queue.scheduling.delay import PROMOTION_VERSION, shared_due_ms, wall_times_ms
+from node.consume.queue.scheduling.expiry import declared_expiries_ms
 from node.consume.queue.scheduling.tenant_fairness import tenants_of
 from node.metadata.record_filter import record_filter
 from node.metadata.subscription_settings import QueueSettings
@@ -20,12 +21,14 @@ from node.partition.queue_turn import RecordGroup, Sorting
 from node.records.ingest import FEATURES, SCHEDULED
 from node.replica.store import row_features
 from node.storage.record_index import RecordRow
+from node.v1.command_pb2 import Columns
 
 ROW_OFFSETS_MAX = 4_096  # from the first to the last record of a row
 _SORTINGS_MAX = 16  # in one turn
 _HEADERS_US = 3  # to search the headers of a record
 _FILTER_CHARACTERS_PER_US = 20
 _STALE_MAX = 1_000
+_HANDOVER_MS = 500  # for a record to reach the consumer that was ready for it
 _ATTRIBUTES = FEATURES["priority"] | FEATURES["ttl"]
 
 
@@ -64,6 +67,7 @@ def needs_classification(features: int, settings: QueueSettings) -> bool:
         or settings.filter
         or settings.tenant_header
         or settings.ordered_by_key
+        or (settings.rules is not None and settings.rules.needs_rows)
     )
 
 
@@ -76,6 +80,7 @@ class Classifier:
         self._settings = settings
         self._defers = reader.store.machine.machine_version >= PROMOTION_VERSION
         self._scanned_to = 0
+        self._promised = 0
         self._scheduled_end = 0  # the end of the last batch seen with priorities, delays or TTLs
         # The newest row for each key and block of offsets, which further records may join.
         self._open_rows: dict[tuple[SchedulingKey, int], int] = {}
@@ -125,8 +130,12 @@ class Classifier:
         is_plain = not row_features(stored) & (SCHEDULED | ADDRESSED)
         return not is_plain or self.is_needed_at(stored.base_offset)
 
-    def classify(self, now_ms: int) -> list[Sorting]:
-        """Classifies the records at the queue's cursor for one time slice."""
+    def classify(self, now_ms: int, promised: int = 0) -> list[Sorting]:
+        """Classifies the records at the queue's cursor for one time slice.
+
+        Consumers were ready for the first `promised` records, so those do not expire on the way.
+        """
+        self._promised = promised
         position, has_time = self._queue.cursor, self._reader.budget.time_slice()
         found, machine = [Classification(position)], self._reader.store.machine
         for stored in self._reader.scan(position):
@@ -162,7 +171,7 @@ class Classifier:
         row, has_time = self._queue.waiting[row_id], self._reader.budget.time_slice()
         found = Classification(row.base_offset, bits.bit_length())
         for stored, share in self._reader.split(row.base_offset, bits):
-            if row_features(stored) & _ATTRIBUTES or self._settings.tenant_header:
+            if row_features(stored) & _ATTRIBUTES or self._has_own_attributes:
                 self._group(found, stored, share, now_ms)
             else:
                 self._add_plain(found, share)
@@ -195,6 +204,12 @@ class Classifier:
                     return wanted & run_bits(0, place + 1), place + 1
         return wanted, count
 
+    @property
+    def _has_own_attributes(self) -> bool:
+        """Whether the subscription gives attributes to records that have none."""
+        rules = self._settings.rules
+        return bool(self._settings.tenant_header or (rules and rules.message_ttl_ms is not None))
+
     def _add_plain(self, found: Classification, bits: int) -> None:
         found.add(_PLAIN, bits)
         if self._settings.ordered_by_key:  # keeps pace with the key index
@@ -202,7 +217,8 @@ class Classifier:
 
     def _group(self, found: Classification, stored: RecordRow, bits: int, now_ms: int) -> None:
         """Adds records of one batch under their scheduling keys."""
-        if not row_features(stored) & SCHEDULED and not self._settings.tenant_header:
+        if not row_features(stored) & SCHEDULED and not self._has_own_attributes:
+            self._promised -= bits.bit_count()
             self._add_plain(found, bits)
             return
         shift = found.first - stored.base_offset
@@ -214,11 +230,10 @@ class Classifier:
             places = [place for place, due_ms in zip(places, due, strict=True) if due_ms <= now_ms]
             found.add(_DEFERRED, bits ^ bits_at([n - shift for n in places], bits.bit_length()))
             due = [0] * len(places)
-        priorities = b"" if self._settings.ordered_by_key else columns.priorities
         keys = zip(
-            [priorities[place] for place in places] if priorities else bytes(len(places)),
+            self._priorities(columns, places),
             [shared_due_ms(due_ms, now_ms) if due_ms > now_ms else 0 for due_ms in due],
-            wall_times_ms(stored, columns.expires_at_ms, columns.ttl_ms, places),
+            self._expiries_ms(stored, columns, places, now_ms),
             self._tenants(stored, places),
             strict=True,
         )
@@ -228,6 +243,25 @@ class Classifier:
         self._reader.budget.spend(ROW_US * len(groups))
         for key, group_bits in groups.items():
             found.add(SchedulingKey(*key), group_bits)
+
+    def _priorities(self, columns: Columns, places: Sequence[int]) -> Sequence[int]:
+        priorities, rules = columns.priorities, self._settings.rules
+        if not priorities or self._settings.ordered_by_key:
+            return bytes(len(places))
+        if rules is None:
+            return [priorities[place] for place in places]
+        return [min(priorities[place], rules.priority_max) for place in places]
+
+    def _expiries_ms(
+        self, stored: RecordRow, columns: Columns, places: Sequence[int], now_ms: int
+    ) -> list[int]:
+        if (rules := self._settings.rules) is None:
+            return wall_times_ms(stored, columns.expires_at_ms, columns.ttl_ms, places)
+        times = declared_expiries_ms(stored, columns, places, rules.message_ttl_ms)
+        for n in range(min(self._promised, len(times))):
+            times[n] = times[n] and max(times[n], now_ms + _HANDOVER_MS)
+        self._promised -= len(times)
+        return times
 
     def _tenants(self, stored: RecordRow, places: Sequence[int]) -> Sequence[int]:
         if not places or not self._settings.tenant_header:

@@ -66,6 +66,11 @@ class ConsumerSelector:
         return sum(consumer.proposed_records for consumer in self.in_flight)
 
     @property
+    def credit(self) -> int:
+        """How many records the consumers could be granted now."""
+        return sum(consumer.records_left for consumer in self)
+
+    @property
     def all_accept_zstd(self) -> bool:
         return not self._without_zstd
 

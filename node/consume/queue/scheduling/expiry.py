@@ -3,15 +3,44 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Sequence
 from heapq import heapify, heappop, heappush
 
 from node.consume.queue.scheduling.budget import ROW_US, WorkBudget
 from node.consume.queue.scheduling.policy import Invalidate
 from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting
+from node.storage.record_index import RecordRow
+from node.v1.command_pb2 import Columns
 
 _RETRY_MS = 1_000
 _STALE_MAX = 1_000
+_TICK_MS_MAX, _TICKS_PER_TTL = 256, 32
+
+
+def declared_expiries_ms(
+    stored: RecordRow, columns: Columns, places: Sequence[int], queue_ttl_ms: int | None
+) -> list[int]:
+    """Returns when records of a declared queue expire, by their own TTL or the queue's; 0 = never.
+
+    Times are rounded up by at most a 32nd of the TTL, so that neighbours can share a row.
+    """
+    appended_ms = stored.append_time_ms
+
+    def expiry_ms(at_ms: int, after_ms: int) -> int:
+        own_ms = at_ms - appended_ms if at_ms else after_ms or None
+        ttl_ms = min((ms for ms in (own_ms, queue_ttl_ms) if ms is not None), default=None)
+        if ttl_ms is None:
+            return 0
+        if ttl_ms <= 1:  # A record cannot say 0.
+            return appended_ms
+        tick_ms = min(_TICK_MS_MAX, 1 << max(0, (ttl_ms // _TICKS_PER_TTL).bit_length() - 1))
+        return -(-(appended_ms + ttl_ms) // tick_ms) * tick_ms
+
+    at, after = columns.expires_at_ms, columns.ttl_ms
+    own = [(at[place] if at else 0, after[place] if after else 0) for place in places]
+    expiries = {times: expiry_ms(*times) for times in dict.fromkeys(own)}
+    return [expiries[times] for times in own]
 
 
 class ExpiryPolicy:

@@ -51,6 +51,19 @@ class PriorityPolicy:
             return urgent[1], sys.maxsize
         return oldest[1], self._overtaking_records // OVERTAKES_MAX
 
+    def next_strictly(self) -> tuple[int, int | None]:
+        """Returns the most urgent row, and the offset at which another of its priority is due."""
+        priority = max(self._heaps)
+        _, row_id = first = self._first(priority)
+        if len(self._offsets[priority]) == 1:
+            return row_id, None
+        heap = self._heaps[priority]
+        while self._first(priority) == first:
+            heappop(heap)
+        following, _ = heap[0]
+        heappush(heap, first)
+        return row_id, following
+
     def charge(self, records: int) -> None:
         """Records a lease from the row that `next` returned."""
         if self._is_overtaking:

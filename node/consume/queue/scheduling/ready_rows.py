@@ -5,16 +5,18 @@ from __future__ import annotations
 from node.consume.queue.scheduling.priority import PriorityPolicy
 from node.consume.queue.scheduling.tenant_fairness import TENANT_RECORDS, TenantFairnessPolicy
 from node.partition.offset_bits import first_bit
-from node.partition.queue_rows import Waiting
+from node.partition.queue_rows import Waiting, below
 
 
 class ReadyRows:
     """Composes the ordering policies: fairness chooses a tenant, and priority one of its rows.
 
-    `records_by_priority` is exact and has no zero counts.
+    `records_by_priority` is exact and has no zero counts. If the order `is_strict`, no record
+    overtakes one with a higher priority, or an older one with the same priority.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_strict: bool = False) -> None:
+        self._is_strict = is_strict
         self.records_by_priority: dict[int, int] = {}
         self._rows: dict[int, tuple[Waiting, int]] = {}  # each with its ready bits
         self._fairness = TenantFairnessPolicy()
@@ -60,7 +62,13 @@ class ReadyRows:
 
     def next(self) -> tuple[int, int, int]:
         """Returns the next row, its ready bits and the most records that its lease may have."""
-        row_id, records_max = self._tenants[self._fairness.next()].next()
+        priorities = self._tenants[self._fairness.next()]
+        if self._is_strict:
+            row_id, following = priorities.next_strictly()
+            row, bits = self._rows[row_id]
+            bits &= bits if following is None else below(row, following)
+            return row_id, bits, TENANT_RECORDS if len(self._tenants) > 1 else bits.bit_count()
+        row_id, records_max = priorities.next()
         if len(self._tenants) > 1:
             records_max = min(records_max, TENANT_RECORDS)
         return row_id, self._rows[row_id][1], records_max

@@ -22,13 +22,19 @@ from node.consume.queue.scheduling.budget import BYTES_PER_US, LEASE_US
 from node.consume.queue.scheduling.classification import needs_classification
 from node.consume.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.consume.queue.scheduling.lease_builder import LeaseBuilder
+from node.consume.queue.scheduling.length_limit import LengthLimit
 from node.consume.queue.scheduling.pending_appends import PendingAppends, ProposedAppend
 from node.consume.queue.scheduling.suspects import IsolatedConsumers, SuspectPolicy
-from node.metadata.subscription_settings import EXPIRY_VERSION, QueueSettings
-from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
+from node.metadata.subscription_settings import EXPIRY_VERSION, QueueRules, QueueSettings
+from node.partition.commands import (
+    DEAD_LETTERS_MAX,
+    DECLARED_QUEUES_VERSION,
+    QUEUE_ROWS_MAX,
+    Append,
+)
 from node.partition.offset_bits import first_bit, lowest
 from node.partition.queue import Queue
-from node.partition.queue_turn import GrantsAhead, RecordGroup, Selection, Sorting
+from node.partition.queue_turn import Eviction, GrantsAhead, RecordGroup, Selection, Sorting
 from node.read.request import Taken
 from node.records.compression import COMPRESSED
 
@@ -42,7 +48,9 @@ class TurnPlan:
     ahead: GrantsAhead | None = None
     sorted: list[Sorting] = field(default_factory=list)
     dropped: tuple[int, ...] = ()
+    evicted: tuple[Eviction, ...] = ()
     leased_rows: dict[int, None] = field(default_factory=dict)
+    granted_before: int = 0  # the selector's count of granted records when the turn began
     capacity: int = 0  # how many more records the queue may have on lease
     plain_records: int = 0  # left at the cursor and in no need of classification
     is_partial: bool = False  # the next turn may find more records to lease
@@ -69,6 +77,10 @@ class LeaseScheduler:
         self.is_classifying_all = False  # until the cursor has reached the end
         self.is_held = False  # nothing is leased until older partitions are finished
         self.sizes = BatchSizes(reader.store)
+        self.length = LengthLimit(queue, reader)
+        # In a declared queue: unleased records for which a consumer had credit when they arrived.
+        self._promised = 0
+        self._classify_until = 0  # see `_awaits_classification`
         self._queue = queue
         self._reader = reader
         self._store = reader.store
@@ -147,7 +159,9 @@ class LeaseScheduler:
         self._appends.prune(machine.applied_index, index)
         self._appends.is_caught_up = False
         backlog.oversized.offer(consumers)
-        leases = None
+        leases, plan.granted_before = None, consumers.granted_records
+        if self._promised:
+            self._promised = min(self._promised, consumers.credit)
         try:
             if backlog.sync_from_state(now_ms, settled, can_promote=self._can_promote()):
                 for row_id, bits in late_acks.items():
@@ -165,6 +179,8 @@ class LeaseScheduler:
         if leases is not None:
             plan.granted, plan.selected = tuple(leases.granted), tuple(leases.selected)
             plan.capacity = leases.capacity
+            leased = consumers.granted_records - plan.granted_before
+            self._promised = max(0, self._promised - leased)
             read_us = self.sizes.looked_bytes // BYTES_PER_US
             self._reader.budget.spend(LEASE_US * leases.count + read_us)
         self.is_classifying_all &= plan.is_partial
@@ -184,6 +200,8 @@ class LeaseScheduler:
     ) -> list[int]:
         """Returns the leases to attach to an Append that is about to be proposed at `index`."""
         appends, budget = self._appends, self._reader.budget
+        if settings.rules is not None and needs_classification(append.features, settings):
+            self._promised = min(self._promised + append.record_count, consumers.credit)
         if needs_classification(0, settings):
             appends.is_caught_up = False
             return []
@@ -238,7 +256,8 @@ class LeaseScheduler:
         # A single active consumer expects its predecessor's records before newer ones.
         if self._suspects.begin_turn(backlog, now_ms) or settings.single_active_consumer:
             self._lease_suspects(leases, now_ms)
-        self._lease_ready(leases)
+        if (rules := settings.rules) is None or self._enforce(rules, leases):
+            self._lease_ready(leases)
         self._promote(now_ms)
         position = queue.cursor
         if position < end:
@@ -250,8 +269,46 @@ class LeaseScheduler:
         if position == end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
             plan.ahead = self._appends.lease_ahead(leases, queue.cursor, end)
 
+    def _enforce(self, rules: QueueRules, leases: LeaseBuilder) -> bool:
+        """Evicts what exceeds a declared queue's length. Returns whether rows may be leased."""
+        queue, plan = self._queue, self._plan
+        if rules.priority_max and self._awaits_classification(leases):
+            return False
+        if not rules.drops_head or self._store.machine.machine_version < DECLARED_QUEUES_VERSION:
+            return True
+        if not self.length.sync_from_state(rules):
+            plan.is_partial = True
+            return False
+        # Credit that came after the records, such as a pull's, must not save them from eviction.
+        reserved = max(0, leases.capacity - self._promised)
+        leases.capacity -= reserved
+        leaving = self._lease_ready(leases)
+        leases.capacity += reserved
+        if leases.is_full:
+            return False
+        leaving += [Eviction(row_id, queue.waiting[row_id].bits) for row_id in plan.dropped]
+        room = sys.maxsize
+        if rules.dead_letter_exchange is not None:
+            room = DEAD_LETTERS_MAX - queue.dead_letter_records
+        plan.evicted = tuple(self.length.evict(self._backlog.ready, rules, leaving, room))
+        plan.leased_rows.update((eviction.source, None) for eviction in plan.evicted)
+        plan.has_more_work |= bool(plan.evicted)
+        return True
+
+    def _awaits_classification(self, leases: LeaseBuilder) -> bool:
+        """Returns whether a more urgent record may be among those that are not classified yet.
+
+        Records that arrive during the wait do not prolong it, or a busy queue would never deliver.
+        """
+        cursor = self._queue.cursor
+        if leases.is_open and not self._classify_until:
+            self._classify_until = self._store.machine.next_offset
+        if not leases.is_open or cursor >= self._classify_until or not self._can_classify():
+            self._classify_until = 0
+        return self._classify_until > 0
+
     def _droppable_records(self, settings: QueueSettings) -> int:
-        if not settings.dead_letter_expired:
+        if not settings.gives_up_expired:
             return sys.maxsize
         if self._store.machine.machine_version < EXPIRY_VERSION:
             return 0
@@ -261,14 +318,16 @@ class LeaseScheduler:
         for row_id in self._suspects.lease(self._backlog, leases, now_ms):
             self._plan.leased_rows[row_id] = None
 
-    def _lease_ready(self, leases: LeaseBuilder) -> None:
+    def _lease_ready(self, leases: LeaseBuilder) -> list[Eviction]:
+        """Returns the records that it has taken from rows, except those of key runs."""
         backlog, ready, stored = self._backlog, self._backlog.ready, None
+        taken: list[Eviction] = []
         while ready and leases.is_open:
             row_id, bits, records_max = ready.next()
             row, place = self._queue.waiting[row_id], first_bit(bits)
             if not backlog.expiry.eligible(row_id, row):
                 self._plan.is_partial = True  # more rows expired than one time slice could remove
-                return
+                break
             offset = row.base_offset + place
             if stored is None or not stored.base_offset <= offset < stored.next_offset:
                 stored = self._reader.find(offset)
@@ -281,11 +340,13 @@ class LeaseScheduler:
                 self._lease_run(leases, consumer, row_id, offset)
             elif leased := leases.lease_waiting(stored, row_id, row, offered):
                 ready.take(row_id, leased)
+                taken.append(Eviction(row_id, leased))
                 self._plan.leased_rows[row_id] = None
             else:
                 backlog.oversized.add(row_id, place, leases.consumers)
                 ready.put(row_id, row, bits ^ 1 << place)
                 self._plan.is_partial = True  # the unused credit may fit other oversized records
+        return taken
 
     def _lease_run(
         self, leases: LeaseBuilder, consumer: AttachedConsumer, head_row_id: int, head: int
@@ -348,7 +409,9 @@ class LeaseScheduler:
         if self._can_classify() and not self._can_postpone_classifying(leases):
             plan.is_partial = True
             if position == queue.cursor:
-                plan.sorted += classifier.classify(now_ms)
+                leased = leases.consumers.granted_records - plan.granted_before
+                promised = self._promised - leased - self._backlog.ready.records
+                plan.sorted += classifier.classify(now_ms, promised)
         return position
 
     def _can_postpone_classifying(self, leases: LeaseBuilder) -> bool:

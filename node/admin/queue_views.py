@@ -1,0 +1,145 @@
+"""Runs the operations on a named queue that need the leader of one of its partitions."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from cluster.tasks import TaskGroup
+from node.admin.queue_declarations import QueueDeclarations
+from node.consume.dead_letters.exchange_router import DeadLetterRouter
+from node.consume.queue.leader.queue_leader import QueueLeader, abandoned
+from node.consume.queue.leader.registry import DispatcherRegistry
+from node.metadata.partition_router import PartitionRouter, propose
+from node.partition import commands
+from node.produce.overflow import records_in
+from node.replica.local import LocalReplica
+from node.rpc.errors import RequestRefused
+from quorumq.v1 import queues_pb2 as pb
+
+logger = logging.getLogger(__name__)
+
+_CATCH_UP_S = 1.0
+
+
+class BrokerCall:
+    """Is the Call of work that no client has asked for."""
+
+    def time_remaining(self) -> None:
+        return None
+
+    def client_host(self) -> str:
+        return ""
+
+    def may_list(self, topic: str | None, subscription: str | None = None) -> bool:  # noqa: ARG002
+        return True
+
+
+class QueueViews:
+    """Counts and purges queues, deletes abandoned ones, and guards full ones.
+
+    The `name` in a request is the id of the queue's subscription.
+    """
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        leading: DispatcherRegistry,
+        declarations: QueueDeclarations,
+        dead_letters: DeadLetterRouter,
+        tasks: TaskGroup,
+    ) -> None:
+        self._router = router
+        self._leading = leading
+        self._declarations = declarations
+        self._dead_letters = dead_letters
+        self._tasks = tasks
+        self._deleting: set[str] = set()  # subscription ids
+        self.count = router.offer("queue.count", pb.GetQueueRequest, pb.QueueInfo, self._count)
+        self.purge = router.offer(
+            "queue.purge", pb.PurgeQueueRequest, pb.PurgeQueueResponse, self._purge, changes=True
+        )
+        leading.on_abandoned = self._delete_soon
+
+    def admit(self, local: LocalReplica, append: commands.Append) -> bool:
+        """Is the node's AppendGate."""
+        verdict = self._leading.admit(local, append)
+        if isinstance(verdict, bool):
+            return verdict
+        leader, overflow = verdict
+        rules = leader.settings().rules
+        assert rules is not None
+        is_kept = rules.overflow == pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX and overflow.refused
+        if is_kept and rules.dead_letter_exchange is not None:
+            if (names := self._dead_letters.names_of(leader.queue.subscription_id)) is not None:
+                self._dead_letters.submit(
+                    *names,
+                    records_in(append)[: overflow.refused],
+                    pb.DEATH_REASON_MAXLEN,
+                    exchange=rules.dead_letter_exchange,
+                    routing_key=rules.dead_letter_routing_key,
+                )
+        raise overflow.refusal()
+
+    async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
+        """Returns the queue's leader once its counts are current. Raises RequestRefused."""
+        await local.group.read_index()
+        _, leader = self._leading.queue_leader(local.group_id, subscription_id)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CATCH_UP_S):
+                await leader.catch_up()
+        _, leader = self._leading.queue_leader(local.group_id, subscription_id)
+        if leader.is_abandoned():
+            # The caller may want to declare the queue again, so it must be gone first.
+            await self._delete(leader)
+            raise abandoned()
+        return leader
+
+    async def _count(self, local: LocalReplica, request: pb.GetQueueRequest) -> pb.QueueInfo:
+        leader = await self._leader(local, request.name)
+        if request.renew:
+            leader.lifetime.renew()
+        queue = leader.queue
+        backlog = queue.backlog_records(local.store.machine.next_offset)
+        return pb.QueueInfo(
+            ready_messages=backlog - queue.delayed_records,
+            unacknowledged_messages=queue.leased_records,
+            consumers=leader.census.consumers,
+        )
+
+    async def _purge(
+        self, local: LocalReplica, request: pb.PurgeQueueRequest
+    ) -> pb.PurgeQueueResponse:
+        await self._router.ensure_machine_version(local, commands.DECLARED_QUEUES_VERSION)
+        leader = await self._leader(local, request.name)
+        end = local.store.machine.next_offset
+        purge = commands.PurgeQueue(local.store.stamp(), request.name, end, spares_leases=True)
+        spared_below = leader.queue.next_id
+        reply = await propose(local, purge)
+        assert isinstance(reply, commands.QueueSought), f"{reply}"
+        leader.purged(spared_below)
+        return pb.PurgeQueueResponse(purged_messages=reply.passed_records)
+
+    def _delete_soon(self, leader: QueueLeader) -> None:
+        subscription_id = leader.queue.subscription_id
+
+        async def delete() -> None:
+            try:
+                await self._delete(leader)
+            except RequestRefused as refused:  # The next tick tries again.
+                logger.info("the unused queue %s stays for now: %s", subscription_id, refused)
+            finally:
+                self._deleting.remove(subscription_id)
+
+        if subscription_id not in self._deleting:
+            self._deleting.add(subscription_id)
+            self._tasks.start(delete(), name=f"delete queue {subscription_id}")
+
+    async def _delete(self, leader: QueueLeader) -> None:
+        """Raises RequestRefused NO_LEADER, which callers retry, while dead letters wait."""
+        if leader.queue.dead_letters:
+            raise RequestRefused("NO_LEADER", "the queue still has dead letters to route")
+        queue = self._declarations.directory.of_subscription(leader.queue.subscription_id)
+        if queue is not None:
+            await self._declarations.delete(queue, BrokerCall())

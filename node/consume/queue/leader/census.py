@@ -1,0 +1,90 @@
+"""Counts the consumers of a queue, and enforces exclusive use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from node.partition.presence import SessionPresence
+from node.partition.queue import Queue
+
+
+class ConsumerCensus:
+    """Knows how many consumers each session stands for.
+
+    A native streaming session is one consumer and a pull is none. A shared session reports its
+    `SessionPresence`, which takes effect at once and is recorded by a later turn. A new leader
+    therefore knows the consumers of sessions that have not attached to it yet.
+    """
+
+    def __init__(self, queue: Queue, is_attached: Callable[[str], bool]) -> None:
+        self.had_consumer = queue.had_consumer
+        self._queue = queue
+        self._is_attached = is_attached
+        self._shared = {
+            queue.sessions[number].session_id: presence
+            for number, presence in queue.presence.items()
+        }
+        self._unrecorded: dict[str, None] = {}
+
+    @property
+    def consumers(self) -> int:
+        return sum(self._counts())
+
+    @property
+    def has_consumers(self) -> bool:
+        return any(self._counts())
+
+    def is_consumer(self, number: int) -> bool:
+        """Returns whether an open session may become the single active consumer."""
+        presence = self._shared.get(self._queue.sessions[number].session_id)
+        return presence is None or presence.consumers > 0
+
+    def admits(self, session_id: str, presence: SessionPresence) -> bool:
+        """Returns False if these consumers conflict with those of other sessions."""
+        if not presence.consumers:
+            return True
+        if presence.is_exclusive:
+            return not any(self._counts(without=session_id))
+        self._prune()
+        others = (one for other, one in self._shared.items() if other != session_id)
+        return not any(one.is_exclusive and one.consumers for one in others)
+
+    def report(self, session_id: str, presence: SessionPresence) -> bool:
+        """Takes a shared session's presence, and returns False if it is not admitted."""
+        is_admitted = self.admits(session_id, presence)
+        if is_admitted:
+            self.had_consumer |= presence.consumers > 0
+        else:
+            presence = self._shared.get(session_id, SessionPresence(0, is_exclusive=False))
+        self._shared[session_id] = presence
+        self._unrecorded[session_id] = None
+        return is_admitted
+
+    def unrecorded(self) -> tuple[int, ...]:
+        """Returns the `presence` column of the next turn."""
+        column: list[int] = []
+        for session_id in list(self._unrecorded):
+            number = self._queue.session_numbers.get(session_id)
+            presence = self._shared.get(session_id)
+            if number is None and self._is_attached(session_id):
+                continue  # Its session is being opened.
+            if number is None or presence is None or self._queue.presence.get(number) == presence:
+                del self._unrecorded[session_id]
+            else:
+                column += (number, presence.consumers, int(presence.is_exclusive))
+        return tuple(column)
+
+    def _counts(self, without: str = "") -> Iterator[int]:
+        self._prune()
+        shared = self._shared
+        yield from (one.consumers for session_id, one in shared.items() if session_id != without)
+        for session in self._queue.sessions.values():
+            if session.timeout_ms and session.session_id not in shared:
+                yield session.session_id != without
+
+    def _prune(self) -> None:
+        numbers = self._queue.session_numbers
+        for ended in [
+            one for one in self._shared if not (one in numbers or self._is_attached(one))
+        ]:
+            del self._shared[ended]

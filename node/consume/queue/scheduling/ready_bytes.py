@@ -1,0 +1,94 @@
+"""Measures the bodies of the records that a queue has neither leased nor settled."""
+
+from __future__ import annotations
+
+from array import array
+from collections import deque
+from itertools import accumulate
+
+from node.consume.queue.scheduling.batch_reader import BatchReader
+from node.consume.queue.scheduling.budget import RECORD_US
+from node.partition.offset_bits import offsets_of
+from node.partition.queue import Queue
+from node.partition.queue_rows import Waiting
+
+
+class ReadyBytes:
+    """Derives `total` from the queue's rows and cursor, with up to 8 bytes for each record.
+
+    A new leader has to read the whole backlog, which the queue's limit bounds.
+    """
+
+    def __init__(self, queue: Queue, reader: BatchReader) -> None:
+        self._queue = queue
+        self._reader = reader
+        self._seeks = queue.seeks
+        self._synced_index = 0
+        self._rows: dict[int, tuple[Waiting, array[int]]] = {}  # each with the sizes by bit
+        self._rows_bytes = 0
+        # The batches from the cursor on: base offset, and the running sums of their sizes.
+        self._ahead: deque[tuple[int, array[int]]] = deque()
+        self._ahead_bytes = self._scanned_to = 0
+
+    @property
+    def total(self) -> int:
+        """Is exact after `sync_from_state` has returned True."""
+        base, sums = self._ahead[0] if self._ahead else (0, [0])
+        return self._rows_bytes + self._ahead_bytes - sums[max(0, self._queue.cursor - base)]
+
+    def size_at(self, row_id: int, place: int) -> int:
+        return self._rows[row_id][1][place]
+
+    def sync_from_state(self) -> bool:
+        """Works for a time slice, and returns whether it is done. Raises as BatchReader does."""
+        applied_index = self._reader.store.machine.applied_index
+        if self._synced_index != applied_index and self._sync_ahead() and self._sync_rows():
+            self._synced_index = applied_index
+        return self._synced_index == applied_index
+
+    def _sync_ahead(self) -> bool:
+        queue, reader, ahead = self._queue, self._reader, self._ahead
+        if self._seeks != queue.seeks:
+            self._seeks, self._ahead_bytes, self._scanned_to = queue.seeks, 0, 0
+            ahead.clear()
+        while ahead and ahead[0][0] + len(ahead[0][1]) - 1 <= queue.cursor:
+            self._ahead_bytes -= ahead.popleft()[1][-1]
+        has_time = reader.budget.time_slice()
+        for stored in reader.scan(max(self._scanned_to, queue.cursor)):
+            if not has_time():
+                return False
+            sizes = (len(record.value) for record in reader.records(stored))
+            sums = array("Q", accumulate(sizes, initial=0))
+            reader.budget.spend(RECORD_US * stored.record_count)
+            ahead.append((stored.base_offset, sums))
+            self._ahead_bytes += sums[-1]
+            self._scanned_to = stored.next_offset
+        return True
+
+    def _sync_rows(self) -> bool:
+        waiting, has_time = self._queue.waiting, self._reader.budget.time_slice()
+        for row_id in [row_id for row_id in self._rows if row_id not in waiting]:
+            self._rows_bytes -= sum(self._rows.pop(row_id)[1])
+        for row_id, row in waiting.items():
+            known = self._rows.get(row_id)
+            if known is None or known[0] is not row:  # Rows are never changed in place.
+                if not has_time():
+                    return False
+                self._measure(row_id, row)
+        return True
+
+    def _measure(self, row_id: int, row: Waiting) -> None:
+        known = self._rows.get(row_id)
+        before, sizes = (known[0].bits, known[1][:]) if known else (0, array("I"))
+        sizes.extend([0] * (row.bits.bit_length() - len(sizes)))
+        change = 0
+        for place in offsets_of(0, before & ~row.bits):
+            change, sizes[place] = change - sizes[place], 0
+        for stored, share in self._reader.split(row.base_offset, row.bits & ~before):
+            records, shift = self._reader.records(stored), row.base_offset - stored.base_offset
+            for place in offsets_of(0, share):
+                sizes[place] = len(records[place + shift].value)
+                change += sizes[place]
+        self._reader.budget.spend(RECORD_US * (before ^ row.bits).bit_count())
+        self._rows[row_id] = row, sizes
+        self._rows_bytes += change
