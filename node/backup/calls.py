@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from node.metadata.object_model import PROTOCOLS_VERSION
+from node.metadata.routing_model import ROUTING_VERSION
 from node.rpc import backup_methods as methods
 from node.v1 import backup_pb2 as pb
 from quorumq import Client
@@ -12,7 +13,15 @@ from quorumq.channel import Method, Q, R
 from quorumq.errors import FeatureNotEnabled
 
 # Rows refer only to tables before their own, and producer ids are read after the partitions.
-TABLES = ("topics", "subscriptions", "producers", "users", "tokens", "acls", "quotas", "objects")
+TABLES = (
+    *("topics", "subscriptions", "producers", "users", "tokens", "acls", "quotas", "objects"),
+    *("exchanges", "bindings"),
+)
+_FIRST_VERSIONS = {
+    "objects": PROTOCOLS_VERSION,
+    "exchanges": ROUTING_VERSION,
+    "bindings": ROUTING_VERSION,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +50,8 @@ class BackupCalls:
         rows = pb.BackupCatalog()
         page = pb.ExportCatalogResponse()
         for table in tables:
-            if table == "objects" and page.machine_version < PROTOCOLS_VERSION:
-                continue  # Older nodes would refuse the name, and the cluster has no objects.
+            if page.machine_version < _FIRST_VERSIONS.get(table, 0):
+                continue  # Older nodes would refuse the name, and the cluster has no such rows.
             request = pb.ExportCatalogRequest(table=table)
             while True:
                 page = await self.call(methods.EXPORT_CATALOG, request)

@@ -24,8 +24,9 @@ from node.backup.locks import locked
 from node.backup.manifest import Manifest, TopicFiles
 from node.backup.partition_copy import CopiedPartition, Destination, PartitionCopy
 from node.backup.store import BackupStore
+from node.backup.topology import durable_topology
 from node.backup.transfer import Pace, TransferProgress, for_each
-from node.metadata.object_model import NODE_KIND
+from node.metadata.object_model import NODE_KIND, QUEUE_KIND
 from node.rpc import backup_methods as methods
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
@@ -149,6 +150,7 @@ class BackupCreation:
         rows = pb.BackupCatalog()
         rows.CopyFrom(catalog.rows)
         del rows.topics[:], rows.subscriptions[:], rows.objects[:]
+        del rows.exchanges[:], rows.bindings[:]
         rows.topics.extend(topics)
         rows.subscriptions.extend(s for s in catalog.rows.subscriptions if s.topic in numbers)
         topic_ids = {"", *(topic.topic_id for topic in topics)}
@@ -159,7 +161,11 @@ class BackupCreation:
             if row.topic_id in topic_ids
             and row.subscription_id in subscription_ids
             and row.kind != NODE_KIND  # These describe the nodes of this cluster.
+            and (row.topic_id or row.kind != QUEUE_KIND)  # These exist in a node's memory only.
         )
+        exchanges, bindings = durable_topology(catalog.rows, subscription_ids)
+        rows.exchanges.extend(exchanges)
+        rows.bindings.extend(bindings)
         data = rows.SerializeToString(deterministic=True)
         name = manifest.blob_name(len(data), hashlib.sha256(data).hexdigest())
         await self._destination.put(name, data)

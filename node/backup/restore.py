@@ -20,6 +20,7 @@ from node.backup.calls import BackupCalls, ClusterCatalog
 from node.backup.errors import BackupFailed
 from node.backup.manifest import Manifest, PartitionFiles, TopicFiles
 from node.backup.store import BackupStore
+from node.backup.topology import restored_bindings
 from node.backup.transfer import Pace, TransferProgress, for_each
 from node.backup.translation import Translation
 from node.backup.verify import verify
@@ -95,6 +96,7 @@ class BackupRestore:
         if is_whole:
             await self._import_security()
         await self._import_objects(pending, includes_unowned=is_whole)
+        await self._import_topology(pending, includes_exchanges=is_whole)
         await for_each(pending, self._publish, _AT_ONCE)
         return topics
 
@@ -208,6 +210,24 @@ class BackupRestore:
                 f"{name} exists already and keeps its present definition"
                 for name in (await self._import(pb.BackupCatalog(objects=page))).existing_objects
             )
+
+    async def _import_topology(
+        self, topics: list[RestoredTopic], *, includes_exchanges: bool
+    ) -> None:
+        """A renamed topic gets no bindings, so that it does not receive the original's messages."""
+        for exchanges in _pages(self._catalog.exchanges if includes_exchanges else [], _PAGE_ROWS):
+            imported = await self._import(pb.BackupCatalog(exchanges=exchanges))
+            self.warnings += (
+                f"{name} exists already and keeps its present definition"
+                for name in imported.existing_objects
+            )
+        ids: dict[str, str] = {}
+        for topic in topics:
+            if topic.row.name == topic.files.name:
+                ids.update(topic.subscription_ids)
+        rows = restored_bindings(self._catalog, ids, includes_exchanges=includes_exchanges)
+        for bindings in _pages(rows, _PAGE_ROWS):
+            await self._import(pb.BackupCatalog(bindings=bindings))
 
     async def _import(self, rows: pb.BackupCatalog) -> pb.ImportCatalogResponse:
         request = pb.ImportCatalogRequest(backup_id=self._restore_id, rows=rows.SerializeToString())

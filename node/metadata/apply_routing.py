@@ -54,7 +54,9 @@ def add_bindings(tables: RoutingTables, command: r.AddBindings) -> CatalogReply:
     for row in command.bindings:
         if not _is_valid_binding(row):
             return _INVALID
-        if not _has_exchanges(tables, row, ()) or not _has_queue(tables, row, command.queue_objects):
+        if not _has_exchanges(tables, row, ()) or not _has_queue(
+            tables, row, command.queue_objects
+        ):
             return _stale(f"{row.source} or {row.destination} was deleted")
     return _add(tables, [], _missing(tables, command.bindings))
 

@@ -19,6 +19,7 @@ from node.metadata.catalog_codec import CATALOG_CODEC
 from node.metadata.model import NamedProducer, Subscription, Topic
 from node.metadata.object_model import StoredObject
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.routing_model import StoredBinding, StoredExchange
 from node.metadata.security_model import StoredAcl, StoredQuota, StoredToken, StoredUser
 from node.replica import codec
 from node.replica.local import LocalReplica
@@ -44,6 +45,8 @@ _ROW_TYPES: dict[str, type[Any]] = {
     "acls": StoredAcl,
     "quotas": StoredQuota,
     "objects": StoredObject,
+    "exchanges": StoredExchange,
+    "bindings": StoredBinding,
 }
 
 

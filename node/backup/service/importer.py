@@ -27,6 +27,8 @@ from node.metadata.model import (
 from node.metadata.object_commands import ImportObjects
 from node.metadata.object_model import PROTOCOLS_VERSION, StoredObject
 from node.metadata.partition_router import PartitionRouter, propose, topic_deleted
+from node.metadata.routing_commands import ImportTopology, TopologyChanged
+from node.metadata.routing_model import ROUTING_VERSION
 from node.metadata.security_model import ACCESS_KEY_VERSION
 from node.metadata.topic_settings import feature_level_of, violations
 from node.partition import commands
@@ -94,7 +96,8 @@ class BackupImporter:
         deadline = Deadline.of(call)
         rows = _parsed(pb.BackupCatalog, request.rows, "rows")
         tables: list[Sized] = [rows.producers, rows.users, rows.tokens, rows.acls, rows.quotas]
-        if sum(map(len, tables)) + len(rows.objects) > ROWS_MAX:
+        tables += rows.objects, rows.exchanges, rows.bindings
+        if sum(map(len, tables)) > ROWS_MAX:
             raise bad_request("rows", f"at most {ROWS_MAX} are allowed at a time")
         command = r.ImportRows(
             backup_id=_backup_id(request.backup_id),
@@ -109,6 +112,7 @@ class BackupImporter:
         if any(token.signing_secret for token in command.tokens):
             await self._router.ensure_cluster_version(ACCESS_KEY_VERSION)
         existing_objects = await self._import_objects(_rows_of(rows.objects), deadline)
+        existing_objects += await self._import_topology(rows, deadline)
         await self._access.command(lambda: command, c.Done, deadline)
         producers = (self._catalog.producer(row.name) for row in command.producers)
         users = (self._catalog.users.get(row.name) for row in command.users)
@@ -132,6 +136,22 @@ class BackupImporter:
             for row in rows
             if (stored := self._catalog.objects.get((row.kind, row.name))) is not None
             and (stored.topic_id, stored.value) != (row.topic_id, row.value)
+        ]
+
+    async def _import_topology(self, rows: pb.BackupCatalog, deadline: Deadline) -> list[str]:
+        """Returns the name of each exchange whose place a different one has taken."""
+        if not rows.exchanges and not rows.bindings:
+            return []
+        command = ImportTopology(
+            exchanges=_rows_of(rows.exchanges), bindings=_rows_of(rows.bindings)
+        )
+        await self._router.ensure_cluster_version(ROUTING_VERSION)
+        await self._access.command(lambda: command, TopologyChanged, deadline)
+        return [
+            f"exchange {row.namespace}/{row.name}"
+            for row in command.exchanges
+            if (stored := self._catalog.exchange(row.namespace, row.name))
+            and stored.difference(row)
         ]
 
     async def import_partition(

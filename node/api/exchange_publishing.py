@@ -1,0 +1,196 @@
+"""Publishes the messages of one caller through exchanges: rights, quotas and back-pressure."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+
+from node.api.admission import AS_REFUSALS, Admission
+from node.api.exchange_rights import exchange_right
+from node.api.reply_topics import reply_topic_rule
+from node.api.rules import denied
+from node.api.ticket import Ticket
+from node.auth.namespace_usage import NamespaceUsage
+from node.auth.permissions import Action, Permission
+from node.auth.quotas import Traffic
+from node.metadata.model import Topic
+from node.metadata.routing_model import DEFAULT_EXCHANGE
+from node.records.batches import batch_of
+from node.records.ingest import BatchRefused
+from node.routing.copies import Failures, RoutedMessage
+from node.routing.origin import EXCHANGE_HEADER, exchange_of
+from node.routing.router import KEYS_MAX, Headers, Route, resource_of
+from node.routing.service import RoutingCore
+from node.routing.topology import no_exchange
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused, bad_request, refused_of
+from node.rpc.produce_request import ReceivedProduce
+from node.storage.disk_watch import DiskRoom
+from node.transient.directory import reply_target
+from node.v1 import wire_pb2 as wire
+
+__all__ = ["EXCHANGE_HEADER", "ExchangePublisher", "Route", "RoutedMessage", "exchange_of"]
+
+# How long a caller without a deadline waits for a leader. An election must not fail a message.
+PATIENCE_S = 60.0
+# A caller waits while it has sent this much to queues in the memory of nodes, without an answer.
+TRANSIENT_BYTES_MAX = 4 << 20
+_COPY_BYTES = 512
+# A paused caller checks this often whether its quotas or the disk allow it to continue.
+_PAUSE_STEP_S = 0.25
+
+
+class ExchangePublisher:
+    """Serves one caller, such as a channel, until `close`. Its messages keep their order.
+
+    For each message, call `route`, and `resolve` if that returns None. Then `submit` the messages,
+    and wait for `room` unless `has_room` is true.
+    """
+
+    def __init__(
+        self,
+        core: RoutingCore,
+        admission: Admission,
+        usage: NamespaceUsage,
+        disk: DiskRoom,
+        ticket: Ticket,
+    ) -> None:
+        self._core = core
+        self._admission = admission
+        self._usage = usage
+        self._disk = disk
+        self._ticket = ticket
+        self._context = ticket.context
+        self._namespace = ticket.context.namespace
+        self._is_current = core.barrier.is_current
+        self._router = core.router
+        self._last_topics: Sequence[Topic] = ()
+        self._transient_bytes = 0
+        self._transient_answered = asyncio.Event()
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Messages that have been submitted are still stored and answered."""
+        if not self._is_closed:
+            self._is_closed = True
+            self._ticket.__exit__()
+
+    def route(self, exchange: str, keys: tuple[str, ...], headers: Headers) -> Route | None:
+        """Returns the queues for a message, or None if `resolve` has to decide."""
+        if not self._is_current() or self._ticket.revocation is not None or len(keys) > KEYS_MAX:
+            return None
+        if self._context.authorizer is not None:
+            try:
+                if not all(map(self._context.has, self._rights(exchange, keys))):
+                    return None
+            except RequestRefused:
+                return None
+        route = self._router.route(self._namespace, exchange, keys, headers)
+        return None if route is None or route.exchange.is_internal else route
+
+    async def resolve(self, exchange: str, keys: tuple[str, ...], headers: Headers) -> Route:
+        """Does the same after catching up with the controller. Raises RequestRefused."""
+        if len(keys) > KEYS_MAX:
+            raise bad_request("routing_keys", f"at most {KEYS_MAX} are allowed")
+        if self._ticket.revocation is not None:
+            raise RequestRefused.from_error(self._ticket.revocation.error)
+        with AS_REFUSALS:
+            deadline, ticket = self._deadline(), self._ticket
+            await self._admission.authorize(ticket, None, lambda *_: self._rights(exchange, keys))
+            # Each message is authorized by itself, so losing one right must not end the caller.
+            ticket.permissions.clear()
+            await self._core.topology.exchange(self._namespace, exchange, deadline)
+            await self._core.barrier.catch_up(deadline)
+        if (route := self._router.route(self._namespace, exchange, keys, headers)) is None:
+            raise no_exchange(self._namespace, exchange)
+        if route.exchange.is_internal:
+            raise denied(f"cannot publish to the internal exchange '{exchange}'")
+        return route
+
+    def submit(self, messages: Sequence[RoutedMessage], done: Callable[[Failures], None]) -> None:
+        """Passes one result for each message to `done`, in a later turn of the event loop.
+
+        None means that every copy is stored, or that the message is unroutable.
+        """
+        failures: Failures = [None] * len(messages)
+        if (refused := self._storage_refusal()) is not None:
+            failures = [refused if message.route.topic_ids else None for message in messages]
+        if self._context.authorizer is not None:
+            size = 0
+            for place, (route, data, _) in enumerate(messages):
+                failures[place] = failures[place] or self._reply_denial(data)
+                size += len(data) * max(1, len(route.destinations))
+            self._admission.quotas.charge(self._context.principal, Traffic.PRODUCE, size)
+        if held := sum(
+            len(m.data) + _COPY_BYTES * len(m.route.targets) for m in messages if m.route.targets
+        ):
+            self._transient_bytes += held
+            done = partial(self._release, held, done)
+        self._last_topics = self._core.copies.send(messages, failures, self._deadline().at, done)
+
+    @property
+    def has_room(self) -> bool:
+        """Returns whether the quotas, the disk and the queues of the last messages allow more."""
+        return (
+            self._transient_bytes < TRANSIENT_BYTES_MAX
+            and not self._pause_s()
+            and self._core.copies.has_room(self._last_topics)
+        )
+
+    async def room(self) -> None:
+        while self._transient_bytes >= TRANSIENT_BYTES_MAX:
+            self._transient_answered.clear()
+            await self._transient_answered.wait()
+        await self._core.copies.room(self._last_topics)
+        while pause_s := self._pause_s():  # noqa: ASYNC110
+            await asyncio.sleep(min(pause_s + 0.001, _PAUSE_STEP_S))
+
+    def _release(self, size: int, done: Callable[[Failures], None], failures: Failures) -> None:
+        self._transient_bytes -= size
+        self._transient_answered.set()
+        done(failures)
+
+    def _pause_s(self) -> float:
+        if self._disk.full or self._storage_refusal() is not None:
+            return _PAUSE_STEP_S
+        if self._context.authorizer is None:
+            return 0.0
+        return self._admission.quotas.wait_s(self._context.principal, Traffic.PRODUCE)
+
+    def _storage_refusal(self) -> RequestRefused | None:
+        try:
+            self._usage.check(self._namespace)
+        except RequestRefused as refused:
+            return refused
+        return None
+
+    def _deadline(self) -> Deadline:
+        if self._context.deadline is None:
+            return Deadline(PATIENCE_S)
+        return Deadline.of(self._context)
+
+    def _rights(self, exchange: str, keys: Sequence[str]) -> Iterator[Permission]:
+        if exchange != DEFAULT_EXCHANGE:
+            yield exchange_right(Action.PRODUCE, self._namespace, exchange)
+            return
+        for name in keys:
+            # Only those who received a request know its reply address.
+            if reply_target(name) is None:
+                with suppress(RequestRefused):  # No queue can have this name.
+                    key = resource_of(self._namespace, name)
+                    queue = self._router.queue(key)
+                    yield Permission(Action.PRODUCE, queue.resource if queue else key)
+
+    def _reply_denial(self, data: bytes) -> RequestRefused | None:
+        if b"reply-to" not in data:
+            return None
+        received = ReceivedProduce(wire.ProduceRequest(), batch_of([data]))
+        try:
+            reply_topic_rule(self._admission.catalog, received, self._context)
+        except (RequestRefused, BatchRefused) as failure:
+            refused = refused_of(failure)
+            self._admission.record_denial(self._ticket.operation, self._context, refused)
+            return refused
+        return None

@@ -1,0 +1,196 @@
+"""Converts exchanges and bindings between their public and stored forms, and lists them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.api.exchange_rights import describe_right, exchange_right
+from node.auth.permissions import Action
+from node.metadata.model import is_short_name
+from node.metadata.routing_model import (
+    BINDINGS_PER_COMMAND_MAX,
+    DEFAULT_EXCHANGE,
+    PREDECLARED,
+    ROUTING_NAME_BYTES_MAX,
+    ExchangeKind,
+    StoredBinding,
+    StoredExchange,
+)
+from node.metadata.routing_tables import RoutingTables
+from node.routing.arguments import arguments_of, stored_arguments
+from node.routing.router import resource_of
+from node.routing.service import RoutingCore
+from node.routing.topology import default_exchange_refusal
+from node.rpc import paging
+from node.rpc.errors import RequestRefused, bad_request, check_within
+from quorumq.v1 import routing_pb2 as pb
+
+# One call examines at most this many bindings, so a page may be short although more follow.
+_EXAMINED_MAX = 10_000
+
+
+def namespace_in(asked: str, context: RequestContext) -> str:
+    namespace = asked or context.namespace
+    if not is_short_name(namespace):
+        text = f"{namespace[:200]!r} is not a namespace: 1 to 200 characters of A-Za-z0-9._-"
+        raise RequestRefused("BAD_NAME", text)
+    return namespace
+
+
+def checked_text(field: str, text: str) -> str:
+    """Returns an exchange's name or a routing key, unless it is too long."""
+    if len(text.encode()) > ROUTING_NAME_BYTES_MAX:
+        raise bad_request(field, f"has more than {ROUTING_NAME_BYTES_MAX} bytes")
+    return text
+
+
+def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext) -> StoredExchange:
+    config = request.config
+    if config.type not in tuple(ExchangeKind):
+        raise bad_request("config.type", "must be DIRECT, FANOUT, TOPIC or HEADERS")
+    alternate, default_alternate = (
+        (checked_text(f"config.{field}", getattr(config, field)),) if is_set else ()
+        for field, is_set in (
+            ("alternate_exchange", config.HasField("alternate_exchange")),
+            ("default_alternate_exchange", config.HasField("default_alternate_exchange")),
+        )
+    )
+    return StoredExchange(
+        namespace=namespace_in(request.namespace, context),
+        name=checked_text("name", request.name),
+        kind=ExchangeKind(config.type),
+        is_durable=config.durable,
+        is_auto_delete=config.auto_delete,
+        is_internal=config.internal,
+        alternate=alternate,
+        default_alternate=default_alternate,
+    )
+
+
+def stored_bindings(
+    request: pb.BindRequest | pb.UnbindRequest, context: RequestContext
+) -> list[StoredBinding]:
+    namespace = namespace_in(request.namespace, context)
+    check_within("bindings", len(request.bindings), 1, BINDINGS_PER_COMMAND_MAX)
+    return [_stored_binding(namespace, binding) for binding in request.bindings]
+
+
+def _stored_binding(namespace: str, binding: pb.Binding) -> StoredBinding:
+    if binding.WhichOneof("destination") is None:
+        raise bad_request("destination", "must name a queue or an exchange")
+    is_queue = binding.HasField("queue")
+    if binding.source == DEFAULT_EXCHANGE or not (is_queue or binding.exchange):
+        raise default_exchange_refusal()
+    return StoredBinding(
+        namespace=namespace,
+        source=checked_text("source", binding.source),
+        destination=binding.queue if is_queue else checked_text("exchange", binding.exchange),
+        queue_key=resource_of(namespace, binding.queue) if is_queue else "",
+        routing_key=checked_text("routing_key", binding.routing_key),
+        arguments=stored_arguments(binding.arguments),
+    )
+
+
+def exchange_info(catalog: RoutingTables, row: StoredExchange) -> pb.ExchangeInfo:
+    return pb.ExchangeInfo(
+        name=row.name,
+        namespace=row.namespace,
+        config=pb.ExchangeConfig(
+            type=f"EXCHANGE_TYPE_{row.kind.name}",
+            durable=row.is_durable,
+            auto_delete=row.is_auto_delete,
+            internal=row.is_internal,
+            alternate_exchange=next(iter(row.alternate), None),
+            default_alternate_exchange=next(iter(row.default_alternate), None),
+        ),
+        predeclared=row.name in PREDECLARED,
+        binding_count=len(catalog.bindings_from(row.namespace, row.name)),
+    )
+
+
+def exchange_page(
+    catalog: RoutingTables, request: pb.ListExchangesRequest, context: RequestContext
+) -> pb.ListExchangesResponse:
+    namespaces = {namespace_in(request.namespace, context)}
+    if request.all_namespaces:
+        namespaces = {DEFAULT_NAMESPACE, *catalog.routing_namespaces()}
+    names = [(namespace, name) for namespace in namespaces for name in PREDECLARED]
+    names += [
+        (x.namespace, x.name) for x in catalog.exchanges.values() if x.namespace in namespaces
+    ]
+    visible = sorted(
+        name for name in names if name[1].startswith(request.prefix) and _may_see(context, *name)
+    )
+    # A space sorts before every character of a namespace.
+    chosen, token = paging.page(visible, " ".join, size=request.page_size, token=request.page_token)
+    rows = (catalog.exchange(*name) for name in chosen)
+    return pb.ListExchangesResponse(
+        exchanges=[exchange_info(catalog, row) for row in rows if row], next_page_token=token
+    )
+
+
+def binding_page(
+    core: RoutingCore, request: pb.ListBindingsRequest, context: RequestContext
+) -> pb.ListBindingsResponse:
+    size, after = paging.page_size(request.page_size), paging.after_of(request.page_token) or "0"
+    if not (after.isascii() and after.isdigit()):
+        raise bad_request("page_token", "is not a token of this list")
+    rest = _selected(core.catalog, request, context, after=int(after))
+    response, last = pb.ListBindingsResponse(), 0
+    for row in islice(rest, _EXAMINED_MAX):
+        last = row.number
+        if _may_see_binding(core, row, context):
+            response.bindings.append(_public_binding(row))
+            if len(response.bindings) == size:
+                break
+    if next(rest, None) is not None:
+        response.next_page_token = paging.token_of(str(last))
+    return response
+
+
+def _selected(
+    catalog: RoutingTables, request: pb.ListBindingsRequest, context: RequestContext, *, after: int
+) -> Iterator[StoredBinding]:
+    namespace, rows = namespace_in(request.namespace, context), catalog.bindings
+    if request.source and not request.all_namespaces:
+        rows = catalog.bindings_from(namespace, request.source)
+    kind = request.WhichOneof("destination")
+    for number in sorted(number for number in rows if number > after):
+        row = rows[number]
+        destination = "queue" if row.queue_key else "exchange", row.destination
+        if (
+            (request.all_namespaces or row.namespace == namespace)
+            and request.source in ("", row.source)
+            and (kind is None or destination == (kind, getattr(request, kind)))
+        ):
+            yield row
+
+
+def _public_binding(row: StoredBinding) -> pb.Binding:
+    return pb.Binding(
+        namespace=row.namespace,
+        source=row.source,
+        queue=row.destination if row.queue_key else None,
+        exchange=None if row.queue_key else row.destination,
+        routing_key=row.routing_key,
+        arguments=arguments_of(row.arguments),
+    )
+
+
+def _may_see(context: RequestContext, namespace: str, exchange: str) -> bool:
+    return context.authorizer is None or context.has(
+        exchange_right(Action.DESCRIBE, namespace, exchange)
+    )
+
+
+def _may_see_binding(core: RoutingCore, row: StoredBinding, context: RequestContext) -> bool:
+    if context.authorizer is None:
+        return True
+    if not _may_see(context, row.namespace, row.source):
+        return False
+    if not row.queue_key:
+        return _may_see(context, row.namespace, row.destination)
+    queue = core.router.queue(row.queue_key)
+    return queue is not None and context.has(describe_right(queue))

@@ -1,0 +1,91 @@
+"""Stores the arguments of bindings, and reads them as conditions on headers."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import dataclass
+
+from google.protobuf.message import DecodeError
+
+from node.metadata.routing_model import ARGUMENT_BYTES_MAX
+from node.rpc.errors import bad_request
+from node.v1.routing_pb2 import BindingArguments
+from quorumq.v1 import records_pb2 as pb
+
+_MATCH = "x-match"
+_MODES = (b"all", b"any", b"all-with-x", b"any-with-x")
+
+# A header's name and comparable value. In a condition, None stands for any value.
+Pair = tuple[str, Hashable]
+
+
+@dataclass(frozen=True, slots=True)
+class HeaderCondition:
+    """Holds if the headers have all of `pairs`, or one of them unless `needs_all` is set."""
+
+    needs_all: bool
+    pairs: tuple[Pair, ...]
+
+
+def stored_arguments(arguments: Iterable[pb.Header]) -> bytes:
+    """Returns bytes that do not depend on the order. Raises RequestRefused BAD_REQUEST."""
+    message = BindingArguments(arguments=sorted(arguments, key=lambda header: header.name))
+    message.DiscardUnknownFields()
+    data = message.SerializeToString(deterministic=True)
+    if len(data) > ARGUMENT_BYTES_MAX:
+        text = f"have {len(data)} bytes, but at most {ARGUMENT_BYTES_MAX} are allowed"
+        raise bad_request("arguments", text)
+    return data
+
+
+def arguments_of(stored: bytes) -> Sequence[pb.Header]:
+    try:
+        return BindingArguments.FromString(stored).arguments
+    except DecodeError:  # Only a restore can store an unchecked value.
+        return ()
+
+
+def check_match_mode(stored: bytes) -> None:
+    """Raises RequestRefused BAD_REQUEST unless a headers exchange can use the arguments."""
+    if _mode(arguments_of(stored)) not in _MODES:
+        raise bad_request("arguments", f"{_MATCH} must be all, any, all-with-x or any-with-x")
+
+
+def condition_of(stored: bytes) -> HeaderCondition:
+    arguments = arguments_of(stored)
+    mode = _mode(arguments)
+    pairs = (
+        (header.name, _comparable(header))
+        for header in arguments
+        if header.name != _MATCH and (mode.endswith(b"-x") or not header.name.startswith("x-"))
+    )
+    return HeaderCondition(not mode.startswith(b"any"), tuple(dict.fromkeys(pairs)))
+
+
+def pairs_of(headers: Iterable[pb.Header]) -> dict[Pair, None]:
+    """Returns every pair of a condition that the headers satisfy."""
+    pairs: dict[Pair, None] = {}
+    for header in headers:
+        pairs[header.name, None] = pairs[header.name, _comparable(header)] = None
+    return pairs
+
+
+def _mode(arguments: Iterable[pb.Header]) -> bytes:
+    return next((header.value for header in arguments if header.name == _MATCH), b"all")
+
+
+def _comparable(header: pb.Header) -> Hashable:
+    """Numbers are equal across their types, and so are strings and bytes."""
+    if not header.HasField("value"):
+        return None
+    value = header.value
+    if header.type == pb.HEADER_TYPE_BOOL:
+        return (any(value),)  # Python's True would equal 1.
+    if len(value) == 8:
+        if header.type == pb.HEADER_TYPE_DOUBLE:
+            number = float(struct.unpack(">d", value)[0])
+            return number if number == number else "NaN"  # A key must equal itself.
+        if header.type in (pb.HEADER_TYPE_INT64, pb.HEADER_TYPE_TIMESTAMP_MS):
+            return int.from_bytes(value, signed=True)
+    return value

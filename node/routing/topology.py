@@ -1,0 +1,185 @@
+"""Declares and deletes exchanges and bindings, and waits until every node routes by them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from cluster.controller.commands import CatalogCommand
+from node.admin.queue_directory import QueueDirectory
+from node.metadata import routing_commands as r
+from node.metadata.catalog_access import CatalogAccess
+from node.metadata.object_model import QUEUE_KIND
+from node.metadata.partition_router import PartitionRouter
+from node.metadata.routing_model import (
+    DEFAULT_EXCHANGE,
+    RESERVED_PREFIX,
+    ROUTING_VERSION,
+    ExchangeKind,
+    StoredBinding,
+    StoredExchange,
+)
+from node.routing.arguments import check_match_mode
+from node.routing.barrier import TopologyBarrier
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused
+from node.transient.directory import TransientDirectory
+
+
+class _AlreadySo(Exception):
+    """Ends the retries of a catalog command that has become unnecessary."""
+
+
+class RoutingTopology:
+    """Writes nothing for a change that is already in effect. Methods raise RequestRefused."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        queues: QueueDirectory,
+        transient: TransientDirectory,
+        barrier: TopologyBarrier,
+    ) -> None:
+        self._catalog = access.catalog
+        self._router = router
+        self._access = access
+        self._queues = queues
+        self._transient = transient
+        self._barrier = barrier
+
+    async def refresh(self, deadline: Deadline) -> bool:
+        """Catches up with the controller. Returns False if it does not answer soon."""
+        await self._router.ensure_cluster_version(ROUTING_VERSION)
+        return await self._access.fresh(deadline)
+
+    async def exchange(self, namespace: str, name: str, deadline: Deadline) -> StoredExchange:
+        await self._router.ensure_cluster_version(ROUTING_VERSION)
+        if not (self._barrier.is_current() and self._catalog.exchange(namespace, name)):
+            await self._access.current(deadline)
+        return self._existing(namespace, name)
+
+    async def declare(self, wanted: StoredExchange, deadline: Deadline) -> bool:
+        """Returns whether the exchange is new."""
+        if wanted.name == DEFAULT_EXCHANGE:
+            raise default_exchange_refusal()
+
+        def make() -> r.PutExchange | None:
+            current = self._catalog.exchange(wanted.namespace, wanted.name)
+            if current is not None:
+                _refuse_other_settings(wanted, current)
+                if wanted.default_alternate in ((), current.default_alternate):
+                    return None
+            _refuse_reserved(wanted.name)
+            return r.PutExchange(exchange=wanted)
+
+        return await self._change(make, deadline) > 0
+
+    async def delete(
+        self, namespace: str, name: str, deadline: Deadline, *, if_unused: bool
+    ) -> bool:
+        """Returns whether there was such an exchange."""
+        if name == DEFAULT_EXCHANGE:
+            raise default_exchange_refusal()
+        _refuse_reserved(name)
+
+        def make() -> r.DropExchange | None:
+            if (row := self._catalog.exchange(namespace, name)) is None:
+                return None
+            if if_unused and self._catalog.bindings_from(namespace, name):
+                text = f"exchange '{name}' in namespace '{namespace}' is in use"
+                raise RequestRefused("OPERATION_CONFLICT", text, violations=[("if_unused", text)])
+            return r.DropExchange(number=row.number, if_unused=if_unused)
+
+        return await self._change(make, deadline) > 0
+
+    async def bind(
+        self, bindings: Sequence[StoredBinding], deadline: Deadline, check: Callable[[], None]
+    ) -> int:
+        """Returns the number of new bindings. `check` sees the catalog that each attempt uses."""
+
+        def make() -> r.AddBindings | None:
+            check()
+            known = self._catalog.binding_by_identity
+            rows = tuple(self._resolved(row) for row in bindings if row.identity not in known)
+            keys = (row.queue_key for row in rows if row.queue_key and not row.subscription_id)
+            objects = tuple(self._catalog.objects[QUEUE_KIND, key].number for key in keys)
+            return r.AddBindings(bindings=rows, queue_objects=objects) if rows else None
+
+        return await self._change(make, deadline)
+
+    async def unbind(
+        self, bindings: Sequence[StoredBinding], deadline: Deadline, check: Callable[[], None]
+    ) -> int:
+        """Returns how many of the bindings existed. `check` is called as in `bind`."""
+
+        def make() -> r.DropBindings | None:
+            check()
+            known = self._catalog.binding_by_identity
+            numbers = tuple(known[row.identity].number for row in bindings if row.identity in known)
+            return r.DropBindings(numbers=numbers) if numbers else None
+
+        return await self._change(make, deadline)
+
+    def is_exclusive(self, key: str) -> bool:
+        return self._transient.get(key) is not None
+
+    async def _change(self, make: Callable[[], CatalogCommand | None], deadline: Deadline) -> int:
+        def required() -> CatalogCommand:
+            if (command := make()) is None:
+                raise _AlreadySo
+            return command
+
+        await self._router.ensure_cluster_version(ROUTING_VERSION)
+        try:
+            count = (await self._access.command(required, r.TopologyChanged, deadline)).count
+        except _AlreadySo:
+            count = 0
+        # Even then, because the caller that made the same change may still be waiting for this.
+        await self._barrier.spread()
+        return count
+
+    def _resolved(self, row: StoredBinding) -> StoredBinding:
+        if self._existing(row.namespace, row.source).kind is ExchangeKind.HEADERS:
+            check_match_mode(row.arguments)
+        if not row.queue_key:
+            self._existing(row.namespace, row.destination)
+        elif (queue := self._queues.get(row.queue_key)) is not None:
+            return replace(row, subscription_id=queue.subscription_id)
+        elif not self.is_exclusive(row.queue_key):
+            text = f"no queue '{row.destination}' in namespace '{row.namespace}'"
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
+        return row
+
+    def _existing(self, namespace: str, name: str) -> StoredExchange:
+        if (row := self._catalog.exchange(namespace, name)) is None:
+            raise no_exchange(namespace, name)
+        return row
+
+
+def no_exchange(namespace: str, name: str) -> RequestRefused:
+    return RequestRefused("EXCHANGE_NOT_FOUND", f"no exchange '{name}' in namespace '{namespace}'")
+
+
+def default_exchange_refusal() -> RequestRefused:
+    return RequestRefused("PERMISSION_DENIED", "operation not permitted on the default exchange")
+
+
+def _refuse_reserved(name: str) -> None:
+    if name.startswith(RESERVED_PREFIX):
+        text = f"exchange name '{name}' has the reserved prefix '{RESERVED_PREFIX}'"
+        raise RequestRefused("PERMISSION_DENIED", text)
+
+
+def _refuse_other_settings(wanted: StoredExchange, current: StoredExchange) -> None:
+    if setting := wanted.difference(current):
+        how = f"received {_shown(wanted, setting)} but current is {_shown(current, setting)}"
+        text = f"inequivalent arg '{setting}' for exchange '{wanted.name}': {how}"
+        raise RequestRefused("ALREADY_EXISTS", text, violations=[(f"config.{setting}", how)])
+
+
+def _shown(exchange: StoredExchange, setting: str) -> str:
+    if setting == "alternate_exchange":
+        return f"'{exchange.alternate[0]}'" if exchange.alternate else "none"
+    value = exchange.kind.name if setting == "type" else getattr(exchange, f"is_{setting}")
+    return f"'{value}'".lower()
