@@ -29,7 +29,7 @@ class ConsumerStream:
 
     def __init__(
         self,
-        call: Call,
+        call: Call | None,
         send: Send[wire.ConsumeResponse],
         *,
         draining: asyncio.Event,
@@ -41,7 +41,7 @@ class ConsumerStream:
         attach_within_bytes: int = 0,
     ) -> None:
         self._attach_within_bytes = attach_within_bytes
-        self.call = call
+        self._call = call
         self._send = send
         self._draining = draining
         self._wall_ms = wall_ms
@@ -61,6 +61,11 @@ class ConsumerStream:
         self._woken = asyncio.Event()
         self._written = asyncio.Event()
         self._is_silent = True
+
+    @property
+    def call(self) -> Call:
+        assert self._call is not None, "a shared session has no caller"
+        return self._call
 
     def say(self, **event: Any) -> None:
         response = wire.ConsumeResponse(**event)

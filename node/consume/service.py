@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
 from functools import partial
 
 from cluster.api import Platform
@@ -17,6 +18,7 @@ from node.consume.dead_letters.mover import DeadLetterMover
 from node.consume.dead_letters.redrive_coordinator import RedriveCoordinator
 from node.consume.dead_letters.redriver import Redriver
 from node.consume.idle_subscriptions import IdleSubscriptions
+from node.consume.push.sources import ReplicatedSources
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.consume.queue.receipts import subscription_of
 from node.consume.queue.session.heartbeats import HeartbeatRelay
@@ -33,6 +35,7 @@ from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, no_partition
 from node.metadata.subscription_settings import QueueSettings, check_lease, queue_settings
 from node.observability.counters import NodeCounters
+from node.partition.commands import DECLARED_QUEUES_VERSION
 from node.read.positions import PositionService
 from node.read.request import accepts_zstd, check_message_bytes
 from node.read.service import ReadService
@@ -91,6 +94,7 @@ class ConsumeService:
         IdleSubscriptions(router, access, self.leading, tasks)
         self._reading = reading
         self.positions = PositionService(router=router, access=access)
+        self.sources = ReplicatedSources(self._shared_session, self._settings_of, tasks)
 
     # --- services --------------------------------------------------------------------------------
 
@@ -145,6 +149,41 @@ class ConsumeService:
                 stream=stream,
             )
             await self._run(session, requests)
+
+    @asynccontextmanager
+    async def _shared_session(
+        self, opened: pb.OpenSession, send: Send[wire.ConsumeResponse]
+    ) -> AsyncIterator[ConsumeSession]:
+        """Builds the session that the consumers of protocol adapters share on this node."""
+        await self._router.ensure_cluster_version(DECLARED_QUEUES_VERSION)
+        topic, subscription = await self._subscription(opened, Deadline(HOLD_S))
+        consumer, partitions = self._consumer(opened, subscription), _partitions((), topic)
+        consumer.consumer_name = f"shared by node {self._router.node_id}"
+        stream = ConsumerStream(
+            None,
+            send,
+            # Closing connections still need the session, to return their messages.
+            draining=asyncio.Event(),
+            wall_ms=self._clock.wall_ms,
+            count_error=self._counters.count_error,
+            hold_ms=consumer.session_timeout_ms,
+            partitions=partitions,
+            lacks_leader=partial(self._router.lacks_leader, topic),
+        )
+        with self._pools.join(topic, subscription.subscription_id, partitions) as pool:
+            yield ConsumeSession(
+                router=self._router,
+                settling=self._settling,
+                pool=pool,
+                heartbeats=self._heartbeats,
+                open_link=self._open_link,
+                topic=topic,
+                consumer=consumer,
+                opened=opened,
+                partitions=partitions,
+                stream=stream,
+                presence=own.Presence(),
+            )
 
     async def _run(
         self, session: ConsumeSession | StreamSession, requests: AsyncIterator[pb.ConsumeRequest]

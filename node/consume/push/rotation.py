@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator
+from itertools import chain
 
 from node.consume.push.source import MessageReceiver
+
+# This keeps the cost of a delivery independent of the number of idle receivers.
+_COUNTED_MAX = 64
 
 
 class ReceiverRotation:
@@ -65,13 +69,18 @@ class ReceiverRotation:
         """Returns how many messages the receivers accept together, within these limits."""
         if self.is_single_active:
             return sum(min(one.room(), each_max, total_max) for one in self._active())
-        total = 0
-        for rank in self._awake.values():
-            for receiver in rank:
-                total += min(receiver.room(), each_max)
-                if total >= total_max:
-                    return total_max
-        return total
+        total = counted = 0
+        full = []
+        for receiver in chain.from_iterable(self._awake.values()):
+            if (room := receiver.room()) <= 0:
+                full.append(receiver)
+                continue
+            total, counted = total + min(room, each_max), counted + 1
+            if total >= total_max or counted == _COUNTED_MAX:
+                break
+        for receiver in full:
+            del self._awake[receiver.priority][receiver]
+        return min(total, total_max)
 
     def _active(self) -> tuple[MessageReceiver, ...]:
         oldest = next(iter(self._members), None)

@@ -56,6 +56,7 @@ class ServedPartition:
     was_attached: bool = False
     is_answered: bool = False
     is_trouble_told: bool = False
+    presence: own.PresenceResult | None = None  # the last answer
 
 
 class ConsumeSession:
@@ -75,6 +76,7 @@ class ConsumeSession:
         opened: pb.OpenSession,
         partitions: Sequence[int],
         stream: ConsumerStream,
+        presence: own.Presence | None = None,
     ) -> None:
         self._router = router
         self._settling = settling
@@ -113,6 +115,9 @@ class ConsumeSession:
         self._is_closing = False
         self._is_over = False
         self._tasks = TaskGroup("consume")
+        self._presence = presence
+        # This is called when a leader has reported on the session, or has been lost.
+        self.on_change: Callable[[], None] = lambda: None
 
     async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
         """Until the consumer ends its side, or the session is lost."""
@@ -134,6 +139,56 @@ class ConsumeSession:
                 self._is_over = True
                 self._credit.stop()
                 tasks.cancel()
+
+    # --- an owner in this process, which calls these in place of sending requests ----------------
+
+    @property
+    def partitions(self) -> list[int]:
+        return list(self._partitions)
+
+    def set_window(self, records: int) -> None:
+        self._window.records = records
+        self._credit.rebalance()
+
+    def pause(self, partition: int, is_paused: bool) -> None:
+        self._credit.pause((partition,), is_paused)
+
+    def settle(self, settle: pb.Settle, *, is_repeat: bool = False) -> None:
+        """Sends settlements that name their ranges. The owner bounds how many are unanswered."""
+        if not self._is_over:
+            self._settle(settle, delay_s=_TROUBLE_RETRY_S if is_repeat else 0)
+
+    def is_quiet(self, partition: int, *, held: int) -> bool:
+        """Returns whether the leader has no credit, and has leased no more than `held` records."""
+        credit = self._window.credits.get(partition)
+        if credit is None or credit.is_recalling or credit.unused_records:
+            return False
+        return credit.state.held_records <= held
+
+    def report_presence(self, consumers: int, *, is_exclusive: bool) -> None:
+        """Tells the leaders, present and future, how many consumers share the session."""
+        assert self._presence is not None, "the session is not shared"
+        number = self._presence.number + 1
+        self._presence = own.Presence(number=number, consumers=consumers, is_exclusive=is_exclusive)
+        for served in self._partitions.values():
+            if served.leadership is not None and not self._is_over:
+                self._link_of(served.partition).send(presence=self._presence_at(served))
+
+    def is_presence_accepted(self) -> bool | None:
+        """Returns None until the partitions that have a leader have answered the last report."""
+        assert self._presence is not None, "the session is not shared"
+        answers = [one.presence for one in self._partitions.values() if one.leadership is not None]
+        current = [one for one in answers if one and one.number == self._presence.number]
+        if any(answer.is_refused for answer in current):
+            return False
+        return True if current and len(current) == len(answers) else None
+
+    def _presence_at(self, served: ServedPartition) -> own.Presence | None:
+        if self._presence is None:
+            return None
+        presence = own.Presence(partition=served.partition)
+        presence.MergeFrom(self._presence)
+        return presence
 
     # --- the consumer ----------------------------------------------------------------------------
 
@@ -192,18 +247,19 @@ class ConsumeSession:
             _lease(one) in whole for before in self._settles.values() for one in before.settlements
         )
 
-    def _settle(self, settle: pb.Settle) -> None:
+    def _settle(self, settle: pb.Settle, *, delay_s: float = 0) -> None:
         """Sends acknowledgements over the links, where they can carry credit, and forwards other
         settlements. Raises RequestRefused if any is malformed."""
         plan = self._settling.plan(self._topic, self._consumer.subscription_id, settle.settlements)
         number = self._last_settle = self._last_settle + 1
         self._settles[number] = settle
         attached = self._window.credits
-        if not all(one.HasField("ack") for one in settle.settlements) or not all(
+        is_ack = not delay_s and all(one.HasField("ack") for one in settle.settlements)
+        if not is_ack or not all(
             len(rounds) == 1 and partition in attached and attached[partition].state.is_pooled
             for partition, rounds in plan.rounds.items()
         ):
-            self._tasks.start(self._forward(number, plan), name="settle")
+            self._tasks.start(self._forward(number, plan, delay_s), name="settle")
             return
         self._link_acks[number] = plan
         for partition, (asked,) in plan.rounds.items():
@@ -215,7 +271,9 @@ class ConsumeSession:
             )
             self._link_of(partition).send(ack=ack)
 
-    async def _forward(self, number: int, plan: SettlementPlan) -> None:
+    async def _forward(self, number: int, plan: SettlementPlan, delay_s: float = 0) -> None:
+        if delay_s:
+            await asyncio.sleep(delay_s)
         await self._settling.forward(self._topic, plan, Deadline(_SETTLE_S_MAX))
         self._settled(number, plan)
 
@@ -247,6 +305,10 @@ class ConsumeSession:
             async with asyncio.timeout(_CLOSE_S_MAX):
                 while self._settles or any(map(_is_attaching, self._partitions.values())):
                     await self._answer()
+        await self.close_everywhere()
+
+    async def close_everywhere(self) -> None:
+        """Ends the session in all partitions that have a leader, even after `run` has failed."""
 
         async def close(partition: int) -> bool:
             return await self._settling.close_session(
@@ -352,6 +414,7 @@ class ConsumeSession:
                 group_id=served.group_id,
                 last_lease_id=served.lease_id,
                 comes_back=comes_back,
+                presence=self._presence_at(served),
             )
         )
 
@@ -383,6 +446,7 @@ class ConsumeSession:
         acks = self._link_acks.items()
         self._repeat_acks([number for number, plan in acks if served.partition in plan.rounds])
         self._tasks.start(self._attach_again(served), name=f"pause {served.partition}")
+        self.on_change()
 
     async def _attach_again(self, served: ServedPartition) -> None:
         await asyncio.sleep(_TROUBLE_RETRY_S if served.is_trouble_told else _RETRY_S)
@@ -407,6 +471,10 @@ class ConsumeSession:
             case "state":
                 self._tell_well(served)
                 self._credit.update(event)
+                self.on_change()
+            case "presence_result":
+                served.presence = event
+                self.on_change()
             case "ack_result":
                 self._acked(event)
             case "record_skipped":

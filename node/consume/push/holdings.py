@@ -1,0 +1,106 @@
+"""Tracks what a shared session holds in one partition, and merges its settlements into ranges."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import groupby
+from operator import itemgetter
+from typing import Any
+
+from node.consume.push.source import Disposition, SourcedMessage
+from node.consume.queue.session.settlements import SETTLEMENTS_MAX
+from node.records.compression import decompressed
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1.records_pb2 import RecordBatch
+
+# None stands for records that no consumer has seen.
+_ACTIONS: dict[Disposition | None, dict[str, Any]] = {
+    Disposition.ACKNOWLEDGE: {"ack": pb.Acknowledge()},
+    Disposition.REQUEUE: {"release": pb.Release()},
+    Disposition.REJECT: {"dead_letter": pb.DeadLetter(reason="rejected")},
+    None: {"release": pb.Release(undelivered=True)},
+}
+
+
+@dataclass(slots=True, eq=False)
+class HeldLease:
+    """Is the first half of a receipt; the second is the record's offset."""
+
+    holdings: PartitionHoldings
+    lease_id: int
+    record_bytes: int  # on average
+
+
+class PartitionHoldings:
+    """Sends one Settle at a time, so that settlements take effect in order and grow with load.
+
+    `delivered` counts the records that consumers have yet to settle. `queued` and `confirmed` count
+    settlements since the session began.
+    """
+
+    def __init__(self, partition: int) -> None:
+        self.partition = partition
+        self.is_void = False  # The session has ended.
+        self.delivered = self.queued = self.confirmed = 0
+        self.unsent: deque[tuple[int, Disposition | None, int]] = deque()  # lease, action, offset
+        self.in_flight: pb.Settle | None = None
+        self._in_flight_records = 0
+        # While the partition is paused, this is the number of ticks that it has waited.
+        self.paused_ticks: int | None = None
+        self.is_returning = False  # Arrivals would overtake records that were given back.
+
+    def messages(self, delivery: wire.Delivery) -> tuple[list[SourcedMessage], int]:
+        """Returns the leased records of a delivery, and their average size."""
+        data = decompressed(delivery.batch)
+        batch, base = RecordBatch.FromString(data), delivery.base_offset
+        records, deltas = batch.records.records, batch.offset_deltas
+        places = {delta: place for place, delta in enumerate(deltas)}
+        lease = HeldLease(self, delivery.lease_id, 0)
+        messages: list[SourcedMessage] = []
+        for leased in delivery.ranges:
+            count, offsets = leased.delivery_count, range(leased.first, leased.last + 1)
+            chosen = (
+                [records[places[offset - base]] for offset in offsets]
+                if deltas
+                else records[offsets.start - base : offsets.stop - base]
+            )
+            messages += [
+                SourcedMessage(record, count, (lease, offset))
+                for record, offset in zip(chosen, offsets, strict=True)
+            ]
+        lease.record_bytes = len(data) // len(messages) + 1
+        return messages, lease.record_bytes
+
+    def next_settle(self) -> pb.Settle:
+        """Moves unsent settlements into `in_flight`. The id of a Settle is its partition."""
+        count = self._in_flight_records = min(len(self.unsent), SETTLEMENTS_MAX)
+        by_lease: dict[tuple[int, Disposition | None], list[int]] = {}
+        taken = [self.unsent.popleft() for _ in range(count)]
+        for key, entries in groupby(taken, itemgetter(0, 1)):
+            by_lease.setdefault(key, []).extend(map(itemgetter(2), entries))
+        settle = self.in_flight = pb.Settle(settle_id=self.partition)
+        for (lease_id, action), offsets in by_lease.items():
+            added = settle.settlements.add(
+                partition=self.partition, lease_id=lease_id, **_ACTIONS[action]
+            )
+            for first, last in _runs(sorted(offsets)):
+                added.ranges.add(first=first, last=last)
+        return settle
+
+    def confirm(self) -> None:
+        self.in_flight = None
+        self.confirmed += self._in_flight_records
+
+
+def _runs(offsets: list[int]) -> Iterator[tuple[int, int]]:
+    first = last = offsets[0]
+    if offsets[-1] - first >= len(offsets):
+        for offset in offsets:
+            if offset > last + 1:
+                yield first, last
+                first = offset
+            last = offset
+    yield first, offsets[-1]

@@ -1,0 +1,160 @@
+"""Owns the shared sessions of a node, and replaces those that are lost."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
+from typing import Protocol
+
+from cluster.tasks import TaskGroup
+from node.consume.push.replicated import ReplicatedSource
+from node.consume.push.shared_session import BufferedBytes, SharedSession
+from node.consume.queue.session.session import ConsumeSession
+from node.metadata.subscription_settings import QueueSettings
+from node.read.request import MESSAGE_BYTES_MAX
+from node.records.ingest import PRIORITY_MAX
+from node.rpc.call import Send
+from node.rpc.errors import RequestRefused
+from node.v1 import wire_pb2 as wire
+from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1.records_pb2 import CODEC_ZSTD
+
+logger = logging.getLogger(__name__)
+
+# The consumers of a dead node cannot resume its sessions, so their messages return early.
+SESSION_TIMEOUT_MS = 10_000
+_HEARTBEAT_S = 1.0
+_RETRY_S = 0.1
+# Delivered records occupy no memory here, and a full buffer blocks the links instead.
+_WINDOW_BYTES = 1 << 50
+
+OpenShared = Callable[
+    [pb.OpenSession, Send[wire.ConsumeResponse]], AbstractAsyncContextManager[ConsumeSession]
+]
+
+
+class QueueIdentity(Protocol):
+    """Names a queue subscription."""
+
+    @property
+    def topic(self) -> str: ...
+    @property
+    def topic_id(self) -> str: ...
+    @property
+    def subscription(self) -> str: ...
+    @property
+    def subscription_id(self) -> str: ...
+
+
+class ReplicatedSources:
+    """Keeps one source for each queue and consumer priority, until it has been idle for a while."""
+
+    def __init__(
+        self,
+        open_session: OpenShared,
+        settings_of: Callable[[str], QueueSettings | None],
+        tasks: TaskGroup,
+    ) -> None:
+        self.buffered = BufferedBytes()
+        self._open_session = open_session
+        self._settings_of = settings_of
+        self._tasks = tasks
+        self._sources: dict[str, dict[int, ReplicatedSource]] = {}  # by subscription and priority
+
+    def of(
+        self, queue: QueueIdentity, count_ready: Callable[[], Awaitable[int]], *, priority: int = 0
+    ) -> ReplicatedSource:
+        """Returns a source, on which the caller must call `attach` or `take` at once."""
+        subscription_id = queue.subscription_id
+        settings = partial(self._settings_of, subscription_id)
+        is_single_active = (now := settings()) is not None and now.single_active_consumer
+        priority = 0 if is_single_active else max(0, min(priority, PRIORITY_MAX))
+        if (source := self._sources.get(subscription_id, {}).get(priority)) is None:
+            source = ReplicatedSource(settings, count_ready, priority=priority)
+            request = pb.OpenSession(
+                topic=queue.topic,
+                topic_id=queue.topic_id,
+                subscription=queue.subscription,
+                subscription_id=subscription_id,
+                session_timeout_ms=SESSION_TIMEOUT_MS,
+                window_bytes=_WINDOW_BYTES,
+                max_message_bytes=MESSAGE_BYTES_MAX,
+                lease_ms=0,
+                accept_codecs=[CODEC_ZSTD],
+                priority=priority,
+            )
+            self._tasks.start(self._run(source, request), name=f"shared session {subscription_id}")
+            self._sources.setdefault(subscription_id, {})[priority] = source
+        return source
+
+    async def quiesce(self, subscription_id: str) -> None:
+        for source in list(self._sources.get(subscription_id, {}).values()):
+            await source.quiesce()
+
+    async def _run(self, source: ReplicatedSource, request: pb.OpenSession) -> None:
+        why = RequestRefused("NODE_DRAINING", "the node is shutting down")
+        try:
+            while source.failure is None:
+                if (refused := await self._run_session(source, request)) is not None:
+                    why = refused
+                    break
+                await asyncio.sleep(_RETRY_S)
+                if source.is_idle:
+                    break
+        finally:
+            self._retire(source, request, why)
+
+    async def _run_session(
+        self, source: ReplicatedSource, request: pb.OpenSession
+    ) -> RequestRefused | None:
+        """Returns an error if no session can be opened any more."""
+        shared: SharedSession | None = None
+
+        async def receive(event: wire.ConsumeResponse) -> None:
+            assert shared is not None
+            if event.HasField("opened"):
+                source.use_session(shared)
+            elif source.failure is None:
+                await shared.receive(event)
+
+        try:
+            async with self._open_session(request, receive) as session:
+                shared = SharedSession(session, self.buffered, source.changed)
+                session.on_change = source.changed
+                try:
+                    await session.run(self._keep_alive(source, request))
+                finally:
+                    source.use_session(None)
+        except RequestRefused as refused:
+            if shared is None:
+                return None if refused.error.retriable else refused
+            logger.info("the shared session of %s has ended: %s", request.topic, refused)
+            if self._settings_of(request.subscription_id) is not None:
+                # Other partitions would keep its records and its consumers until the timeout.
+                with suppress(RequestRefused):
+                    await shared.session.close_everywhere()
+        return None
+
+    async def _keep_alive(
+        self, source: ReplicatedSource, request: pb.OpenSession
+    ) -> AsyncIterator[pb.ConsumeRequest]:
+        uses = -1
+        while not (source.is_idle and source.uses == uses):
+            uses = source.uses
+            await asyncio.sleep(_HEARTBEAT_S)
+            yield pb.ConsumeRequest(heartbeat=pb.Heartbeat())
+        self._retire(source, request, RequestRefused("SESSION_EXPIRED", "the session is closed"))
+        yield pb.ConsumeRequest(close=pb.CloseSession())
+
+    def _retire(
+        self, source: ReplicatedSource, request: pb.OpenSession, why: RequestRefused
+    ) -> None:
+        if source.failure is None:
+            by_priority = self._sources[request.subscription_id]
+            del by_priority[request.priority]
+            if not by_priority:
+                del self._sources[request.subscription_id]
+            source.fail(why)

@@ -1,0 +1,289 @@
+"""Executes the methods with which a channel receives and settles messages."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+from node.api.consuming import ConsumerConflict, Disposition, MessageSource
+from node.api.transient import MemoryQueue
+from node.protocols.amqp import errors
+from node.protocols.amqp import methods as m
+from node.protocols.amqp.deliveries import (
+    UNACKNOWLEDGED_MAX,
+    ChannelConsumer,
+    DeliveryLedger,
+    TakenDeliveries,
+)
+from node.protocols.amqp.method_codec import AmqpMethod
+from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
+from node.protocols.amqp.queue_lookup import find_queue, owner_of
+from node.rpc.errors import RequestRefused
+
+CONSUMERS_MAX = 1_000  # per connection
+REPLY_QUEUE = "amq.rabbitmq.reply-to"
+# See `_favour_next`.
+_HEAD_START_S, _HEAD_START_EVERY_S = 0.05, 0.5
+
+
+class AmqpConsuming:
+    """Creates the consuming side of each channel."""
+
+    def __init__(self, parts: AmqpParts) -> None:
+        self._parts = parts
+
+    def for_channel(self, channel: ChannelLink) -> ChannelConsuming:
+        return ChannelConsuming(self._parts, channel)
+
+    async def close(self) -> None:
+        """Has nothing to release, because each channel returns its own messages."""
+
+
+class ChannelConsuming:
+    """Implements `ConsumingSide`. `reply_address` is set while the channel consumes replies."""
+
+    def __init__(self, parts: AmqpParts, channel: ChannelLink) -> None:
+        self.channel = channel
+        self.ledger = DeliveryLedger(self.resume)
+        self.reply_address: str | None = None
+        self._parts = parts
+        self._consumers: dict[str, ChannelConsumer] = {}
+        self._reply_consumer: ChannelConsumer | None = None
+        self._unflushed: dict[MessageSource, None] = {}
+        self._held: list[tuple[TakenDeliveries, Disposition]] | None = None  # in a transaction
+        self._is_closed = False
+        self._head_starts = 0
+        self._next_head_start_at = 0.0
+
+    def handle(self, method: AmqpMethod) -> Waiting:
+        match method:
+            case m.BasicConsume():
+                return self._consume(method)
+            case m.BasicCancel():
+                return self._cancel(method)
+            case m.BasicGet():
+                return self._get(method)
+            case m.BasicQos():
+                self._qos(method)
+            case m.BasicRecover() | m.BasicRecoverAsync():
+                if not method.requeue:
+                    raise errors.not_implemented("requeue=false")
+                # The reply precedes the redeliveries, which an in-memory queue sends at once.
+                if isinstance(method, m.BasicRecover):
+                    self.channel.send_method(m.BasicRecoverOk())
+                self._settle(self.ledger.take(0, True), Disposition.REQUEUE)
+        return None
+
+    def resume(self) -> None:
+        for consumer in list(self._consumers.values()):
+            if consumer.consumption is not None:
+                consumer.consumption.wake()
+
+    def close(self) -> Waiting:
+        self._is_closed = True
+        for consumer in list(self._consumers.values()):
+            self._remove(consumer)
+        self.rollback()
+        self._settle(self.ledger.take(0, True), Disposition.REQUEUE)
+        return self._flush_if_possible() if self._unflushed else None
+
+    # --- settling --------------------------------------------------------------------------------
+
+    def ack(self, tag: int, multiple: bool) -> Waiting:
+        self._dispose(self.ledger.take(tag, multiple), Disposition.ACKNOWLEDGE)
+        return None
+
+    def nack(self, tag: int, multiple: bool, requeue: bool) -> Waiting:
+        disposition = Disposition.REQUEUE if requeue else Disposition.REJECT
+        self._dispose(self.ledger.take(tag, multiple), disposition)
+        return None
+
+    def settled(self) -> Waiting:
+        return self._flush() if self._unflushed else None
+
+    def hold(self) -> None:
+        """Keeps acknowledgements and rejections back until `commit` from now on."""
+        if self._held is None:
+            self._held = []
+
+    def commit(self) -> None:
+        """Executes what was held back. `settled` waits for the effect."""
+        if held := self._held:
+            self._held = []
+            for taken, disposition in held:
+                self._settle(taken, disposition)
+
+    def rollback(self) -> None:
+        if self._held:
+            self.ledger.restore([one for taken, _ in self._held for one in taken])
+            self._held = []
+
+    def _dispose(self, taken: TakenDeliveries, disposition: Disposition) -> None:
+        if self._held is None:
+            self._settle(taken, disposition)
+        elif taken:
+            self._held.append((taken, disposition))
+
+    def _settle(self, taken: TakenDeliveries, disposition: Disposition) -> None:
+        ledger = self.ledger
+        was_full = 0 < ledger.channel_prefetch <= ledger.unacknowledged
+        by_consumer: dict[ChannelConsumer, list[Any]] = {}
+        for _, (consumer, receipt) in taken:
+            if (receipts := by_consumer.get(consumer)) is None:
+                by_consumer[consumer] = [receipt]
+            else:
+                receipts.append(receipt)
+        # A source may deliver at once, so all messages return before any consumer has room.
+        for consumer, receipts in by_consumer.items():
+            self._unflushed[consumer.source] = None
+            consumer.source.settle(receipts, disposition)
+        for consumer, receipts in by_consumer.items():
+            if consumer.consumption is not None:
+                consumer.unacknowledged -= len(receipts)
+                ledger.unacknowledged -= len(receipts)
+                if not was_full:
+                    consumer.consumption.wake()
+        if was_full:
+            self._favour_next()
+            self.resume()
+
+    def _favour_next(self) -> None:
+        """Briefly reserves the channel's room for one consumer after the other. The queue whose
+        leader answers fastest would otherwise take all of it."""
+        loop = asyncio.get_running_loop()
+        consumers = [one for one in self._consumers.values() if not one.is_auto_ack]
+        if len(consumers) > 1 and loop.time() >= self._next_head_start_at:
+            self._next_head_start_at = loop.time() + _HEAD_START_EVERY_S
+            self._head_starts += 1
+            self.ledger.favoured = consumers[self._head_starts % len(consumers)]
+            loop.call_later(_HEAD_START_S, self.ledger.end_favour)
+
+    async def _flush(self) -> None:
+        sources, self._unflushed = self._unflushed, {}
+        for source in sources:
+            await source.flush()
+
+    async def _flush_if_possible(self) -> None:
+        with suppress(RequestRefused):  # The source keeps trying until a leader answers.
+            await self._flush()
+
+    # --- consumers -------------------------------------------------------------------------------
+
+    def _qos(self, method: m.BasicQos) -> None:
+        if method.prefetch_size:
+            raise errors.not_implemented(f"prefetch_size!=0 ({method.prefetch_size})")
+        if method.is_global:
+            self.ledger.channel_prefetch = method.prefetch_count
+        else:  # As in RabbitMQ, this also lifts the channel's limit.
+            self.ledger.consumer_prefetch = method.prefetch_count or UNACKNOWLEDGED_MAX
+            self.ledger.channel_prefetch = 0
+        self.channel.send_method(m.BasicQosOk())
+        self.resume()
+
+    async def _consume(self, method: m.BasicConsume) -> None:
+        connection, name = self.channel.connection, self.channel.queue_name(method.queue)
+        tag = method.consumer_tag or self._parts.new_name("amq.ctag")
+        if tag in self._consumers:
+            raise errors.not_allowed(f"attempt to reuse consumer tag '{tag}'")
+        if connection.state.get(ChannelConsumer, 0) >= CONSUMERS_MAX:
+            raise errors.not_allowed(f"reached maximum ({CONSUMERS_MAX}) of consumers")
+        replies = self._open_replies(method) if name == REPLY_QUEUE else None
+        queue = replies or await find_queue(self._parts.api, connection, name)
+        priority = _priority(method, name, connection.context.namespace)
+        consumer = ChannelConsumer(self.channel, self.ledger, queue, tag, is_auto_ack=method.no_ack)
+        consumer.priority, consumer.on_cancelled = priority, self._consumer_ended
+        try:
+            consumption = await self._parts.api.consuming.consume(
+                queue, consumer, connection.new_context(), is_exclusive=method.exclusive
+            )
+        except RequestRefused as refused:
+            raise self._error(refused, name) from None
+        if self._is_closed:
+            consumption.cancel()
+            return
+        consumer.consumption, consumer.source = consumption, consumption.source
+        self._consumers[tag] = consumer
+        connection.state[ChannelConsumer] = connection.state.get(ChannelConsumer, 0) + 1
+        if replies is not None:
+            self._reply_consumer, self.reply_address = consumer, replies.address
+        if not method.nowait:
+            self.channel.send_method(m.BasicConsumeOk(consumer_tag=tag))
+        if consumer.ended is None:
+            consumption.wake()
+        else:
+            self._consumer_ended(consumer, consumer.ended)
+
+    def _open_replies(self, method: m.BasicConsume) -> MemoryQueue:
+        if self._reply_consumer is not None:
+            raise errors.precondition_failed("reply consumer already set")
+        if not method.no_ack:
+            raise errors.precondition_failed("reply consumer cannot acknowledge")
+        api = self._parts.api
+        return api.transient.open_replies(owner_of(api, self.channel.connection))
+
+    async def _cancel(self, method: m.BasicCancel) -> None:
+        if (consumer := self._consumers.get(method.consumer_tag)) is not None:
+            self._remove(consumer)
+            await self._flush_if_possible()
+        if not method.nowait:
+            self.channel.send_method(m.BasicCancelOk(consumer_tag=method.consumer_tag))
+
+    def _consumer_ended(self, consumer: ChannelConsumer, why: RequestRefused) -> None:
+        if self._consumers.get(consumer.tag) is not consumer:
+            return
+        self._remove(consumer)
+        if why.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED", "NODE_DRAINING"):
+            self.channel.fail(why, m.BasicConsume)
+        elif "consumer_cancel_notify" in self.channel.connection.capabilities:
+            self.channel.send_method(m.BasicCancel(consumer_tag=consumer.tag, nowait=True))
+
+    def _remove(self, consumer: ChannelConsumer) -> None:
+        assert consumer.consumption is not None
+        consumer.consumption.cancel()
+        del self._consumers[consumer.tag]
+        self.channel.connection.state[ChannelConsumer] -= 1
+        self._unflushed[consumer.source] = None
+        if consumer is self._reply_consumer:
+            self._reply_consumer = self.reply_address = None
+
+    async def _get(self, method: m.BasicGet) -> None:
+        connection, name = self.channel.connection, self.channel.queue_name(method.queue)
+        queue = await find_queue(self._parts.api, connection, name)
+        await self._flush()
+        try:
+            source, message, ready = await self._parts.api.consuming.take(
+                queue, connection.new_context()
+            )
+        except RequestRefused as refused:
+            raise self._error(refused, name) from None
+        if message is None:
+            self.channel.send_method(m.BasicGetEmpty())
+        elif self._is_closed:
+            source.settle([message.receipt], Disposition.REQUEUE)
+        else:
+            holder = ChannelConsumer(
+                self.channel, self.ledger, queue, "", is_auto_ack=method.no_ack
+            )
+            holder.source = source
+            holder.answer_get(message, ready)
+            if method.no_ack:
+                source.settle([message.receipt], Disposition.ACKNOWLEDGE)
+                self._unflushed[source] = None
+
+    def _error(self, refused: RequestRefused, name: str) -> Exception:
+        namespace = self.channel.connection.context.namespace
+        if isinstance(refused, ConsumerConflict):
+            queue = errors.resource("queue", name, namespace)
+            return errors.access_refused(f"{queue} in exclusive use")
+        if refused.reason in ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND"):
+            return errors.not_found("queue", name, namespace)
+        return refused
+
+
+def _priority(method: m.BasicConsume, name: str, namespace: str) -> int:
+    priority = method.arguments.get("x-priority", 0)
+    if isinstance(priority, bool) or not isinstance(priority, int):
+        queue = errors.resource("queue", name, namespace)
+        raise errors.precondition_failed(f"invalid arg 'x-priority' for {queue}: not an integer")
+    return priority

@@ -1,0 +1,174 @@
+"""Writes the deliveries of a channel, and remembers those that await an acknowledgement."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any
+
+from node.api.consuming import Consumption, MessageSource, SourcedMessage
+from node.api.queues import Queue, effective_config
+from node.api.transient import MemoryQueue
+from node.protocols.amqp.errors import precondition_failed
+from node.protocols.amqp.frames import (
+    BASIC_CLASS,
+    BODY_FRAME,
+    FRAME_END,
+    FRAME_HEAD,
+    FRAME_OVERHEAD,
+    HEADER_FRAME,
+    METHOD_FRAME,
+    content_frames,
+    frame,
+)
+from node.protocols.amqp.messages import outgoing
+from node.protocols.amqp.parts import ChannelLink
+from node.rpc.errors import RequestRefused
+
+UNACKNOWLEDGED_MAX = 65_535  # for a consumer without a prefetch count
+
+_DELIVER, _GET_OK = b"\x00\x3c\x00\x3c", b"\x00\x3c\x00\x47"
+_TAG = struct.Struct(">Q?")  # the delivery tag and `redelivered`
+# These end one frame and begin the next. A content header begins with class, weight and body size.
+_TO_HEADER, _TO_BODY = struct.Struct(">cBHIHHQ"), struct.Struct(">cBHI")
+
+TakenDeliveries = list[tuple[int, tuple["ChannelConsumer", Any]]]
+
+
+class DeliveryLedger:
+    """Maps each outstanding delivery tag to its consumer and receipt, but to no content.
+
+    `unacknowledged` counts what `channel_prefetch` limits, which leaves out basic.get. While a
+    consumer is `favoured`, the others get none of the channel's room.
+    """
+
+    def __init__(self, resume: Callable[[], None]) -> None:
+        self.last_tag = 0
+        self.outstanding: OrderedDict[int, tuple[ChannelConsumer, Any]] = OrderedDict()
+        self.consumer_prefetch = UNACKNOWLEDGED_MAX
+        self.channel_prefetch = self.unacknowledged = 0
+        self.favoured: ChannelConsumer | None = None
+        self._resume = resume
+
+    def take(self, tag: int, multiple: bool) -> TakenDeliveries:
+        """Removes one delivery, or all up to it. With `multiple`, the tag 0 stands for all."""
+        outstanding = self.outstanding
+        if multiple and not tag:
+            taken = list(outstanding.items())
+            outstanding.clear()
+            return taken
+        if tag not in outstanding:
+            raise precondition_failed(f"unknown delivery tag {tag}")
+        if not multiple:
+            return [(tag, outstanding.pop(tag))]
+        taken = [outstanding.popitem(last=False)]
+        while taken[-1][0] != tag:
+            taken.append(outstanding.popitem(last=False))
+        return taken
+
+    def restore(self, deliveries: TakenDeliveries) -> None:
+        """Makes deliveries outstanding again, because a transaction was rolled back."""
+        self.outstanding = OrderedDict(sorted([*self.outstanding.items(), *deliveries]))
+
+    def end_favour(self) -> None:
+        if self.favoured is not None:
+            self.favoured = None
+            self._resume()
+
+
+class ChannelConsumer:
+    """Implements `MessageReceiver` for one consumer tag, and outlives it with its deliveries.
+
+    An instance without `consumption` holds the message of a basic.get.
+    """
+
+    source: MessageSource
+
+    def __init__(
+        self,
+        channel: ChannelLink,
+        ledger: DeliveryLedger,
+        queue: Queue | MemoryQueue,
+        tag: str,
+        *,
+        is_auto_ack: bool,
+    ) -> None:
+        self.tag = tag
+        self.is_auto_ack = is_auto_ack
+        self.priority = self.unacknowledged = 0
+        self.consumption: Consumption | None = None
+        self.ended: RequestRefused | None = None
+        self.on_cancelled: Callable[[ChannelConsumer, RequestRefused], None] | None = None
+        self._channel = channel
+        self._connection = channel.connection
+        self._ledger = ledger
+        self._queue_name = queue.name
+        self._shows_count = _shows_delivery_count(queue)
+        encoded = tag.encode(errors="surrogateescape")
+        self._deliver = _DELIVER + bytes([len(encoded)]) + encoded
+
+    def room(self) -> int:
+        if not self._connection.is_writable:
+            return 0
+        if self.is_auto_ack:
+            return UNACKNOWLEDGED_MAX
+        ledger = self._ledger
+        room = ledger.consumer_prefetch - self.unacknowledged
+        if ledger.channel_prefetch:
+            if ledger.favoured not in (None, self):
+                return 0
+            room = min(room, ledger.channel_prefetch - ledger.unacknowledged)
+        return room if room > 0 else 0
+
+    def deliver(self, message: SourcedMessage) -> None:
+        record, count, receipt = message
+        address, properties, body = outgoing(
+            record, delivery_count=count if self._shows_count else 0, queue=self._queue_name
+        )
+        ledger, number, size = self._ledger, self._channel.number, len(body)
+        tag = ledger.last_tag = ledger.last_tag + 1
+        if not self.is_auto_ack:
+            ledger.outstanding[tag] = self, receipt
+            ledger.unacknowledged += 1
+            self.unacknowledged += 1
+            if ledger.favoured is self:
+                asyncio.get_running_loop().call_soon(ledger.end_favour)
+        method = self._deliver + _TAG.pack(tag, count > 1) + address
+        head = FRAME_HEAD.pack(METHOD_FRAME, number, len(method))
+        if 0 < size <= self._connection.frame_max - FRAME_OVERHEAD:
+            header = _TO_HEADER.pack(
+                FRAME_END, HEADER_FRAME, number, 12 + len(properties), BASIC_CLASS, 0, size
+            )
+            to_body = _TO_BODY.pack(FRAME_END, BODY_FRAME, number, size)
+            frames = b"".join((head, method, header, properties, to_body, body, FRAME_END))
+        else:
+            content = content_frames(number, properties, body, self._connection.frame_max)
+            frames = b"".join((head, method, FRAME_END, content))
+        self._channel.send(frames)
+
+    def answer_get(self, message: SourcedMessage, ready: int) -> None:
+        record, count, receipt = message
+        address, properties, body = outgoing(
+            record, delivery_count=count if self._shows_count else 0, queue=self._queue_name
+        )
+        ledger, number = self._ledger, self._channel.number
+        tag = ledger.last_tag = ledger.last_tag + 1
+        if not self.is_auto_ack:
+            ledger.outstanding[tag] = self, receipt
+        method = _GET_OK + _TAG.pack(tag, count > 1) + address + min(ready, 2**32 - 1).to_bytes(4)
+        content = content_frames(number, properties, body, self._connection.frame_max)
+        self._channel.send(frame(METHOD_FRAME, number, method) + content)
+
+    def cancelled(self, why: RequestRefused) -> None:
+        self.ended = why
+        if self.on_cancelled is not None:
+            self.on_cancelled(self, why)
+
+
+def _shows_delivery_count(queue: Queue | MemoryQueue) -> bool:
+    if isinstance(queue, MemoryQueue):
+        return False
+    config = effective_config(queue.subscription_config)
+    return config.shows_delivery_count or config.HasField("delivery_limit")
