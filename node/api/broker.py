@@ -12,6 +12,7 @@ from node.api.admin import AdminApi
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.backup import BackupApi
 from node.api.callers import CallerApi
+from node.api.consuming import ConsumingApi
 from node.api.context import RequestContext
 from node.api.groups import GroupApi
 from node.api.log_reading import LogReadingApi
@@ -20,10 +21,12 @@ from node.api.objects import ObjectApi
 from node.api.producers import ProducerOwnership
 from node.api.publishing import PublishApi, PublisherApi
 from node.api.queues import QueueApi
+from node.api.routing import RoutingApi
 from node.api.rules import AccessRule, denied
 from node.api.security import SecurityApi
 from node.api.sessions import own_session
 from node.api.subscriber import Subscriber, open_subscriber
+from node.api.transient import TransientApi
 from node.auth.logins import LoginStore
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
@@ -63,6 +66,9 @@ class BrokerApi:
         log_writing: LogWritingApi,
         log_reading: LogReadingApi,
         queues: QueueApi,
+        routing: RoutingApi,
+        transient: TransientApi,
+        consuming: ConsumingApi,
         objects: ObjectApi,
         groups: GroupApi,
         admission: Admission,
@@ -82,6 +88,9 @@ class BrokerApi:
         self.log_writing = log_writing
         self.log_reading = log_reading
         self.queues = queues
+        self.routing = routing
+        self.transient = transient
+        self.consuming = consuming
         self.objects = objects
         self.groups = groups
         self.callers = CallerApi(admission, logins)

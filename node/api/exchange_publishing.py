@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -38,6 +39,7 @@ PATIENCE_S = 60.0
 # A caller waits while it has sent this much to queues in the memory of nodes, without an answer.
 TRANSIENT_BYTES_MAX = 4 << 20
 _COPY_BYTES = 512
+_MISSING_MAX = 32
 # A paused caller checks this often whether its quotas or the disk allow it to continue.
 _PAUSE_STEP_S = 0.25
 
@@ -67,6 +69,7 @@ class ExchangePublisher:
         self._is_current = core.barrier.is_current
         self._router = core.router
         self._last_topics: Sequence[Topic] = ()
+        self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_look_for`.
         self._transient_bytes = 0
         self._transient_answered = asyncio.Event()
         self._is_closed = False
@@ -88,7 +91,9 @@ class ExchangePublisher:
             except RequestRefused:
                 return None
         route = self._router.route(self._namespace, exchange, keys, headers)
-        return None if route is None or route.exchange.is_internal else route
+        if route is None or route.exchange.is_internal:
+            return None
+        return route if route.is_routed or exchange or hash(keys) in self._missing else None
 
     async def resolve(self, exchange: str, keys: tuple[str, ...], headers: Headers) -> Route:
         """Does the same after catching up with the controller. Raises RequestRefused."""
@@ -102,6 +107,8 @@ class ExchangePublisher:
             # Each message is authorized by itself, so losing one right must not end the caller.
             ticket.permissions.clear()
             await self._core.topology.exchange(self._namespace, exchange, deadline)
+            if exchange == DEFAULT_EXCHANGE:
+                await self._look_for(keys, deadline)
             await self._core.barrier.catch_up(deadline)
         if (route := self._router.route(self._namespace, exchange, keys, headers)) is None:
             raise no_exchange(self._namespace, exchange)
@@ -146,6 +153,14 @@ class ExchangePublisher:
         await self._core.copies.room(self._last_topics)
         while pause_s := self._pause_s():  # noqa: ASYNC110
             await asyncio.sleep(min(pause_s + 0.001, _PAUSE_STEP_S))
+
+    async def _look_for(self, keys: tuple[str, ...], deadline: Deadline) -> None:
+        """Asks the controller once about unknown queues, because CreateSubscription can make one
+        without waiting for the other nodes."""
+        route = self._router.route(self._namespace, DEFAULT_EXCHANGE, keys, tuple)
+        if route is not None and not route.is_routed and hash(keys) not in self._missing:
+            await self._core.topology.refresh(deadline)
+            self._missing.append(hash(keys))
 
     def _release(self, size: int, done: Callable[[Failures], None], failures: Failures) -> None:
         self._transient_bytes -= size

@@ -20,6 +20,7 @@ from google.protobuf.empty_pb2 import Empty
 from cluster.api import Cluster, ControllerUnavailable, PeerError, PeerMethod, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
+from node.metadata.routing_model import ROUTING_VERSION
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_all
@@ -80,8 +81,10 @@ class TopologyBarrier:
 
     async def spread(self) -> None:
         """Returns when no node routes by an older catalog than this one's, within about LEASE_S."""
-        version = self._cluster.catalog.version
-        if version <= self._spread_version:
+        catalog = self._cluster.catalog
+        version = catalog.version
+        # No node routes in an older cluster, whose leader may not know these calls.
+        if version <= self._spread_version or catalog.counters.machine_version < ROUTING_VERSION:
             return
         # After this time, every lease is younger than the change, whether or not a leader answers.
         with suppress(TimeoutError):

@@ -13,6 +13,7 @@ from node.api.admin import AdminApi
 from node.api.backup import BackupApi
 from node.api.broker import BrokerApi
 from node.api.context import RequestContext
+from node.api.routing import RoutingApi
 from node.api.security import SecurityApi
 from node.auth.credentials import Credentials, Origin, parse_authorization
 from node.protocols.grpc.ending import end_call
@@ -34,7 +35,8 @@ def direct_origin(peer: str) -> Origin:
 
 def grpc_handlers(api: BrokerApi, origin_of: OriginOf) -> dict[str, Handler]:
     """Returns the handlers of the public services, by method path."""
-    table = *_messaging(api), *_admin(api.admin), *_security(api.security), *_backup(api.backup)
+    table = _messaging(api) + _admin(api.admin) + _routing(api.routing)
+    table += _security(api.security) + _backup(api.backup)
     return {method.path: _handler(method, function, origin_of) for method, function in table}
 
 
@@ -91,6 +93,24 @@ def _admin(admin: AdminApi) -> _Table:
         (methods.GET_OPERATION, admin.get_operation),
         (methods.CANCEL_OPERATION, admin.cancel_operation),
         (methods.LIST_OPERATIONS, admin.list_operations),
+    ]
+
+
+def _routing(routing: RoutingApi) -> _Table:
+    return [
+        (methods.DECLARE_EXCHANGE, routing.declare_exchange),
+        (methods.GET_EXCHANGE, routing.get_exchange),
+        (methods.LIST_EXCHANGES, routing.list_exchanges),
+        (methods.DELETE_EXCHANGE, routing.delete_exchange),
+        (methods.DECLARE_QUEUE, routing.declare_queue),
+        (methods.GET_QUEUE, routing.get_queue),
+        (methods.LIST_QUEUES, routing.list_queues),
+        (methods.DELETE_QUEUE, routing.delete_queue),
+        (methods.PURGE_QUEUE, routing.purge_queue),
+        (methods.BIND, routing.bind),
+        (methods.UNBIND, routing.unbind),
+        (methods.LIST_BINDINGS, routing.list_bindings),
+        (methods.PUBLISH, routing.publish),
     ]
 
 
