@@ -205,7 +205,7 @@ class Services:
         self._tasks.start(usage.run(), name="namespace usage")
         fetching = FetchService(router, self._offsets, self._reading)
         queues = QueueApi(self._queues, admission, self._routing.barrier.spread)
-        api = BrokerApi(
+        return BrokerApi(
             produce=self._producing,
             producers=ProducerService(cluster, router, counters),
             read=self._reading,
@@ -224,6 +224,9 @@ class Services:
             ),
             log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission),
             queues=queues,
+            routing=RoutingApi(self._routing, queues, admission, usage, disk),
+            transient=TransientApi(self._transient, admission),
+            consuming=ConsumingApi(self._consuming.sources, self._queues.count_ready, admission),
             objects=ObjectApi(self._objects, admission),
             groups=GroupApi(
                 GroupCoordinator(cluster, router, access, self._objects, self._tasks), admission
@@ -233,10 +236,6 @@ class Services:
             usage=usage,
             wall_ms=wall_ms,
         )
-        api.routing = RoutingApi(self._routing, queues, admission, usage, disk)
-        api.transient = TransientApi(self._transient, admission)
-        api.consuming = ConsumingApi(self._consuming.sources, self._queues.count_ready, admission)
-        return api
 
     def _admin(
         self,

@@ -32,7 +32,7 @@ class BrokerCall:
     def client_host(self) -> str:
         return ""
 
-    def may_list(self, topic: str | None, subscription: str | None = None) -> bool:  # noqa: ARG002
+    def may_list(self, topic: str | None, subscription: str | None = None) -> bool:
         return True
 
 
@@ -71,15 +71,15 @@ class QueueViews:
         rules = leader.settings().rules
         assert rules is not None
         is_kept = rules.overflow == pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX and overflow.refused
-        if is_kept and rules.dead_letter_exchange is not None:
-            if (names := self._dead_letters.names_of(leader.queue.subscription_id)) is not None:
-                self._dead_letters.submit(
-                    *names,
-                    records_in(append)[: overflow.refused],
-                    pb.DEATH_REASON_MAXLEN,
-                    exchange=rules.dead_letter_exchange,
-                    routing_key=rules.dead_letter_routing_key,
-                )
+        names = self._dead_letters.names_of(leader.queue.subscription_id) if is_kept else None
+        if names is not None and rules.dead_letter_exchange is not None:
+            self._dead_letters.submit(
+                *names,
+                records_in(append)[: overflow.refused],
+                pb.DEATH_REASON_MAXLEN,
+                exchange=rules.dead_letter_exchange,
+                routing_key=rules.dead_letter_routing_key,
+            )
         raise overflow.refusal()
 
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:

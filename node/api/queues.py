@@ -150,6 +150,7 @@ class QueueApi(NamedQueueApi):
                 return False
             require(context, [Permission(Action.ADMIN, queue.topic)])
             await self._declarations.delete(queue, context)
+            await self._spread()
             return True
 
         return await admitted_change(

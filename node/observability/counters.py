@@ -157,6 +157,12 @@ class NodeCounters:
     skewed_stamps: int = _counter(
         "Timestamps taken from the median of the nodes' clocks, because this node's clock was off."
     )
+    routed_messages: int = _counter(
+        "Messages that exchanges on this node routed to at least one queue, dead letters included."
+    )
+    unroutable_messages: int = _counter(
+        "Messages that were published to an exchange on this node and matched no queue."
+    )
     transient_enqueued_messages: int = _counter(
         "Messages that exclusive queues and reply mailboxes on this node accepted."
     )

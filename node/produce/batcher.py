@@ -56,6 +56,7 @@ class PartitionBatcher:
         producer_ids: ProducerIds,
         tasks: TaskGroup,
         node_budget: Budget,
+        sending_budget: Budget,
         bytes_max: int,
     ) -> None:
         self.budget = Budget(bytes_max=bytes_max)
@@ -66,6 +67,8 @@ class PartitionBatcher:
         self._producer_ids = producer_ids
         self._tasks = tasks
         self._node_budget = node_budget
+        # The copies of a routed message share their bytes only until they are put into batches.
+        self._sending_budget = sending_budget
         self._waiting: deque[PendingRecord] = deque()
         self._is_running = False
         self._producer_id = 0  # 0 means that the next batch needs a new one
@@ -91,8 +94,15 @@ class PartitionBatcher:
                 topic = self._catalog.topic(self._topic_number)
                 if topic is None:
                     self.refuse_waiting(topic_deleted())
+                elif not self._sending_budget.fits(1):
+                    await self._sending_budget.given()
                 elif records := self._take(settings_of(topic).limits):
-                    await self._store(topic, records)
+                    size = sum(len(record.data) for record in records)
+                    self._sending_budget.take(size)
+                    try:
+                        await self._store(topic, records)
+                    finally:
+                        self._sending_budget.give(size)
         finally:
             self._is_running = False
 

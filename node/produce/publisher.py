@@ -54,6 +54,7 @@ class Publisher:
             producer_ids=producer_ids,
             tasks=tasks,
             node_budget=self._budget,
+            sending_budget=Budget(bytes_max=bytes_max),
             bytes_max=partition_bytes_max,
         )
         # Idle batchers stay, because their producer ids occupy the partitions until they expire.
@@ -124,18 +125,19 @@ class Publisher:
 
         publication.report_to(finish)
 
-    def has_room(self, topic: Topic) -> bool:
+    def has_room(self, topic: Topic | None) -> bool:
+        """Without a topic, only the limit of the node applies."""
         return self._full_budget(topic) is None
 
-    async def room(self, topic: Topic) -> None:
+    async def room(self, topic: Topic | None) -> None:
         """Returns when `has_room` is true. Another caller may take the room first."""
         while (budget := self._full_budget(topic)) is not None:
             await budget.given()
 
-    def _full_budget(self, topic: Topic) -> Budget | None:
+    def _full_budget(self, topic: Topic | None) -> Budget | None:
         if not self._budget.fits(1):
             return self._budget
-        for group_id in topic.group_ids:
+        for group_id in topic.group_ids if topic else ():
             batcher = self._batchers.get(group_id)
             if batcher is not None and not batcher.budget.fits(1):
                 return batcher.budget
