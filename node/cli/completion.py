@@ -23,8 +23,8 @@ _LOOKUP_TIMEOUT_S = 2.0
 def command(ctx: click.Context, shell: str) -> None:
     """Print a shell completion script.
 
-    It completes commands, options, and the names of topics, subscriptions, users and contexts. To
-    enable it, add one of these lines to the shell's startup file:
+    It completes commands, options, and the names of topics, subscriptions, exchanges, queues,
+    users and contexts. To enable it, add one of these lines to the shell's startup file:
 
     \b
       eval "$(quorumq completion bash)"
@@ -51,6 +51,27 @@ def complete_subscription(ctx: click.Context, _: click.Parameter, incomplete: st
         return [subscription.name for subscription in found]
 
     return _matching(ctx, names, incomplete)
+
+
+def complete_exchange(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    async def names(client: Client) -> list[str]:
+        found = await client.routing.list_exchanges(namespace=_namespace(ctx), prefix=incomplete)
+        return [exchange.name for exchange in found if exchange.name]
+
+    return _matching(ctx, names, incomplete)
+
+
+def complete_queue(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    async def names(client: Client) -> list[str]:
+        found = await client.routing.list_queues(namespace=_namespace(ctx), prefix=incomplete)
+        return [queue.name for queue in found]
+
+    return _matching(ctx, names, incomplete)
+
+
+def _namespace(ctx: click.Context) -> str:
+    namespace = ctx.params.get("namespace")
+    return namespace if isinstance(namespace, str) else "default"
 
 
 def complete_user(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:

@@ -30,10 +30,10 @@ def config_option(config: type[Message]) -> Callable[[F], F]:
 
 
 def settings_given(
-    config: type[Message], more: tuple[str, ...], given: dict[str, Any]
+    config: type[Message], more: tuple[str, ...], given: dict[str, Any], *, option: str = "--config"
 ) -> dict[str, Any]:
     """By whichever option, each once. Raises click.BadParameter."""
-    pairs: list[tuple[str, str]] = parse_pairs(more, option="--config")
+    pairs: list[tuple[str, str]] = parse_pairs(more, option=option)
     pairs += [(name, str(value)) for name, value in given.items() if value is not None]
     values: dict[str, int | str] = {}
     for name, text in pairs:

@@ -68,7 +68,7 @@ def record_dict(record: Record | ConsumedRecord) -> dict[str, Any]:
         "offset": record.offset,
         "key": record.key,
         "value": record.value,
-        "headers": [_header_dict(header) for header in record.headers],
+        "headers": [header_dict(header) for header in record.headers],
         "subject": record.subject,
         "priority": record.priority,
         "timestamp_ms": record.timestamp_ms,
@@ -83,7 +83,7 @@ def record_dict(record: Record | ConsumedRecord) -> dict[str, Any]:
     return out
 
 
-def _header_dict(header: Header) -> dict[str, Any]:
+def header_dict(header: Header) -> dict[str, Any]:
     """Includes the type only if the JSON value does not imply it."""
     value = header.value
     out: dict[str, Any] = {"name": header.name, "value": value}

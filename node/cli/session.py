@@ -59,7 +59,8 @@ def run(ctx: click.Context, work: Callable[[Client], Awaitable[T]], *, changes: 
             message = error.message if has_hint else f"{error.message}. {where}"
             raise failures.CommandFailed(error.reason, message) from error
         async with client:
-            client.admin.timeout_ms = client.security.timeout_ms = int(settings.timeout_s * 1000)
+            for service in (client.admin, client.security, client.routing):
+                service.timeout_ms = int(settings.timeout_s * 1000)
             with _ended_by_sigterm():
                 return await work(client)
 

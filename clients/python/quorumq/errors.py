@@ -338,6 +338,7 @@ BY_REASON: dict[str, type[QuorumqError]] = {
     "SESSION_NOT_FOUND": NotFound,
     "USER_NOT_FOUND": NotFound,
     "TOKEN_NOT_FOUND": NotFound,
+    "EXCHANGE_NOT_FOUND": NotFound,
     "OFFSET_OUT_OF_RANGE": OffsetOutOfRange,
     "RECORD_TOO_LARGE": RecordTooLarge,
     "BATCH_TOO_LARGE": InvalidRequest,

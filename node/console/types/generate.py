@@ -7,8 +7,17 @@ from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor
 
-from quorumq.v1 import admin_pb2, errors_pb2, messaging_pb2, records_pb2, security_pb2
+from quorumq.v1 import (
+    admin_pb2,
+    errors_pb2,
+    messaging_pb2,
+    queues_pb2,
+    records_pb2,
+    routing_pb2,
+    security_pb2,
+)
 
+_MODULES = admin_pb2, errors_pb2, messaging_pb2, queues_pb2, records_pb2, routing_pb2, security_pb2
 _SCALARS = {
     FieldDescriptor.TYPE_BOOL: "boolean",
     FieldDescriptor.TYPE_BYTES: "string",
@@ -43,6 +52,6 @@ def _declarations(file: Any) -> Iterator[str]:
 
 if __name__ == "__main__":
     print("declare namespace Api {")
-    for module in (admin_pb2, errors_pb2, messaging_pb2, records_pb2, security_pb2):
+    for module in _MODULES:
         print(*_declarations(module.DESCRIPTOR), sep="\n")
     print("}")

@@ -22,6 +22,7 @@ from quorumq.blocking import (
     BlockingConsumer,
     BlockingProducer,
     BlockingReader,
+    BlockingRouting,
 )
 from quorumq.loop_thread import LoopThread
 from quorumq.testing import MemoryBroker
@@ -57,6 +58,7 @@ def test_every_call_is_there() -> None:
     for kind, there in (
         (BlockingClient, quorumq.Client),
         (BlockingAdmin, quorumq.Admin),
+        (BlockingRouting, quorumq.Routing),
         (BlockingProducer, quorumq.Producer),
         (BlockingReader, quorumq.Reader),
         (BlockingConsumer, quorumq.Consumer),

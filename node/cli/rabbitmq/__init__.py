@@ -1,0 +1,5 @@
+"""Recreates the topology of a RabbitMQ definitions file.
+
+definitions.py reads the file, plan.py translates it without a cluster, with the help of policies.py
+and access.py, and applying.py makes the changes. report.py collects what became of each item.
+"""

@@ -1,0 +1,120 @@
+"""Reads the JSON that `rabbitmqctl export_definitions` and the management plugin write."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from node.cli import failures
+
+T = TypeVar("T")
+
+FILE_BYTES_MAX = 256 << 20
+DEFAULT_VHOST = "/"
+
+SECTIONS = (
+    *("vhosts", "queues", "exchanges", "bindings", "policies", "parameters", "global_parameters"),
+    *("users", "permissions", "topic_permissions"),
+)
+_TYPE_NAMES = {str: "a string", bool: "true or false", int: "an integer", dict: "an object"}
+
+
+@dataclass(frozen=True, slots=True)
+class Definition:
+    """Holds one item of a section. Its accessors raise CommandFailed, naming the item's place."""
+
+    place: str
+    vhost: str
+    fields: Mapping[str, Any]
+
+    def get(self, name: str, kind: type[T], default: T | None = None) -> T:
+        """Returns a field, which is required unless it has a default."""
+        value = self.fields.get(name)
+        if value is None:
+            value = default
+        if value is None:
+            raise failures.bad_input(f"{self.place} has no {name}")
+        if type(value) is not kind:
+            raise failures.bad_input(f"{self.place}: {name} must be {_TYPE_NAMES[kind]}")
+        return value
+
+    def table(self, name: str) -> dict[str, Any]:
+        """Returns an optional object. Erlang writes some objects as lists of pairs."""
+        value = self.fields.get(name)
+        if isinstance(value, list) and all(_is_pair(item) for item in value):
+            return dict(value)
+        return self.get(name, dict, {})
+
+    def inner(self, name: str) -> Definition:
+        return Definition(f"{self.place}.{name}", self.vhost, self.table(name))
+
+
+def _is_pair(item: object) -> bool:
+    return isinstance(item, list) and len(item) == 2 and isinstance(item[0], str)
+
+
+class DefinitionsFile:
+    """Offers the items of one virtual host, or of all if `vhost` is None.
+
+    The export of a single virtual host has no `vhost` fields. Its items belong to `vhost`.
+    """
+
+    def __init__(self, data: bytes, vhost: str | None) -> None:
+        self._document = document = _parsed(data)
+        self._only = vhost
+        original = Definition("the file", "", document).get("original_vhost_name", str, "")
+        self._implied = vhost or original or DEFAULT_VHOST
+        self.is_filtered = vhost is not None
+        # Without this note, the topology of one application could land unnoticed in `default`.
+        self.is_vhost_assumed = not (vhost or original) and any(
+            "vhost" not in item.fields for name in SECTIONS[1:5] for item in self.items(name)
+        )
+        if vhost is not None:
+            names = sorted({item.vhost for name in SECTIONS[:4] for item in self._all(name)})
+            if names and vhost not in names:
+                listed = ", ".join(map(repr, names))
+                raise failures.bad_input(f"the file has no virtual host {vhost!r}, only {listed}")
+
+    def items(self, section: str) -> Iterator[Definition]:
+        for item in self._all(section):
+            if self._only in (None, item.vhost) or section in ("users", "global_parameters"):
+                yield item
+
+    def unknown_sections(self) -> list[str]:
+        known = (*SECTIONS, "limits", "tags")
+        return [
+            name
+            for name, value in self._document.items()
+            if isinstance(value, list) and value and name not in known
+        ]
+
+    def _all(self, section: str) -> Iterator[Definition]:
+        items = self._document.get(section) or []
+        if not isinstance(items, list):
+            raise failures.bad_input(f"{section} must be a list")
+        for number, fields in enumerate(items):
+            place = f"{section}[{number}]"
+            if not isinstance(fields, dict):
+                raise failures.bad_input(f"{place} must be an object")
+            name = "name" if section == "vhosts" else "vhost"
+            vhost = Definition(place, "", fields).get(name, str, self._implied)
+            yield Definition(place, vhost, fields)
+
+
+def _parsed(data: bytes) -> dict[str, Any]:
+    if len(data) > FILE_BYTES_MAX:
+        raise failures.bad_input(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
+    advice = "export it with `rabbitmqctl export_definitions FILE`"
+    try:
+        # Given bytes, the parser detects UTF-16, UTF-32 and byte order marks.
+        document = json.loads(data)
+        json.dumps(document, ensure_ascii=False).encode()
+    except UnicodeError as error:
+        raise failures.bad_input(f"the file is not valid Unicode: {error}; {advice}") from error
+    except (ValueError, RecursionError) as error:
+        raise failures.bad_input(f"the file is not valid JSON: {error}; {advice}") from error
+    if not isinstance(document, dict) or document.keys().isdisjoint(SECTIONS):
+        raise failures.bad_input(f"the file has no RabbitMQ definitions; {advice}")
+    return document

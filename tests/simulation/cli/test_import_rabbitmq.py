@@ -1,0 +1,127 @@
+"""`quorumq import rabbitmq` on a simulated cluster that serves AMQP."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+
+from node.cli.output import Output
+from node.cli.rabbitmq import applying
+from node.cli.rabbitmq.definitions import DefinitionsFile
+from node.cli.rabbitmq.plan import ImportPlan
+from node.cli.rabbitmq.report import ImportReport
+from node.protocols.amqp import methods as m
+from tests.conformance.delivery_backends import ClusterBackend
+from tests.simulation.amqp.harness import simulate
+
+ARGUMENTS = {"x-queue-type": "quorum", "x-message-ttl": 60_000}
+MATCH = {"x-match": "all", "pages": 3, "tags": ["a", 1]}
+
+
+def binding(source, queue, key="", arguments=None):
+    ends = {"source": source, "destination": queue, "destination_type": "queue"}
+    return ends | {"routing_key": key, "arguments": arguments or {}}
+
+
+def definitions(length_max=2):
+    capped = {"max-length": length_max, "overflow": "drop-head"}
+    return {
+        "exchanges": [
+            {"name": "orders", "type": "topic"},
+            {"name": "files", "type": "headers"},
+            {"name": "lost", "type": "fanout"},
+        ],
+        "queues": [{"name": "billing/eu", "arguments": ARGUMENTS}, {"name": "rest"}],
+        "bindings": [
+            binding("orders", "billing/eu", "order.*"),
+            binding("files", "rest", arguments=MATCH),
+            binding("lost", "rest"),
+            binding("amq.topic", "rest", "#"),
+        ],
+        "policies": [
+            {"name": "capped", "pattern": "^billing", "definition": capped},
+            {"name": "ae", "pattern": "^orders$", "definition": {"alternate-exchange": "lost"}},
+        ],
+        "users": [{"name": "ada"}],
+        "permissions": [{"user": "ada", "configure": "", "write": "^orders$", "read": ""}],
+    }
+
+
+async def imported(client, capsys, document, *, is_dry_run=False):
+    """Returns the totals of each outcome, and the problems by name."""
+    report = ImportReport()
+    file = DefinitionsFile(json.dumps(document).encode(), "/")
+    plan = ImportPlan(file, report, with_users=True)
+    await applying.TopologyImporter(client, plan, report, is_dry_run=is_dry_run).run()
+    capsys.readouterr()
+    report.print(Output("json"), is_dry_run=is_dry_run)
+    shown = json.loads(capsys.readouterr().out)
+    kinds = ("exchanges", "queues", "bindings", "users", "permissions")
+    totals = sum((Counter(shown[kind]) for kind in kinds), Counter())
+    return totals, {f["name"]: f["problem"] for f in shown["findings"] if f["level"] == "missing"}
+
+
+def test_applications_declare_the_imported_topology_unchanged(capsys):
+    async def scenario(cluster):
+        async with await ClusterBackend(cluster).connect() as client:
+            created = ({"created": 11}, {})
+            assert await imported(client, capsys, definitions(), is_dry_run=True) == created
+            assert await client.routing.list_queues() == []
+            assert await imported(client, capsys, definitions()) == created
+
+            channel = await cluster.channel()
+            await channel.declare("billing/eu", ARGUMENTS, durable=True)
+            await channel.call(m.ExchangeDeclare(exchange="orders", type="topic", durable=True))
+            await channel.call(m.QueueBind(queue="rest", exchange="files", arguments=MATCH))
+            assert len(await client.routing.list_bindings()) == 4
+            assert await imported(client, capsys, definitions()) == ({"unchanged": 11}, {})
+
+            for key in ("order.a", "order.b", "order.c", "refund"):
+                channel.publish(key, exchange="orders")
+            assert (await channel.count("billing/eu"), await channel.count("rest")) == (2, 1)
+
+            totals, _ = await imported(client, capsys, definitions(length_max=5))
+            assert totals == {"updated": 1, "unchanged": 10}
+            assert (await client.routing.get_queue("billing/eu")).policy.length_max == 5
+            (entry,) = await client.security.list_acls("ada")
+            assert entry.topic == "default/orders"
+
+    simulate(scenario)
+
+
+def test_a_refused_item_leaves_out_only_what_depends_on_it(capsys):
+    async def scenario(cluster):
+        async with await ClusterBackend(cluster).connect() as client:
+            await client.routing.declare_exchange("orders", "fanout")
+            await client.routing.declare_queue("rest")
+            await client.security.set_quota(namespace="default", partitions_max=1)
+            document = definitions()
+            document["bindings"] += [
+                binding("inner", "rest"),
+                binding("files", "rest", "bad", {"x-match": "some"}),
+                *(binding("amq.direct", "rest", str(number)) for number in range(250)),
+            ]
+            totals, problems = await imported(client, capsys, document)
+            assert totals == {"created": 257, "unchanged": 1, "not_imported": 5}
+            assert "different type" in problems["orders"]
+            assert "QUOTA" in problems["billing/eu"]
+            assert "was not imported" in problems["orders -> billing/eu (order.*)"]
+            assert "neither in the file nor in the cluster" in problems["inner -> rest"]
+            assert "x-match" in problems["files -> rest (bad)"]
+            assert len(await client.routing.list_bindings()) == 253
+
+    simulate(scenario)
+
+
+def test_a_dry_run_finds_conflicts_and_the_limit_on_queues(capsys):
+    async def scenario(cluster):
+        async with await ClusterBackend(cluster).connect() as client:
+            await client.routing.declare_queue("0", length_max=1)
+            queues = [{"name": str(number)} for number in range(applying.TOPICS_MAX + 1)]
+            _, problems = await imported(client, capsys, {"queues": queues}, is_dry_run=True)
+            assert problems == {
+                "0": "It exists with a different length_max.",
+                "10000": "Each queue needs a topic, and a cluster has at most 10,000.",
+            }
+
+    simulate(scenario)

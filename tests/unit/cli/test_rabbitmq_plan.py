@@ -1,0 +1,193 @@
+"""`quorumq import rabbitmq` reads a definitions file and translates it without a cluster."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from node.cli.failures import USAGE, CommandFailed
+from node.cli.rabbitmq.access import patterns_of
+from node.cli.rabbitmq.definitions import DefinitionsFile
+from node.cli.rabbitmq.plan import ImportPlan
+from node.cli.rabbitmq.report import ImportReport
+from quorumq.v1 import queues_pb2 as pb
+
+
+def planned(document, vhost=None, *, with_users=False):
+    data = document if isinstance(document, bytes) else json.dumps(document).encode()
+    report = ImportReport()
+    return ImportPlan(DefinitionsFile(data, vhost), report, with_users=with_users), report
+
+
+def missing(report):
+    return [(one.kind, one.name) for one in report.findings if one.level == "missing"]
+
+
+def policy(name, pattern, priority=0, apply_to="all", **settings):
+    definition = {key.replace("_", "-"): value for key, value in settings.items()}
+    return {
+        "name": name,
+        "pattern": pattern,
+        "priority": priority,
+        "apply-to": apply_to,
+        "definition": definition,
+    }
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_files_of_any_unicode_encoding_are_read(encoding):
+    text = '{\r\n"queues": [{"name": "büro", "vhost": "/prod", "arguments": []}]}\r\n'
+    (queue,) = planned(text.encode(encoding))[0].queues
+    assert (queue.item.name, queue.namespace) == ("büro", ".2Fprod.esc")
+
+
+@pytest.mark.parametrize(
+    ("document", "message"),
+    [
+        (b"", "not valid JSON"),
+        (b"[" * 100_000, "not valid JSON"),
+        ('{"queues": [{"name": "büro"}]}'.encode("cp1252"), "not valid Unicode"),
+        (b'{"queues": [{"name": "\\ud800"}]}', "not valid Unicode"),
+        ([{"name": "a"}], "no RabbitMQ definitions"),
+        ({"queues": {"name": "a"}}, "queues must be a list"),
+        ({"queues": [{"name": "a"}, {}]}, "queues[1] has no name"),
+        ({"queues": [{"name": "a", "durable": "false"}]}, "durable must be true or false"),
+        ({"queues": [{"name": "a", "vhost": ""}]}, "queues[0]: virtual host"),
+        ({"vhosts": [{"name": "/"}, {"name": "default"}]}, "would share the namespace"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_malformed_file_is_refused_with_the_cause(document, message):
+    with pytest.raises(CommandFailed) as failure:
+        planned(document)
+    assert message in failure.value.message
+    assert failure.value.exit_code == USAGE
+
+
+def test_the_virtual_host_comes_from_the_option_or_the_file():
+    def namespaces(document, vhost=None):
+        return [queue.namespace for queue in planned(document, vhost)[0].queues]
+
+    single = {"queues": [{"name": "a"}]}
+    assert namespaces(single) == ["default"]
+    assert "/ was assumed" in planned(single)[1].findings[0].problem
+    assert namespaces(single | {"original_vhost_name": "shop"}) == ["shop"]
+    assert namespaces(single | {"original_vhost_name": "shop"}, "copy") == ["copy"]
+    whole = {"queues": [{"name": "a", "vhost": "/"}, {"name": "a", "vhost": "shop"}]}
+    assert namespaces(whole, "shop") == ["shop"]
+    with pytest.raises(CommandFailed, match="no virtual host 'shpo', only '/', 'shop'"):
+        planned(whole, "shpo")
+
+
+def test_policies_combine_with_arguments_as_in_rabbitmq():
+    limits = {"x-max-length": 50, "x-message-ttl": 9_000, "x-overflow": "drop-head"}
+    arguments = limits | {"x-dead-letter-exchange": "own"}
+    chosen = policy("chosen", "^job", 2, max_length=100, message_ttl=1_000)
+    chosen["definition"] |= {"dead-letter-exchange": "other", "dead-letter-routing-key": "key"}
+    chosen["definition"] |= {"overflow": "reject-publish"}
+    cap = policy("cap", "", max_length=70)
+    plan, report = planned(
+        {
+            "queues": [
+                {"name": "job.classic", "arguments": arguments},
+                {"name": "job.quorum", "type": "quorum", "arguments": arguments},
+                {"name": "job.plain"},
+                {"name": "other"},
+            ],
+            "policies": [
+                policy("low", ".*", 1, expires=5_000, dead_letter_routing_key="unused"),
+                chosen,
+                policy("elsewhere", ".*", 9, "streams", max_age="1D"),
+            ],
+            "parameters": [{"component": "operator_policy", "name": "cap", "value": cap}],
+        }
+    )
+    common = {"message_ttl_ms": 1_000, "dead_letter_routing_key": "key"}
+    reject = pb.QUEUE_OVERFLOW_REJECT_PUBLISH
+    assert [queue.policy for queue in plan.queues] == [
+        pb.QueueConfig(**common, dead_letter_exchange="own"),
+        pb.QueueConfig(**common, dead_letter_exchange="own", overflow=reject),
+        pb.QueueConfig(**common, dead_letter_exchange="other", overflow=reject, length_max=70),
+        pb.QueueConfig(idle_expiry_ms=5_000, length_max=70),
+    ]
+    assert plan.queues[2].config == pb.QueueConfig(durable=True)
+    assert missing(report) == []
+
+
+def test_what_has_no_equivalent_is_listed_without_secrets():
+    uri = {"uri": "amqp://user:secret@localhost"}
+    plan, report = planned(
+        {
+            "queues": [
+                {"name": "log", "arguments": {"x-queue-type": "stream"}},
+                {"name": "wrong", "arguments": {"x-max-length": "ten"}},
+                {"name": "tagged", "arguments": {"x-team": "a"}},
+                {"name": "amq.gen-1"},
+            ],
+            "exchanges": [{"name": "later", "type": "x-delayed-message"}],
+            "bindings": [
+                {"source": "amq.topic", "destination": "amq.gen-1", "destination_type": "queue"},
+                {"source": "amq.rabbitmq.log", "destination": "q", "destination_type": "queue"},
+            ],
+            "policies": [
+                policy("federated", "^f", federation_upstream_set="all"),
+                policy("posix", "[[:alpha:]]", max_length=1),
+            ],
+            "parameters": [{"component": "shovel", "name": "move", "value": uri}],
+            "users": [{"name": "ada", "password_hash": "secret"}, {"name": "a b"}],
+            "queus": [{}],
+        },
+        with_users=True,
+    )
+    assert sorted(missing(report)) == [
+        ("binding", "amq.rabbitmq.log -> q"),
+        ("exchange", "later"),
+        ("policy", "federated"),
+        ("policy", "posix"),
+        ("queue", "log"),
+        ("queue", "wrong"),
+        ("section", "queus"),
+        ("shovel", "move"),
+        ("user", "a b"),
+    ]
+    assert [queue.item.name for queue in plan.queues] == ["tagged"]
+    assert plan.bindings == []
+    assert {"tagged", "amq.gen-1", "ada"} < {one.name for one in report.findings}
+    assert "secret" not in repr(report.findings)
+
+
+@pytest.mark.parametrize(
+    ("expression", "patterns"),
+    [
+        ("", []),
+        ("^$", []),
+        (".*", ["*"]),
+        ("^orders$", ["orders"]),
+        (r"^orders\..*", ["orders.*"]),
+        ("^a|^b$", ["a*", "b"]),
+        (r"^(a|b\.c)$", ["a", "b.c"]),
+        ("orders", None),
+        ("^a|b", None),
+        ("^(a|b)+$", None),
+        ("^(?!secret).*", None),
+        ("^a.+", None),
+        ("^ab*", None),
+        ("^_a", None),
+    ],
+)
+def test_only_names_and_prefixes_become_acl_patterns(expression, patterns):
+    assert patterns_of(expression) == patterns
+
+
+def test_a_permission_never_grants_more_than_it_did():
+    def grants(configure, write, read):
+        rights = {"configure": configure, "write": write, "read": read}
+        document = {"permissions": [{"user": "ada", "vhost": "shop", **rights}]}
+        plan, report = planned(document, with_users=True)
+        return [(grant.action, grant.pattern) for grant in plan.grants], report.missing
+
+    assert grants(".*", ".*", ".*") == ([("admin", "shop/*")], 0)
+    assert grants(".*", "^in$", "") == ([("produce", "shop/in")], 1)
+    assert grants("^my-", "^my-", ".*") == ([("admin", "shop/my-*"), ("consume", "shop/*")], 0)
+    assert grants("", "[ab]", "") == ([], 1)
