@@ -35,7 +35,7 @@ class MemoryQueueHost(Protocol):
         """Learns that a queue has ended."""
 
     async def await_removals(self) -> None:
-        """Waits briefly until the queues that have ended are out of the catalog."""
+        """Waits briefly until no node routes to the queues that have ended."""
 
 
 class MemoryQueue:

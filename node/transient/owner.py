@@ -16,8 +16,8 @@ class QueueLocked(RequestRefused):
 
 
 class QueueOwner:
-    """Represents one connection. `on_lost` gets the name of a queue that the cluster has deleted
-    because it took this node for dead; the connection should then close."""
+    """Represents one connection. If the cluster takes this node for dead and deletes one of the
+    connection's queues, `on_lost` gets an explanation, and the connection should close."""
 
     def __init__(
         self, on_lost: Callable[[str], None], await_removals: Callable[[], Awaitable[None]]
@@ -36,6 +36,6 @@ class QueueOwner:
             queue.close()
 
     async def released(self) -> None:
-        """Waits briefly until the queues that `close` deleted are out of the catalog."""
+        """Waits briefly until no node routes to the queues that `close` deleted."""
         if self._had_names:
             await self._await_removals()

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.tasks import TaskGroup
+from node.consume.dead_letters.exchange_router import DeadLetterRouter
 from node.metadata.model import namespace_of
 from node.metadata.names import escape
 from node.metadata.object_commands import PutObject
@@ -29,16 +29,14 @@ from node.v1 import transient_pb2 as pb
 from quorumq.v1.queues_pb2 import DeathReason, QueueConfig
 from quorumq.v1.records_pb2 import Record
 
-if TYPE_CHECKING:
-    from node.consume.dead_letters.exchange_router import DeadLetterRouter
-
 PROBE = peer_method("transient.probe", pb.TransientProbeRequest, pb.TransientProbeResponse)
 
 NODE_QUEUES_MAX = 10_000
 
 _PROBE_S, _PAUSE_S = 1.0, 0.1
 _REMOVAL_WAIT_S = 2.0
-_MAILBOX = QueueConfig(auto_delete=True)
+# The expiry ends a mailbox whose consumer was refused.
+_MAILBOX = QueueConfig(auto_delete=True, idle_expiry_ms=30_000)
 
 
 class TransientQueues:
@@ -112,7 +110,9 @@ class TransientQueues:
 
     def open_mailbox(self, owner: QueueOwner) -> MemoryQueue:
         """Returns a queue for replies, which ends with its consumer and is not in the catalog."""
-        return self._hold(directory.new_reply_target(self._cluster.node_id), _MAILBOX, owner)
+        mailbox = self._hold(directory.new_reply_target(self._cluster.node_id), _MAILBOX, owner)
+        mailbox.touch()
+        return mailbox
 
     async def has_mailbox(self, address: str) -> bool:
         target = directory.reply_target(address)
@@ -183,6 +183,7 @@ class TransientQueues:
 
     async def await_removals(self) -> None:
         await self._reaper.await_discarded(_REMOVAL_WAIT_S)
+        await self._spread()
 
     async def _create(
         self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
@@ -246,7 +247,7 @@ class TransientQueues:
         self.counters.transient_lost_queues += len(lost)
         for queue, owner in lost:
             if not owner.is_closed:
-                owner.on_lost(queue.name)
+                owner.on_lost(f"exclusive queue '{queue.name}' was deleted: its node was silent")
             queue.close()
 
     def _enqueue(self, token: bytes, data: bytes) -> RequestRefused | None:

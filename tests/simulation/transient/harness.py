@@ -53,7 +53,7 @@ class OwningConnection:
         self.api = api_of(cluster, node_id).transient
         self.context = context
         self.lost = []
-        self.owner = self.api.new_owner(self.lost.append)
+        self.owner = self.api.new_owner(lambda why: self.lost.append(why.split("'")[1]))
 
     async def declare(self, name, **config):
         queue, _ = await self.api.declare(name, QueueConfig(**config), self.owner, self.context)
