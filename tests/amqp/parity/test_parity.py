@@ -1,0 +1,61 @@
+"""Requires the same observations of both brokers, except for the listed differences.
+
+AMQP_PARITY_SEEDS=100..300 runs these seeds instead of the first few.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Iterator
+
+import pytest
+import pytest_asyncio
+
+from tests.amqp.parity.comparison import BrokerPair, broker_pair
+from tests.amqp.parity.differences import DIFFERENCES
+from tests.amqp.parity.rabbitmq import rabbitmq
+from tests.amqp.parity.scenarios import SCENARIOS
+from tests.amqp.parity.sequences import StepSource
+from tests.tidy.source import ROOT
+
+SEEDS = range(*map(int, os.environ.get("AMQP_PARITY_SEEDS", "0..8").split("..")))
+STEPS = 80
+# The first test may have to download RabbitMQ.
+pytestmark = pytest.mark.timeout(400)
+
+
+@pytest_asyncio.fixture(scope="session", loop_scope="session")
+async def reference(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[str]:
+    async with rabbitmq(tmp_path_factory.mktemp("rabbitmq")) as address:
+        yield address
+
+
+@pytest.fixture
+def brokers(cluster, reference) -> Iterator[BrokerPair]:
+    with broker_pair(reference, [cluster.nodes[n].amqp_endpoint for n in (1, 2)]) as pair:
+        yield pair
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_random_sequence_has_the_same_results(brokers, seed) -> None:
+    source = StepSource(seed)
+    for step in source.prologue():
+        brokers.require(step)
+    for _ in range(STEPS):
+        source.follow(brokers.reference)
+        brokers.require(source.draw())
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_a_scenario_has_the_same_results(brokers, scenario) -> None:
+    for method in SCENARIOS[scenario]:
+        brokers.require([method])
+
+
+@pytest.mark.parametrize("statement", DIFFERENCES)
+def test_a_known_difference_exists_and_is_documented(brokers, statement) -> None:
+    (*same, last), observed = DIFFERENCES[statement]
+    for method in same:
+        brokers.require([method])
+    brokers.require([last], observed)
+    assert statement in " ".join((ROOT / "docs/amqp.md").read_text(encoding="utf-8").split())

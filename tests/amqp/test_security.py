@@ -1,0 +1,114 @@
+"""Connects each client with TLS and a password, and checks that its user's rights apply."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import AsyncIterator
+from urllib.parse import quote
+
+import aio_pika
+import pika
+import pytest
+import pytest_asyncio
+from pika.exceptions import ChannelClosedByBroker, ProbableAuthenticationError
+
+from node.local_cluster import LocalCluster
+from quorumq import connect
+from tests.amqp.celery_tasks import create_app
+from tests.amqp.celery_workers import celery_worker
+from tests.amqp.inbox import PikaInbox
+from tests.amqp.programs import amqplib_passes, java_passes
+from tests.kafka.waiting import PATIENCE_S
+
+PASSWORD = "a password for tests"
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def secure() -> AsyncIterator[LocalCluster]:
+    async with (
+        LocalCluster(amqp=True, secure=True) as cluster,
+        await connect(cluster.servers, **cluster.client_options) as root,
+    ):
+        for user, action, topic in (
+            ("owner", "admin", "default/t*"),
+            ("sender", "produce", "default/t*"),
+            ("celery", "admin", "default/*"),
+        ):
+            await root.security.create_user(user, password=PASSWORD)
+            await root.security.grant(user, action, topic=topic)
+        await root.security.grant("owner", "admin", topic="default/amq.*")
+        yield cluster
+
+
+def urls_of(cluster: LocalCluster, user: str, password: str = PASSWORD) -> list[str]:
+    nodes = cluster.nodes.values()
+    return [f"amqps://{user}:{quote(password)}@{node.amqp_endpoint}/%2F" for node in nodes]
+
+
+def trusting(cluster: LocalCluster) -> ssl.SSLContext:
+    return ssl.create_default_context(cafile=cluster.tls.ca_file)
+
+
+def pika_connection(cluster: LocalCluster, url: str) -> pika.BlockingConnection:
+    parameters = pika.URLParameters(url)
+    parameters.ssl_options = pika.SSLOptions(trusting(cluster), "127.0.0.1")
+    return pika.BlockingConnection(parameters)
+
+
+def test_pika_has_the_rights_of_its_user(secure, name) -> None:
+    with (
+        pika_connection(secure, urls_of(secure, "owner")[0]) as owning,
+        pika_connection(secure, urls_of(secure, "sender")[1]) as sending,
+    ):
+        owner, sender = owning.channel(), sending.channel()
+        owner.queue_declare(name, durable=True)
+        sender.confirm_delivery()
+        sender.basic_publish("", name, "secret")
+        for connection, forbidden in (
+            (sending, lambda channel: channel.basic_get(name)),
+            (sending, lambda channel: PikaInbox(channel, name)),
+            (sending, lambda channel: channel.queue_purge(name)),
+            (sending, lambda channel: channel.queue_delete(name)),
+            (sending, lambda channel: channel.exchange_declare(name)),
+            (owning, lambda channel: channel.queue_declare("forbidden", durable=True)),
+        ):
+            with pytest.raises(ChannelClosedByBroker, match=r"403.*ACCESS_REFUSED"):
+                forbidden(connection.channel())
+        assert PikaInbox(owner, name).bodies(1) == [b"secret"]
+
+
+@pytest.mark.parametrize(("user", "password"), [("owner", "wrong"), ("guest", "guest")])
+def test_a_wrong_password_is_reported(secure, user, password) -> None:
+    with pytest.raises(ProbableAuthenticationError, match="403"):
+        pika_connection(secure, urls_of(secure, user, password)[0])
+
+
+async def test_aio_pika_has_the_rights_of_its_user(secure, name) -> None:
+    url = urls_of(secure, "owner")[2]
+    async with await aio_pika.connect(url, ssl_context=trusting(secure)) as connection:
+        channel = await connection.channel()
+        queue = await channel.declare_queue(name, durable=True)
+        await channel.default_exchange.publish(aio_pika.Message(b"secret"), name)
+        assert (await queue.get(timeout=PATIENCE_S)).body == b"secret"
+        with pytest.raises(aio_pika.exceptions.ChannelClosed, match="ACCESS_REFUSED"):
+            await channel.declare_exchange("forbidden")
+
+
+def test_amqplib_has_the_rights_of_its_user(secure, name) -> None:
+    authority = str(secure.tls.ca_file)
+    assert amqplib_passes(urls_of(secure, "owner"), name, NODE_EXTRA_CA_CERTS=authority) == 7
+
+
+def test_the_java_client_has_the_rights_of_its_user(secure, name) -> None:
+    passed = java_passes(urls_of(secure, "owner"), name, AMQP_CA_FILE=str(secure.tls.ca_file))
+    assert (len(passed), passed[-1]) == (8, "rights")
+
+
+def test_celery_uses_tls_and_a_password(secure, tmp_path) -> None:
+    tls = {"broker_use_ssl": {"ca_certs": str(secure.tls.ca_file), "cert_reqs": ssl.CERT_REQUIRED}}
+    urls = urls_of(secure, "celery")
+    with (
+        celery_worker(tmp_path, "secure@test", broker_url=urls[1], **tls),
+        create_app({"broker_url": urls[0], **tls}) as app,
+    ):
+        assert app.tasks["add"].delay(1, 2).get(PATIENCE_S) == 3
