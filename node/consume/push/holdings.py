@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -45,6 +46,7 @@ class PartitionHoldings:
         self.partition = partition
         self.is_void = False  # The session has ended.
         self.delivered = self.queued = self.confirmed = 0
+        self.returned_until = 0  # what `queued` was when a record last returned to the queue
         self.unsent: deque[tuple[int, Disposition | None, int]] = deque()  # lease, action, offset
         self.in_flight: pb.Settle | None = None
         self._in_flight_records = 0
@@ -52,26 +54,29 @@ class PartitionHoldings:
         self.paused_ticks: int | None = None
         self.is_returning = False  # Arrivals would overtake records that were given back.
 
+    @property
+    def awaits_quiet(self) -> bool:
+        """Whether a pause waits only for the leader's report. Settlements are held back then,
+        because the report would not show which of them it includes."""
+        is_back = self.in_flight is None and self.confirmed >= self.returned_until
+        return is_back and self.paused_ticks is not None
+
     def messages(self, delivery: wire.Delivery) -> tuple[list[SourcedMessage], int]:
         """Returns the leased records of a delivery, and their average size."""
         data = decompressed(delivery.batch)
         batch, base = RecordBatch.FromString(data), delivery.base_offset
         records, deltas = batch.records.records, batch.offset_deltas
-        places = {delta: place for place, delta in enumerate(deltas)}
+        offsets = [base + delta for delta in deltas] if deltas else range(base, base + len(records))
         lease = HeldLease(self, delivery.lease_id, 0)
         messages: list[SourcedMessage] = []
         for leased in delivery.ranges:
-            count, offsets = leased.delivery_count, range(leased.first, leased.last + 1)
-            chosen = (
-                [records[places[offset - base]] for offset in offsets]
-                if deltas
-                else records[offsets.start - base : offsets.stop - base]
-            )
+            count = leased.delivery_count
+            chosen = slice(bisect_left(offsets, leased.first), bisect_right(offsets, leased.last))
             messages += [
                 SourcedMessage(record, count, (lease, offset))
-                for record, offset in zip(chosen, offsets, strict=True)
+                for record, offset in zip(records[chosen], offsets[chosen], strict=True)
             ]
-        lease.record_bytes = len(data) // len(messages) + 1
+        lease.record_bytes = len(data) // max(1, len(messages)) + 1
         return messages, lease.record_bytes
 
     def next_settle(self) -> pb.Settle:

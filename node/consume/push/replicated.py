@@ -68,6 +68,8 @@ class ReplicatedSource:
 
     def detach(self, receiver: MessageReceiver) -> None:
         self.roster.leave(receiver)
+        if self._shared is not None and not self._rotation:
+            self._give_back(self._shared)
         self.changed()
 
     def wake(self, receiver: MessageReceiver) -> None:
@@ -89,7 +91,7 @@ class ReplicatedSource:
             return
         shared.settle(receipts, disposition)
         if disposition is Disposition.REQUEUE:
-            self._give_back(shared)  # These messages come before those that were leased ahead.
+            self._give_back(shared)  # These messages come before the buffered ones.
         else:
             self._ahead.acks += len(receipts)
         self.changed()
@@ -104,6 +106,8 @@ class ReplicatedSource:
                 and all(one.is_void or one.confirmed >= count for one, count in due)
             )
         )
+        if not self._rotation:  # The node may be about to stop.
+            await self._given_back()
 
     async def quiesce(self) -> None:
         """Returns when the leaders count as ready all that no consumer of this node has got."""
@@ -112,7 +116,10 @@ class ReplicatedSource:
             self._turn()
             shared.give_back()
         await self.flush()
-        if shared is not None:
+        await self._given_back()
+
+    async def _given_back(self) -> None:
+        if (shared := self._shared) is not None:
             with suppress(RequestRefused):  # A partition without a leader stays paused.
                 await self._until(lambda: not shared.paused, _QUIESCE_S)
 
@@ -150,7 +157,6 @@ class ReplicatedSource:
 
     def _turn(self) -> None:
         self._is_turn_due = False
-        self.roster.sync()
         if (shared := self._shared) is not None:
             if shared.buffer:
                 self._deliver(shared)
@@ -158,15 +164,19 @@ class ReplicatedSource:
                 self._give_back(shared)
             # The window comes first, because it decides whether acknowledgements renew credit.
             shared.request(self._demand(shared))
+            if shared.paused:
+                shared.resume_quiet()
             # While records are leased ahead, acknowledgements can wait to share a Raft entry.
             if 2 * shared.unsent >= self._ahead.records or self._is_urgent:
                 shared.send_settlements()
                 self._is_urgent = self._is_urgent and shared.unsent > 0
-            if shared.paused:
-                shared.resume_quiet()
             is_busy = self._ahead.acks or self._ahead.records or shared.buffer or shared.paused
             if is_busy and self._timer is None:
                 self._timer = self._loop.call_later(TICK_S, self._tick)
+        # The next single active consumer must not start before this one's messages are back.
+        is_leaving = self._rotation.is_single_active and not self.roster.count
+        if not (is_leaving and shared is not None and shared.paused):
+            self.roster.sync()
         for waiter, is_done in self._waiters.items():
             if not waiter.done() and (self.failure is not None or is_done()):
                 waiter.set_result(None)

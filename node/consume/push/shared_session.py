@@ -17,7 +17,7 @@ from quorumq.v1 import messaging_pb2 as pb
 
 BUFFER_BYTES_MAX = 4 << 20
 NODE_BUFFER_BYTES_MAX = 64 << 20
-# A pause ends after this many ticks without settlements, even if leases are unaccounted for.
+# A pause waits at most this many ticks for the leader to account for its leases.
 _PAUSED_TICKS_MAX = 40
 
 
@@ -31,8 +31,8 @@ class BufferedBytes:
 class SharedSession:
     """Buffers leased records until a consumer takes them, and then keeps only their number.
 
-    Records that nobody takes are given back without counting as delivered. Their partition is
-    paused until its leader has them again, so that later records cannot overtake them.
+    Records that nobody takes are given back without counting as delivered. A partition is paused
+    until its leader has all returned records again, so that later ones cannot overtake them.
     `changed` is called whenever a leader has answered.
     """
 
@@ -80,6 +80,7 @@ class SharedSession:
         return message
 
     def settle(self, receipts: Sequence[Any], disposition: Disposition) -> None:
+        is_requeued = disposition is Disposition.REQUEUE
         for lease, offset in receipts:
             holdings = lease.holdings
             if not holdings.is_void:
@@ -88,6 +89,9 @@ class SharedSession:
                 holdings.queued += 1
                 self.delivered -= 1
                 self.unsent += 1
+                if is_requeued:
+                    holdings.returned_until = holdings.queued
+                    self._pause(holdings)
 
     def give_back(self) -> None:
         """Returns the buffered records, and recalls credit that no consumer has room for."""
@@ -111,7 +115,7 @@ class SharedSession:
 
     def send_settlements(self) -> None:
         for holdings in self._partitions.values():
-            if holdings.unsent and holdings.in_flight is None:
+            if holdings.unsent and holdings.in_flight is None and not holdings.awaits_quiet:
                 self.unsent -= len(holdings.unsent)
                 self.session.settle(holdings.next_settle())
                 self.unsent += len(holdings.unsent)
@@ -119,8 +123,8 @@ class SharedSession:
     def resume_quiet(self) -> None:
         """Resumes the paused partitions from which no more records are on their way."""
         for partition, holdings in list(self.paused.items()):
-            if holdings.confirmed == holdings.queued and (
-                self.session.is_quiet(partition, held=holdings.delivered)
+            if holdings.awaits_quiet and (
+                self.session.is_quiet(partition, held=holdings.delivered + len(holdings.unsent))
                 or (holdings.paused_ticks or 0) > _PAUSED_TICKS_MAX
             ):
                 del self.paused[partition]
@@ -130,8 +134,7 @@ class SharedSession:
     def tick(self) -> bool:
         """Returns whether records have waited for two ticks, or for one in which none was taken."""
         for holdings in self.paused.values():
-            is_settled = holdings.confirmed == holdings.queued
-            holdings.paused_ticks = (holdings.paused_ticks or 0) + 1 if is_settled else 0
+            holdings.paused_ticks = (holdings.paused_ticks or 0) + 1 if holdings.awaits_quiet else 0
         earlier, last = self._arrived_at_ticks
         is_stale = self._taken < earlier or self._taken_at_tick == self._taken < last
         self._arrived_at_ticks = last, self._taken + len(self.buffer)
@@ -188,7 +191,7 @@ class SharedSession:
                 holdings.is_returning = True
                 self._pause(holdings)
             holdings.unsent.append((lease.lease_id, None, offset))
-            holdings.queued += 1
+            holdings.returned_until = holdings.queued = holdings.queued + 1
         self.unsent += len(messages)
 
     def _pause(self, holdings: PartitionHoldings) -> None:

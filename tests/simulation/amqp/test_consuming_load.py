@@ -148,7 +148,7 @@ def test_a_consumer_outlives_its_session_and_leaves_none_behind():
         await channel.call(m.BasicCancel(consumer_tag=tag))
         await asyncio.sleep(5)
         (queue,) = cluster.leader(Declared(cluster, "q").group_id).store.machine.queues
-        assert not (queue.sessions or queue.leases or queue.waiting)
+        assert queue.sessions == queue.leases == queue.waiting == {}
 
     simulate(scenario)
 
@@ -184,11 +184,11 @@ def test_consumers_of_several_partitions_survive_the_loss_of_leaders(seed):
                 await qos(channel, prefetch)
                 await channel.consume("q")
             for node_id, progress in ((2, total // 5), (3, total // 2)):
-                await cluster.until(lambda progress=progress: len(acknowledged) >= progress)
+                await cluster.until(lambda due=progress: len(acknowledged) >= due, "progress")
                 await cluster.nodes[node_id].crash()
                 await asyncio.sleep(random.uniform(0.1, 1))
                 cluster.nodes[node_id].start()
-            await cluster.until(lambda: len(acknowledged) >= total)
+            await cluster.until(lambda: len(acknowledged) >= total, "all are acknowledged")
             for worker in workers:
                 worker.cancel()
         for channel in channels:
