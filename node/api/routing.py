@@ -201,7 +201,8 @@ async def _routed(publisher: ExchangePublisher, request: pb.PublishRequest) -> l
     more = [
         forms.checked_text("additional_routing_keys", k) for k in request.additional_routing_keys
     ]
-    messages, copies = [], 0
+    messages: list[RoutedMessage] = []
+    copies = 0
     for record in request.records:
         keys = forms.checked_text("subject", record.subject), *more
         remove_exchange(record)

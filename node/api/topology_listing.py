@@ -48,7 +48,7 @@ def checked_text(field: str, text: str) -> str:
 
 def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext) -> StoredExchange:
     config = request.config
-    if config.type not in tuple(ExchangeKind):
+    if config.type not in map(int, ExchangeKind):
         raise bad_request("config.type", "must be DIRECT, FANOUT, TOPIC or HEADERS")
     alternate, default_alternate = (
         (checked_text(f"config.{field}", getattr(config, field)),) if is_set else ()
@@ -156,6 +156,8 @@ def _selected(
     namespace, rows = namespace_in(request.namespace, context), catalog.bindings
     if request.source and not request.all_namespaces:
         rows = catalog.bindings_from(namespace, request.source)
+    elif request.queue and not request.all_namespaces:
+        rows = catalog.bindings_to_queue(resource_of(namespace, request.queue))
     kind = request.WhichOneof("destination")
     for number in sorted(number for number in rows if number > after):
         row = rows[number]

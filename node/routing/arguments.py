@@ -30,7 +30,8 @@ class HeaderCondition:
 
 def stored_arguments(arguments: Iterable[pb.Header]) -> bytes:
     """Returns bytes that do not depend on the order. Raises RequestRefused BAD_REQUEST."""
-    message = BindingArguments(arguments=sorted(arguments, key=lambda header: header.name))
+    ordered = sorted(arguments, key=lambda header: header.name)
+    message = BindingArguments(arguments=ordered)
     message.DiscardUnknownFields()
     data = message.SerializeToString(deterministic=True)
     if len(data) > ARGUMENT_BYTES_MAX:

@@ -130,10 +130,10 @@ class CopySender:
         return [topic for topic in map(self._catalog.topic_by_id, ids) if topic is not None]
 
     def has_room(self, topics: Sequence[Topic]) -> bool:
-        return all(map(self._publisher.has_room, topics))
+        return all(map(self._publisher.has_room, topics or (None,)))
 
     async def room(self, topics: Sequence[Topic]) -> None:
-        for topic in topics:
+        for topic in topics or (None,):
             await self._publisher.room(topic)
 
     def _stored(

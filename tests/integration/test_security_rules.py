@@ -16,6 +16,8 @@ from tests.tidy.source import ROOT
 TOPIC = {"topic": "shop/jobs"}
 QUEUE = {**TOPIC, "subscription": "queue"}
 NAMED_QUEUE = {**TOPIC, "name": "queue"}
+JOBS = {"namespace": "shop", "name": "jobs"}
+BINDING = {"namespace": "shop", "bindings": [{"source": "jobs", "exchange": "jobs"}]}
 
 # Each level is a user with one ACL entry: its action, topic and subscription.
 LEVELS = {
@@ -91,6 +93,19 @@ RULES = {
     "GetOperation": (DESCRIBE_CLUSTER, {"operation_id": "unknown"}),
     "CancelOperation": (ADMIN_CLUSTER, {"operation_id": "unknown"}),
     "ListOperations": (EVERYONE, {}),
+    "DeclareExchange": (ADMIN_TOPIC, {**JOBS, "config": {"type": "EXCHANGE_TYPE_DIRECT"}}),
+    "GetExchange": (DESCRIBE_TOPIC, JOBS),
+    "ListExchanges": (EVERYONE, {}),
+    "DeleteExchange": (ADMIN_TOPIC, JOBS),
+    "DeclareQueue": (ADMIN_TOPIC, {**JOBS, "config": {"priority_max": 256}}),
+    "GetQueue": (DESCRIBE_QUEUE, JOBS),
+    "ListQueues": (EVERYONE, {}),
+    "DeleteQueue": (ADMIN_TOPIC, JOBS),
+    "PurgeQueue": (CONSUME_QUEUE, JOBS),
+    "Bind": (ADMIN_TOPIC, BINDING),  # It needs both `consume` and `produce`.
+    "Unbind": (ADMIN_TOPIC, BINDING),
+    "ListBindings": (EVERYONE, {}),
+    "Publish": (PRODUCE, {"namespace": "shop", "exchange": "jobs", "records": [{}]}),
     "WhoAmI": (EVERYONE, {}),
     "CreateUser": (ADMIN_CLUSTER, {}),
     "AlterUser": (ADMIN_CLUSTER, {"name": "unknown"}),

@@ -1,0 +1,81 @@
+"""Tests that no node routes by an outdated topology, and what that costs when nodes fail."""
+
+import asyncio
+from itertools import permutations
+
+import pytest
+
+from node.routing.barrier import LEASE_S
+from node.rpc.errors import RequestRefused
+from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
+from tests.simulation.routing.exchanges import RoutingCaller
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+async def routing_nodes(cluster):
+    """Returns the controller's leader, the two other nodes, and a publisher for each node."""
+    await RoutingCaller(cluster).queues("q")
+    publishers = {n: await api_of(cluster, n).routing.open_publisher(ANYONE) for n in cluster.nodes}
+    for publisher in publishers.values():
+        await publisher.resolve("amq.direct", ("",), list)
+    leader = cluster.nodes[1].broker.controller.leader_node
+    return leader, *(n for n in cluster.nodes if n != leader), publishers
+
+
+@simulated
+async def test_a_cut_off_node_delays_one_bind_and_catches_up_before_it_routes(cluster):
+    _, near, far, publishers = await routing_nodes(cluster)
+    caller = RoutingCaller(cluster, near)
+    cluster.network.isolate(far, cluster.nodes)
+    began = now()
+    await caller.bind("amq.direct", "q", "first")
+    assert now() - began < LEASE_S + 0.2
+    assert publishers[far].route("amq.direct", ("first",), list) is None
+    began = now()
+    await caller.bind("amq.direct", "q", "second")
+    assert now() - began < 0.2
+    waiting = asyncio.create_task(publishers[far].resolve("amq.direct", ("second",), list))
+    await asyncio.sleep(5)
+    cluster.network.heal()
+    assert (await waiting).names == ["q"]
+
+
+@simulated
+async def test_routing_continues_through_an_election(cluster):
+    leader, one, other, publishers = await routing_nodes(cluster)
+    await RoutingCaller(cluster, one).bind("amq.direct", "q", "key")
+    await cluster.nodes[leader].crash()
+    for _ in range(100):
+        await asyncio.sleep(LEASE_S / 50)
+        assert publishers[other].route("amq.direct", ("key",), list).is_routed
+
+
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_an_acknowledged_change_applies_on_every_node_under_faults(seed):
+    async def scenario(cluster):
+        *_, publishers = await routing_nodes(cluster)
+        random, checked = cluster.random, 0
+        for step in range(12):
+            if step % 2 == 0:
+                cluster.network.heal()
+                for link in random.sample(
+                    list(permutations(cluster.nodes, 2)), random.randrange(4)
+                ):
+                    cluster.network.block(*link)
+            caller = RoutingCaller(cluster, random.randrange(1, 4))
+            change = caller.unbind if step % 2 else caller.bind
+            try:
+                await change("amq.direct", "q", str(step // 2))
+            except RequestRefused:
+                continue
+            for publisher in publishers.values():
+                if (route := publisher.route("amq.direct", (str(step // 2),), list)) is not None:
+                    assert route.is_routed == (step % 2 == 0)
+                    checked += 1
+        cluster.network.heal()
+        assert checked > 5
+
+    simulate(scenario, seed=seed)
