@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.fuzz import (
+    amqp,
     authorization,
     batches,
     filters,
@@ -32,4 +33,8 @@ TARGETS: dict[str, FuzzTarget] = {
     "kafka-batch": kafka.BATCH,
     "kafka-record": kafka.RECORD,
     "kafka-request": kafka.REQUEST,
+    "amqp-table": amqp.TABLE,
+    "amqp-method": amqp.METHOD,
+    "amqp-message": amqp.MESSAGE,
+    "amqp-connection": amqp.CONNECTION,
 }

@@ -9,6 +9,7 @@ import socket
 import subprocess
 from pathlib import Path
 
+import pika
 import pytest
 import yaml
 from kafka.protocol.metadata import MetadataRequest, MetadataResponse
@@ -118,6 +119,11 @@ def check_sqs(network, address, *, tls):
     assert (b"MissingAuthenticationToken" if tls else b"<ListQueuesResponse") in answer
 
 
+def amqp_product(address):
+    with pika.BlockingConnection(pika.ConnectionParameters(*address)) as connection:
+        return connection._impl.server_properties["product"]
+
+
 def kafka_brokers(address):
     request = MetadataRequest(topics=[], version=1)
     request.with_header()
@@ -130,7 +136,8 @@ def kafka_brokers(address):
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plaintext", "tls"])
 async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls):
-    overlays = ["compose.sqs.yaml", "compose.kafka.yaml", *["compose.tls.yaml"] * tls]
+    overlays = ["compose.sqs.yaml", "compose.kafka.yaml", "compose.amqp.yaml"]
+    overlays += ["compose.tls.yaml"] * tls
     services = compose_services(network.folder, "compose.yaml", *overlays)
     environment, mounts = {}, []
     if tls:
@@ -162,6 +169,7 @@ async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls)
     if not tls:
         ports = [("127.0.0.1", port) for port in (9092, 9093, 9094)]
         wait_until(lambda: network.call(kafka_brokers, ports[1]) == ports, "the Kafka addresses")
+        assert network.call(amqp_product, ("127.0.0.1", 5673)) == "quorumq"
     assert "Uid:\t10001\t" in Path(f"/proc/{nodes['node-1'].process.pid}/status").read_text()
     assert nodes["node-1"].stop(40) == 0
     assert round_trip(host)[0] == 90
@@ -179,7 +187,7 @@ async def test_the_chart_passes_lint_and_names_this_release(tmp_path):
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == quorumq.__version__
 
 
-@pytest.mark.parametrize(("name", "port"), [("sqs", 9460), ("kafka", 9092)])
+@pytest.mark.parametrize(("name", "port"), [("sqs", 9460), ("kafka", 9092), ("amqp", 5672)])
 async def test_the_chart_opens_a_protocol_port_only_on_request(tmp_path, name, port):
     for values in ([], [f"--set={name}=null"]):
         assert str(port) not in succeeded(helm_offline(tmp_path, "template", CHART, *values))

@@ -49,6 +49,10 @@ sqs:
 kafka:
   enabled: false
 
+# AMQP 0-9-1, on port 5672 of the Service. With `tls`, that port takes amqps://.
+amqp:
+  enabled: false
+
 # Other node settings from docs/configuration.md, such as `log_level: debug`.
 settings: {}
 extraEnv: []

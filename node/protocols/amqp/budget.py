@@ -63,6 +63,9 @@ class AmqpBudget:
         else:
             self._grant(connection, size)
 
+    def reserved_by(self, connection: BudgetedConnection) -> int:
+        return self._reserved.get(connection, 0)
+
     def release(self, connection: BudgetedConnection, size: int) -> None:
         """Ends a reservation, or the wait for it."""
         if self._waiting.pop(connection, 0):
@@ -120,5 +123,9 @@ class AmqpBudget:
             connection.abort("it has stalled within a message, and others need the memory")
 
     def _resume_deliveries(self) -> None:
+        """Starts with the connections that did not get a turn the last time."""
         for connection in list(self.connections):
+            if self.is_congested:
+                break
+            self.connections[connection] = self.connections.pop(connection)
             connection.resume_deliveries()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections import deque
-from collections.abc import Awaitable
+from collections.abc import Callable
 from typing import Any
 
 from node.protocols.amqp import methods as m
@@ -321,35 +321,37 @@ class AmqpChannel:
             self.task.cancel()
         if asyncio.iscoroutine(self._waiting):
             self._waiting.close()
-        if self.is_open and (waiting := self._close_sides()) is not None:
-            self.connection.parts.tasks.start(quietly(waiting), name="channel end")
+        if self.is_open and (self._publishing or self._consuming):
+            self.connection.parts.tasks.start(self._close_sides(), name="channel end")
+        self.is_open = False
 
     async def _release(self) -> None:
         if self._publishing is not None:
-            await quietly(self._publishing.stored())
-        await quietly(self._close_sides())
+            await quietly(self._publishing.stored)
+        await self._close_sides()
 
-    def _close_sides(self) -> Waiting:
-        if self._publishing is not None:
-            self._publishing.close()
+    async def _close_sides(self) -> None:
         self.is_open = self.is_direct = False
-        return None if self._consuming is None else self._consuming.close()
+        if self._publishing is not None:
+            await quietly(self._publishing.close)
+        if self._consuming is not None:
+            await quietly(self._consuming.close)
 
     def _send_last(self, method: AmqpMethod) -> None:
         self.connection.output.send(method_frame(self.number, method))
 
 
-async def quietly(waiting: Awaitable[None] | None) -> None:
-    """Waits for a step of closing, whose failure can no longer be reported to the client."""
+async def quietly(step: Callable[[], Waiting]) -> None:
+    """Runs a step of closing, whose failure can no longer be reported to the client."""
     try:
-        if waiting is not None:
+        if (waiting := step()) is not None:
             await waiting
     except Exception as failure:
         error_of(failure)  # This logs a bug.
 
 
 def _is_reserved(message: PartialMessage) -> bool:
-    return LARGE_BODY_BYTES < message.body_size <= MESSAGE_BYTES_MAX
+    return message.body_size > LARGE_BODY_BYTES and not message.is_too_large
 
 
 def _size_of(command: _Command) -> int:

@@ -43,7 +43,7 @@ HANDSHAKE_S_MAX = 10.0
 BACKLOG_BYTES_HIGH = 256 << 10
 PARTIAL_BYTES_MAX = 64 << 20
 # A closing connection has this long to execute its backlog, and then the client to confirm.
-FINISH_S_MAX, CLOSE_OK_S_MAX = 60.0, 3.0
+FINISH_S_MAX, CLOSE_OK_S_MAX = 30.0, 10.0
 _LOG_INTERVAL_S = 10.0
 _BACKLOG, _TURN, _CONTROL = "backlog", "turn", "control"
 # The second header is that of AMQP 0-9, which RabbitMQ accepts too.
@@ -159,7 +159,8 @@ class AmqpConnection(asyncio.Protocol):
     def hold(self, size: int, *, is_partial: bool) -> None:
         if is_partial:
             self._partial_bytes += size
-            if size > 0 and self._partial_bytes > PARTIAL_BYTES_MAX:
+            expected = max(self._partial_bytes, self._budget.reserved_by(self))
+            if size > 0 and expected > PARTIAL_BYTES_MAX:
                 text = f"the incomplete messages of a connection exceed {PARTIAL_BYTES_MAX} bytes"
                 raise AmqpError(ReplyCode.RESOURCE_ERROR, text)
             return
@@ -262,8 +263,8 @@ class AmqpConnection(asyncio.Protocol):
             self.is_reading = not self.is_reading
             (self._transport.resume_reading if self.is_reading else self._transport.pause_reading)()
         if not self.closed.done():
-            held = self._input.size + self._partial_bytes + self._backlog_bytes
-            self._budget.receiving.hold(self, held)
+            incomplete = 0 if self._is_discarding else self._input.size + self._partial_bytes
+            self._budget.receiving.hold(self, incomplete + self._backlog_bytes)
 
     def _discard_input(self) -> None:
         self._is_discarding = self._input.is_stopped = True
@@ -436,15 +437,15 @@ class AmqpConnection(asyncio.Protocol):
                 if tasks := [channel.task for channel in channels if channel.task is not None]:
                     await asyncio.wait(tasks)
         self._patience = None
+        if self._owes_close_ok and any(channel.task for channel in channels):
+            self._force("the connection's last commands could not be completed")
         for channel in channels:
             channel.abandon()
             self.remove_channel(channel)
-        releasing = [release() for release in self._releases]
-        self._releases.clear()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._finish_s) as self._patience:
-                for waiting in releasing:
-                    await quietly(waiting)
+        while self._releases:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._finish_s) as self._patience:
+                    await quietly(self._releases.pop())
         self._patience, self._is_released = None, True
         self._login.end()
         self._say_goodbye()

@@ -37,5 +37,5 @@ class HeartbeatTimer:
         is_silent = connection.is_reading and connection.received_bytes == self._received_bytes
         self._received_bytes = connection.received_bytes
         self._silent_ticks = self._silent_ticks + 1 if is_silent else 0
-        if self._silent_ticks > _SILENT_TICKS_MAX:
+        if self._silent_ticks >= _SILENT_TICKS_MAX:
             connection.abort(f"it has missed heartbeats, whose interval is {self._interval_s} s")

@@ -40,12 +40,15 @@ http_listen: "{{ .Values.listenHost }}:9480"
 {{- $service := list $name (printf "%s.%s" $name .Release.Namespace) (printf "%s.%s.svc" $name .Release.Namespace) (include "quorumq.host" .) }}
 http_allowed_hosts: {{ concat $service .Values.http.hosts | join "," | quote }}
 {{- end }}
-{{- /* After `helm upgrade --reuse-values` from an older chart, `sqs` and `kafka` may be missing. */}}
+{{- /* After `helm upgrade --reuse-values` from an older chart, `sqs`, `kafka` and `amqp` may be missing. */}}
 {{- if (.Values.sqs).enabled }}
 sqs_listen: "{{ .Values.listenHost }}:9460"
 {{- end }}
 {{- if (.Values.kafka).enabled }}
 kafka_listen: "{{ .Values.listenHost }}:9092"
+{{- end }}
+{{- if (.Values.amqp).enabled }}
+amqp_listen: "{{ .Values.listenHost }}:5672"
 {{- end }}
 {{- if .Values.tls.secretName }}
 tls_mode: {{ .Values.tls.mode }}

@@ -35,3 +35,6 @@ spec:
     {{- if (.Values.kafka).enabled }}
     - {name: kafka, port: 9092, targetPort: kafka}
     {{- end }}
+    {{- if (.Values.amqp).enabled }}
+    - {name: amqp, port: 5672, targetPort: amqp}
+    {{- end }}

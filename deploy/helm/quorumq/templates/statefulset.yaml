@@ -98,6 +98,9 @@ spec:
             {{- if (.Values.kafka).enabled }}
             - {name: kafka, containerPort: 9092}
             {{- end }}
+            {{- if (.Values.amqp).enabled }}
+            - {name: amqp, containerPort: 5672}
+            {{- end }}
           # /healthz succeeds while a node waits for its peers, which a restart would not help.
           startupProbe:
             httpGet:

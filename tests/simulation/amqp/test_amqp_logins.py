@@ -1,0 +1,121 @@
+"""Checks that users, rights, quotas and revocation apply to AMQP connections."""
+
+import asyncio
+
+import pytest
+
+from node.auth.failed_logins import USER_FAILURES_BURST
+from node.auth.options import AuthMode, SecurityOptions
+from node.protocols.amqp import methods as m
+from node.protocols.amqp.tables import encode_fields
+from quorumq.v1 import security_pb2 as pb
+from tests.simulation.amqp.client import closes
+from tests.simulation.amqp.harness import simulate
+from tests.simulation.api.secured import ROOT_TOKEN, Secured, root
+
+PASSWORD = "correct horse"
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    async def at_once(function, *arguments):
+        return function(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", at_once)  # Virtual time would outrun a thread.
+    (tmp_path / "root.token").write_text(ROOT_TOKEN)
+
+    def run(scenario, mode=AuthMode.REQUIRED):
+        files = {"root_token_file": tmp_path / "root.token", "audit_file": tmp_path / "audit"}
+        security = SecurityOptions(mode=mode, **files)
+        simulate(lambda c: scenario(c, Secured(c, tmp_path)), nodes=1, security=security)
+
+    return run
+
+
+def test_only_right_credentials_are_accepted_and_guesses_are_limited(run):
+    async def scenario(cluster, setup):
+        request = pb.CreateUserRequest(name="ada", password=PASSWORD)
+        await setup.manage.security.create_user(request, root())
+        await setup.user("bob")
+        table = encode_fields({"LOGIN": "ada", "PASSWORD": PASSWORD})
+        for login, user in [
+            ({"user": "ada", "password": PASSWORD}, "ada"),
+            ({"mechanism": "AMQPLAIN", "response": table}, "ada"),
+            ({"user": ":token", "password": ROOT_TOKEN}, "root"),
+            ({"user": "ada", "password": setup.tokens["bob"].secret}, "bob"),
+        ]:
+            assert (await cluster.connect(**login)).socket.connection.user == user
+        for login in ({}, {"response": b"x"}, {"mechanism": "AMQPLAIN", "response": b"x"}):
+            with closes("connection", 403, "Login was refused"):
+                await cluster.connect(**login)
+        with closes("connection", 0):
+            await cluster.connect(capabilities=())
+        with closes("connection", 503):
+            await cluster.connect(mechanism="ANONYMOUS")
+        for _ in range(USER_FAILURES_BURST):
+            with closes("connection", 403):
+                await cluster.connect(user="ada", password="wrong")
+        with closes("connection", 320):
+            await cluster.connect(user="ada", password=PASSWORD)
+        assert "AmqpConnect" in (setup.folder / "audit").read_text()
+
+    run(scenario)
+
+
+def test_guest_is_anonymous_in_permissive_mode(run):
+    async def scenario(cluster, setup):
+        assert (await (await cluster.channel()).declare("q")).queue == "q"
+        with closes("connection", 403):
+            await cluster.connect(user="ada", password="wrong")
+
+    run(scenario, AuthMode.PERMISSIVE)
+
+
+def test_rights_and_the_connection_quota_apply(run):
+    async def scenario(cluster, setup):
+        await setup.user("bob", "admin shop/bob-*")
+        await setup.quota(principal="bob", connections_max=1)
+        login = {"password": setup.tokens["bob"].secret, "vhost": "shop"}
+        client = await cluster.connect(**login)
+        await (await client.channel()).declare("bob-1")
+        for method in (
+            m.QueueDeclare(queue="other"),
+            m.QueueDeclare(queue="other", exclusive=True),
+            m.QueueDeclare(queue="other", passive=True),
+            m.QueueDelete(queue="other"),
+            m.ExchangeDeclare(exchange="other", type="direct"),
+            m.QueueBind(queue="bob-1", exchange="amq.topic"),
+        ):
+            with closes("channel", 403):
+                await (await client.channel()).call(method)
+        with closes("connection", 530, "quota"):
+            await cluster.connect(**login)
+        await client.close()
+        await cluster.connect(**login)
+
+    run(scenario)
+
+
+def test_an_expired_token_closes_the_connection_unless_it_was_replaced(run):
+    async def scenario(cluster, setup):
+        await setup.user("bob", "admin default/q", ttl_ms=3_000)
+        await setup.user("eve")
+        fresh = await setup.manage.security.create_token(pb.CreateTokenRequest(user="bob"), root())
+        token = setup.tokens["bob"].secret
+        expiring, renewed, usurping = [await cluster.channel(password=token) for _ in range(3)]
+        await renewed.declare("q")
+        await renewed.consume("q")
+        renewed.publish("q", b"early")
+        await renewed.client.control.call(
+            m.ConnectionUpdateSecret(new_secret=fresh.secret.encode())
+        )
+        with closes("connection", 530, "another principal"):
+            secret = setup.tokens["eve"].secret.encode()
+            await usurping.client.control.call(m.ConnectionUpdateSecret(new_secret=secret))
+        with closes("connection", 320, "expired"):
+            await expiring.failure()
+        await asyncio.sleep(3)
+        renewed.publish("q", b"late")
+        assert [message.body for message in await renewed.take(2)] == [b"early", b"late"]
+
+    run(scenario)
