@@ -118,8 +118,11 @@ class NamedQueues:
         self, queue: NamedQueue, request: pb.DeleteQueueRequest, call: Call
     ) -> pb.DeleteQueueResponse:
         """Checks the conditions just before the deletion, but not in the same step."""
-        if (info := await self.describe(queue, call, renew=False)) is None:
+        finish = pb.GetQueueRequest(name=queue.subscription_id)
+        counts = await self._ask(queue, self._views.finish, finish, call, Deadline.of(call))
+        if counts is None:
             return pb.DeleteQueueResponse()
+        info = _with_counts(queue, counts)
         for condition, is_failed, text in (
             ("if_unused", request.if_unused and info.consumers, "in use"),
             ("if_empty", request.if_empty and info.ready_messages, "not empty"),

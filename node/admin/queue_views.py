@@ -6,6 +6,7 @@ import asyncio
 import logging
 from contextlib import suppress
 
+from cluster.api import NotLeader
 from cluster.tasks import TaskGroup
 from node.admin.queue_declarations import QueueDeclarations
 from node.consume.dead_letters.exchange_router import DeadLetterRouter
@@ -21,6 +22,7 @@ from quorumq.v1 import queues_pb2 as pb
 logger = logging.getLogger(__name__)
 
 _CATCH_UP_S = 1.0
+_DEAD_LETTERS_S = 2.0  # A deletion waits this long for them.
 
 
 class BrokerCall:
@@ -57,6 +59,7 @@ class QueueViews:
         self._tasks = tasks
         self._deleting: set[str] = set()  # subscription ids
         self.count = router.offer("queue.count", pb.GetQueueRequest, pb.QueueInfo, self._count)
+        self.finish = router.offer("queue.finish", pb.GetQueueRequest, pb.QueueInfo, self._finish)
         self.purge = router.offer(
             "queue.purge", pb.PurgeQueueRequest, pb.PurgeQueueResponse, self._purge, changes=True
         )
@@ -93,6 +96,8 @@ class QueueViews:
         if leader.is_abandoned():
             # The caller may want to declare the queue again, so it must be gone first.
             await self._delete(leader)
+            if self._router.catalog.subscription_by_id(subscription_id) is not None:
+                raise NotLeader("leadership was lost before the queue was deleted")
             raise abandoned()
         return leader
 
@@ -107,6 +112,11 @@ class QueueViews:
             unacknowledged_messages=queue.leased_records,
             consumers=leader.census.consumers,
         )
+
+    async def _finish(self, local: LocalReplica, request: pb.GetQueueRequest) -> pb.QueueInfo:
+        """Counts a queue that is about to be deleted."""
+        await _route_dead_letters(await self._leader(local, request.name))
+        return await self._count(local, request)
 
     async def _purge(
         self, local: LocalReplica, request: pb.PurgeQueueRequest
@@ -137,9 +147,15 @@ class QueueViews:
             self._tasks.start(delete(), name=f"delete queue {subscription_id}")
 
     async def _delete(self, leader: QueueLeader) -> None:
-        """Raises RequestRefused NO_LEADER, which callers retry, while dead letters wait."""
-        if leader.queue.dead_letters:
-            raise RequestRefused("NO_LEADER", "the queue still has dead letters to route")
+        await _route_dead_letters(leader)
         queue = self._declarations.directory.of_subscription(leader.queue.subscription_id)
-        if queue is not None:
+        if queue is not None and not leader.has_ended:
             await self._declarations.delete(queue, BrokerCall())
+
+
+async def _route_dead_letters(leader: QueueLeader) -> None:
+    """Gives the present dead letters some time to leave, since they would go with the queue."""
+    below = leader.queue.next_dead_letter
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_DEAD_LETTERS_S):
+            await leader.dead_letters_gone(below)

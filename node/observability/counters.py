@@ -121,6 +121,9 @@ class NodeCounters:
     attempt_limit_dropped_records: int = _counter(
         "Records that reached the attempt limit in queues led by this node, including dead letters."
     )
+    length_limit_dropped_records: int = _counter(
+        "Records dropped from the head of full queues led by this node, including dead letters."
+    )
     redriven_records: int = _counter(
         "Dead letters that left their topic for the subscription that had given them up, where the"
         " topic's leader is here."

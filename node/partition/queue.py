@@ -429,6 +429,7 @@ class Queue:
             if row is None or not (bits := eviction.bits & row.bits):
                 continue
             self._drop_waiting(eviction.source, row, bits)
+            self._counts.length_limit_dropped_records += bits.bit_count()
             if turn.evicted_reason:
                 self._give_up(row, bits, turn.evicted_reason, b"", has_failed=False)
             else:

@@ -195,6 +195,7 @@ class QueueCounts:
     retention_dropped_records: int = 0
     ttl_dropped_records: int = 0
     attempt_limit_dropped_records: int = 0
+    length_limit_dropped_records: int = 0
 
 
 @dataclass(slots=True)

@@ -105,8 +105,9 @@ class Declared:
             reader.cancel()
 
 
-async def declared(cluster, name="q", **config):
+async def declared(cluster, name="q", *, via=1, **config):
     queue = Declared(cluster, name)
+    queue.via = via
     await queue.declare(**config)
     return queue
 

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.api.queues import QueueSpec
 from node.v1 import consume_pb2 as link_pb
 from quorumq.v1 import admin_pb2 as admin
@@ -114,6 +116,7 @@ async def test_purge_and_delete_count_ready_messages_only(cluster):
         await queue.info()
 
 
+@pytest.mark.longer
 @simulated
 async def test_auto_delete_waits_for_the_last_consumer_through_a_failover(cluster):
     queue = await declared(cluster, auto_delete=True)
@@ -168,9 +171,9 @@ async def test_exclusive_use_holds_across_sessions_and_leaders(cluster):
     await queue.avoid_leader().crash()
     assert (await queue.info()).consumers == 1
     assert not await other.attach(1)
-    with refused("OPERATION_CONFLICT", "exclusive"):
-        async with queue.consumer():
-            pass
+    await queue.publish(b"job")
+    async with queue.consumer() as values:
+        assert (values, (await queue.info()).consumers) == ([], 1)
     assert await one.attach(1, is_exclusive=True)
     assert await one.report(0)
     await asyncio.sleep(5)

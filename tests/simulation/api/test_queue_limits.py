@@ -1,6 +1,8 @@
 """Tests the order, TTL, length limits and dead-letter exchanges of declared queues."""
 
 import asyncio
+from itertools import count
+from random import Random
 
 import pytest
 
@@ -79,18 +81,11 @@ async def test_drop_head_counts_ready_messages_and_bytes(cluster):
     assert [letter.value for letter in letters] == [*numbers(3), b"4", b"5"]
     assert deaths(letters[0]) == [("q", "MAXLEN", 1)]
     for name, overflow in (("drops", {}), ("rejects", REJECT)):
-        empty = await declared_on(queue, name, length_max=0, **overflow)
+        empty = await declared(cluster, name, via=queue.via, length_max=0, **overflow)
         async with empty.consumer(window=2) as values:
             await empty.publish(*numbers(4))
             await asyncio.sleep(1)
             assert (values, (await empty.info()).ready_messages) == (numbers(2), 0)
-
-
-async def declared_on(other, name, **config):
-    queue = type(other)(other.cluster, name)
-    queue.via = other.via
-    await queue.declare(**config)
-    return queue
 
 
 @simulated
@@ -111,7 +106,7 @@ async def test_a_full_queue_refuses_only_the_messages_that_do_not_fit(cluster):
     assert await dead.values() == [b"too large", b"ccc", b"e", b"ffff"]
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.longer)])
 def test_a_full_queue_loses_no_stored_message_when_its_leader_dies(seed):
     async def scenario(cluster):
         queue = await declared(cluster, length_max=20, length_bytes_max=70, **REJECT)
@@ -156,14 +151,66 @@ async def test_a_retry_loop_counts_its_deaths_and_a_cycle_without_rejection_ends
     expired, rejected = deaths_of(record).deaths
     assert (expired.exchange, rejected.routing_keys) == ("x", ["key"])
     assert (record.subject, record.ttl_ms, rejected.original_ttl_ms) == ("work", 0, 60_000)
+    audit = await declared(cluster, "audit")
+    await api.routing.bind(
+        routing.BindRequest(bindings=[{"source": "x", "queue": "audit"}]), ANYONE
+    )
     await work.settle([delivered], release={})
     await work.settle(await work.get(), release={})
-    await asyncio.sleep(0.05)
-    (limited,) = await wait.get()
+    (limited,) = await audit.get(wait_ms=250)
     assert deaths(limited.record)[0] == ("work", "DELIVERY_LIMIT", 1)
-    await wait.settle([limited], release={})
     await asyncio.sleep(1)
     assert await work.values() == await wait.values() == []
+
+
+@simulated
+async def test_a_deletion_lets_the_dead_letters_leave_first(cluster):
+    dead, queue = await declared(cluster, "dead"), await declared(cluster, **into("dead"))
+    await queue.publish(*numbers(3))
+    await queue.settle(await queue.get(3), dead_letter={"reason": "rejected"})
+    await queue.api.queues.delete_queue(pb.DeleteQueueRequest(name="q"), ANYONE)
+    assert await dead.values() == numbers(3)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("overflow", [{}, REJECT])
+def test_random_use_agrees_with_a_list(overflow):
+    def is_over(records):
+        return len(records) > 8 or sum(len(record.value) for record in records) > 60
+
+    def normalize(ready):
+        ready.sort(key=lambda record: (-record.priority, record.timestamp_ms))
+        while not overflow and is_over(ready):
+            del ready[0]
+
+    async def scenario(cluster):
+        limits = {"length_max": 8, "length_bytes_max": 60, "priority_max": 0 if overflow else 2}
+        queue = await declared(cluster, **limits, **overflow)
+        random, serial, ready, held = Random(1), count(1), [], []
+        for _ in range(100):
+            if (draw := random.random()) < 0.45:
+                record = Record(value=bytes(random.randrange(20)), timestamp_ms=next(serial))
+                record.priority = random.randint(0, limits["priority_max"])
+                is_refused = overflow and is_over([*ready, record])
+                assert await queue.publish(record) == ["QUOTA" if is_refused else True]
+                ready += [] if is_refused else [record]
+            elif draw < 0.7:
+                delivered = await queue.get()
+                assert [one.record for one in delivered] == ready[:1]
+                held, ready = held + delivered, ready[1:]
+            elif draw < 0.95 and held:
+                one = held.pop(random.randrange(len(held)))
+                await queue.settle([one], **{"release" if draw < 0.85 else "ack": {}})
+                ready += [one.record] if draw < 0.85 else []
+            elif draw >= 0.97:
+                request = pb.PurgeQueueRequest(name="q")
+                purged = await queue.api.queues.purge_queue(request, ANYONE)
+                assert purged.purged_messages == len(ready)
+                ready = []
+            normalize(ready)
+            assert (await queue.info()).ready_messages == len(ready)
+
+    simulate(scenario)
 
 
 @simulated
@@ -177,7 +224,7 @@ async def test_dead_letters_without_a_route_are_discarded(cluster):
         assert state.done_below == 1
 
 
-@pytest.mark.parametrize("moment", ["decided", "stored"])
+@pytest.mark.parametrize("moment", [pytest.param("decided", marks=pytest.mark.longer), "stored"])
 def test_dead_letters_arrive_once_and_in_order_when_the_source_leader_dies(moment):
     async def scenario(cluster):
         dead = await declared(cluster, "dead")
@@ -187,11 +234,13 @@ def test_dead_letters_arrive_once_and_in_order_when_the_source_leader_dies(momen
         (state,) = cluster.leader(queue.group_id).store.machine.queues
         target = cluster.leader(dead.group_id).store.machine
         await queue.publish(*numbers(30))
-        while not (state.dead_letters if moment == "decided" else target.next_offset):
+        for _ in range(10_000):
+            if state.dead_letters if moment == "decided" else target.next_offset:
+                break
             await asyncio.sleep(0.0002)
         assert state.dead_letters
         await leader.crash()
-        await asyncio.sleep(20)
+        await asyncio.sleep(10)
         assert await dead.values() == numbers(30)
 
     simulate(scenario)

@@ -3,10 +3,10 @@
 import pytest
 
 from node.partition.commands import PurgeQueue
-from node.partition.machine import PartitionMachine
 from node.partition.queue_turn import Eviction, RecordGroup, Sorting
 from tests.unit.partition.test_imports import whole_state
 from tests.unit.partition.test_lease_options import partition_at
+from tests.unit.partition.test_properties import Checkpoint
 from tests.unit.partition.test_queues import assert_replay_is_equal
 
 ALL_WAIT = (Sorting(0, 10, (RecordGroup(0b11_1111_1111),)),)
@@ -24,7 +24,7 @@ def test_evicted_records_are_settled_or_given_up_once(version, reason, waiting, 
     queue = p.queue
     assert (queue.waiting_records, queue.dead_letter_records) == (waiting, letters)
     assert queue.settled.floor == floor
-    assert_replay_is_equal(p)
+    assert_replay_is_equal(p, Checkpoint())
 
 
 @pytest.mark.parametrize(("version", "purged", "leased"), [(8, 10, 0), (9, 8, 2)])
@@ -34,7 +34,7 @@ def test_a_purge_spares_leases(version, purged, leased):
     p.turn(returned=(1, 0, 2, 0, 0))
     assert p.apply(PurgeQueue(p.stamp(), "q", 10, spares_leases=True)).passed_records == purged
     assert (p.queue.leased_records, p.queue.backlog_records(10)) == (leased, 0)
-    assert_replay_is_equal(p)
+    assert_replay_is_equal(p, Checkpoint())
 
 
 def test_a_spared_lease_returns_only_if_a_client_has_seen_it():
@@ -43,22 +43,23 @@ def test_a_spared_lease_returns_only_if_a_client_has_seen_it():
     p.apply(PurgeQueue(p.stamp(), "q", 10, spares_leases=True))
     p.turn(returned=(1, 0, 1, 0, 0, 1, 1, 1, 0, 0), undelivered=(0,), purged_below=2)
     assert (p.queue.settled.floor, p.queue.backlog_records(10)) == (1, 1)
-    assert_replay_is_equal(p)
+    assert_replay_is_equal(p, Checkpoint())
 
 
 def test_presence_survives_a_checkpoint_and_ends_with_its_session():
     p = partition_at(9)
     p.turn(presence=(1, 3, 0, 2, 1, 1, 7, 1, 0), had_consumer=True)
+    checkpoint = Checkpoint()
 
     def restored():
-        state = whole_state(p.machine).items()
-        queue = PartitionMachine.restored(p.machine.applied_index, state).queues.get("q")
+        checkpoint.take(p.machine)
+        queue = checkpoint.restore().queues.get("q")
         return queue.had_consumer, queue.presence
 
     assert restored() == (True, {1: (3, False), 2: (1, True)})
     p.turn(closed=(1, 0, 2, 1))
     assert restored() == (True, {})
-    assert_replay_is_equal(p)
+    assert_replay_is_equal(p, Checkpoint())
 
 
 def test_version_8_stores_no_presence():

@@ -124,15 +124,20 @@ class Dispatcher:
 
     def grant_appended(self, append: Append) -> Iterable[int]:
         """Leases for records that are about to be proposed, as the next entry of the log."""
-        if self._linger_timer is not None and self._under_way is None and not self._has_lost():
-            self._propose()
+        self._propose_lingering()
         index = self.local.group.last_index + 1
         for leader in self._busy.values():
             yield from leader.grant_appended(append, index=index)
 
+    def _propose_lingering(self) -> None:
+        if self._linger_timer is not None and self._under_way is None and not self._has_lost():
+            self._propose()
+
     def admit(self, append: Append) -> tuple[QueueLeader, Overflow] | bool:
         """Returns the full queue that refuses the next Append. False means that it must wait."""
         self._follow_queues()
+        if self._declared:
+            self._propose_lingering()  # It would take the Append's index.
         for leader in self._declared.values():
             verdict = leader.admit(append, index=self.local.group.last_index + 1)
             if verdict is not True:

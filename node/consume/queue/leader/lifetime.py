@@ -15,14 +15,18 @@ class QueueLifetime:
     def __init__(self, census: ConsumerCensus) -> None:
         self.is_abandoned = False
         self._census = census
+        self._pull_count = 0
         self._idle_ms: int | None = None  # None until the first tick after a use
 
     def renew(self) -> None:
         self._idle_ms = None
 
-    def review(self, rules: QueueRules, elapsed_ms: int) -> None:
+    def review(self, rules: QueueRules, elapsed_ms: int, pull_count: int) -> None:
         if not rules.auto_delete and rules.idle_expiry_ms is None:
             return
+        if pull_count != self._pull_count:
+            self._pull_count = pull_count
+            self.renew()
         if self._census.has_consumers:
             self.renew()
             return

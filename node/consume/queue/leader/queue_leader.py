@@ -198,7 +198,7 @@ class QueueLeader:
         rules = self.settings().rules
         # The leader cannot see consumers of other partitions.
         if rules is not None and self._is_only_partition:
-            self.lifetime.review(rules, elapsed_ms)
+            self.lifetime.review(rules, elapsed_ms, self.pull_count)
         return self.lifetime.is_abandoned
 
     def detach(self, consumer: AttachedConsumer) -> None:
@@ -348,6 +348,13 @@ class QueueLeader:
         self._recorded.append(recorded)
         self.wake()
         return recorded
+
+    async def dead_letters_gone(self, below: int) -> None:
+        """Returns when no dead letter with a lower number is left, or this node leads no more."""
+        rows = self.queue.dead_letters
+        while rows and next(iter(rows.values())).first_number < below and not self.has_ended:
+            self._recorded.append(recorded := asyncio.get_running_loop().create_future())
+            await recorded
 
     # --- turns -----------------------------------------------------------------------------------
 

@@ -33,7 +33,9 @@ class ReadyBytes:
     @property
     def total(self) -> int:
         """Is exact after `sync_from_state` has returned True."""
-        base, sums = self._ahead[0] if self._ahead else (0, [0])
+        if not self._ahead:
+            return self._rows_bytes
+        base, sums = self._ahead[0]
         return self._rows_bytes + self._ahead_bytes - sums[max(0, self._queue.cursor - base)]
 
     def size_at(self, row_id: int, place: int) -> int:

@@ -272,7 +272,7 @@ class LeaseScheduler:
     def _enforce(self, rules: QueueRules, leases: LeaseBuilder) -> bool:
         """Evicts what exceeds a declared queue's length. Returns whether rows may be leased."""
         queue, plan = self._queue, self._plan
-        if rules.priority_max and self._awaits_classification(leases):
+        if rules.priority_max and self._awaits_classification(leases.is_open or rules.drops_head):
             return False
         if not rules.drops_head or self._store.machine.machine_version < DECLARED_QUEUES_VERSION:
             return True
@@ -295,15 +295,15 @@ class LeaseScheduler:
         plan.has_more_work |= bool(plan.evicted)
         return True
 
-    def _awaits_classification(self, leases: LeaseBuilder) -> bool:
+    def _awaits_classification(self, is_head_needed: bool) -> bool:
         """Returns whether a more urgent record may be among those that are not classified yet.
 
         Records that arrive during the wait do not prolong it, or a busy queue would never deliver.
         """
         cursor = self._queue.cursor
-        if leases.is_open and not self._classify_until:
+        if is_head_needed and not self._classify_until:
             self._classify_until = self._store.machine.next_offset
-        if not leases.is_open or cursor >= self._classify_until or not self._can_classify():
+        if not is_head_needed or cursor >= self._classify_until or not self._can_classify():
             self._classify_until = 0
         return self._classify_until > 0
 
