@@ -53,6 +53,7 @@ TOPICS_PURE = tuple(
         *("apply_growth", "slot_map"),
         *("apply_restore", "restore_commands"),
         *("apply_objects", "object_commands", "object_model"),
+        *("apply_routing", "routing_commands", "routing_model", "routing_tables"),
         *("apply_security", "security_commands", "security_model", "security_tables"),
     )
 )
@@ -62,6 +63,7 @@ LAYERS = (
     "node.api",
     "node.auth",
     "node.backup.service",
+    "node.routing",
     "node.admin",
     "node.consume",
     "node.consume.groups",
@@ -132,6 +134,7 @@ def _layer(name: str) -> Room:
     below = (
         *LAYERS[LAYERS.index(name) :],
         *(CONSUME_SHARED if within(name, ("node.consume",)) else ()),
+        "node.routing.origin",
         "node.records",
         "node.replica",
         "node.partition",
@@ -268,6 +271,15 @@ ROOMS = (
             *("node.observability.counters", "cluster.tasks", *TLS),
         ),
         (*PROTOBUF, "aiokafka", "cramjam", "google_crc32c", "kafka", "zstandard"),
+    ),
+    Room(
+        "amqp",
+        ("node.protocols.amqp",),
+        (
+            *("node.protocols", "node.api", "node.auth", "node.rpc", "node.v1", "quorumq"),
+            *("node.observability.counters", "cluster.tasks", *TLS),
+        ),
+        PROTOBUF,
     ),
     # The migration rewrites stored rows of cluster/, so it needs their encodings.
     Room(
