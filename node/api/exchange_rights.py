@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from node.auth.permissions import Action, Permission
 from node.metadata.routing_model import DEFAULT_EXCHANGE
-from node.routing.router import Destination, resource_of
+from node.routing.router import RoutedQueue, resource_of
 
 # The name under which RabbitMQ's tools show the default exchange.
 _DEFAULT_RESOURCE = "amq.default"
@@ -25,5 +25,5 @@ def forwarding_right(namespace: str, exchange: str) -> Permission:
     return exchange_right(Action.PRODUCE, namespace, exchange)
 
 
-def describe_right(queue: Destination) -> Permission:
+def describe_right(queue: RoutedQueue) -> Permission:
     return Permission(Action.DESCRIBE, queue.resource, queue.subscription)

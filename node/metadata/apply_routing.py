@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
@@ -13,6 +14,7 @@ from node.metadata.routing_model import (
     ALL_BINDINGS_BYTES_MAX,
     ARGUMENT_BYTES_MAX,
     BINDINGS_MAX,
+    BINDINGS_PER_END_MAX,
     DEFAULT_EXCHANGE,
     EXCHANGES_MAX,
     RESERVED_PREFIX,
@@ -92,9 +94,18 @@ def full_routing_limit(
 ) -> tuple[str, int] | None:
     """Returns the name and value of the limit that leaves no room for these additions."""
     size = tables.binding_bytes + sum(row.size_bytes for row in bindings)
+    sources = Counter((row.namespace, row.source) for row in bindings)
+    queues = Counter(row.queue_key for row in bindings if row.queue_key)
+    targets = Counter((row.namespace, row.destination) for row in bindings if not row.queue_key)
+    at_ends = (
+        *(len(tables.bindings_from(*name)) + added for name, added in sources.items()),
+        *(len(tables.bindings_to_queue(key)) + added for key, added in queues.items()),
+        *(len(tables.bindings_to_exchange(*name)) + added for name, added in targets.items()),
+    )
     limits = (
         ("exchanges", EXCHANGES_MAX, len(tables.exchanges) + exchanges),
         ("bindings", BINDINGS_MAX, len(tables.bindings) + len(bindings)),
+        ("bindings_per_exchange_or_queue", BINDINGS_PER_END_MAX, max(at_ends, default=0)),
         ("binding_bytes", ALL_BINDINGS_BYTES_MAX, size),
     )
     return next(((name, most) for name, most, wanted in limits if wanted > most), None)

@@ -10,6 +10,8 @@ ROUTING_VERSION = 9
 
 EXCHANGES_MAX = 20_000
 BINDINGS_MAX = 100_000
+# From one exchange, and to one destination. These are indexed or deleted without a pause.
+BINDINGS_PER_END_MAX = 20_000
 ALL_BINDINGS_BYTES_MAX = 64 << 20
 BINDINGS_PER_COMMAND_MAX = 200
 ROUTING_NAME_BYTES_MAX = 255  # of an exchange's name and of a routing key

@@ -36,7 +36,7 @@ _MATCHERS: dict[ExchangeKind, Callable[[], _Matcher]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Destination:
+class RoutedQueue:
     """Describes a replicated queue by `topic_id`, or a queue in a node's memory by `target`."""
 
     name: str
@@ -52,7 +52,7 @@ class Route:
 
     __slots__ = ("destinations", "exchange", "field", "is_routed", "targets", "topic_ids")
 
-    def __init__(self, exchange: StoredExchange, destinations: Sequence[Destination]) -> None:
+    def __init__(self, exchange: StoredExchange, destinations: Sequence[RoutedQueue]) -> None:
         self.exchange = exchange
         self.destinations = destinations
         self.is_routed = bool(destinations)
@@ -110,12 +110,12 @@ class ExchangeRouter:
             self._routes[namespace, exchange, keys] = route
         return route
 
-    def queue(self, key: str) -> Destination | None:
+    def queue(self, key: str) -> RoutedQueue | None:
         """Returns the replicated or in-memory queue that has this key."""
         if (replicated := self._queues.get(key)) is not None:
             return _replicated(replicated)
         if (transient := self._transient.get(key)) is not None:
-            return Destination(transient.name, key, target=transient)
+            return RoutedQueue(transient.name, key, target=transient)
         return None
 
     def _forget(self) -> None:
@@ -124,9 +124,9 @@ class ExchangeRouter:
 
     def _walk(
         self, first: StoredExchange, keys: Sequence[str], pairs: Callable[[], dict[Pair, None]]
-    ) -> list[Destination]:
+    ) -> list[RoutedQueue]:
         """Visits each exchange once, which ends cycles, and lists each queue once."""
-        namespace, found = first.namespace, dict[str, Destination | None]()
+        namespace, found = first.namespace, dict[str, RoutedQueue | None]()
         exchanges, seen = [first], {first.name}
         for exchange in exchanges:  # The list grows.
             if exchange.name == DEFAULT_EXCHANGE:
@@ -145,9 +145,9 @@ class ExchangeRouter:
                     exchanges.append(row)
         return [destination for destination in found.values() if destination is not None]
 
-    def _named(self, namespace: str, name: str) -> tuple[str, Destination | None]:
+    def _named(self, namespace: str, name: str) -> tuple[str, RoutedQueue | None]:
         if (target := reply_target(name)) is not None:
-            return name, Destination(name, "", target=target)
+            return name, RoutedQueue(name, "", target=target)
         try:
             key = resource_of(namespace, name)
         except RequestRefused:  # No queue can have this name.
@@ -180,5 +180,5 @@ def resource_of(namespace: str, name: str) -> str:
     return f"{namespace}/{escape(name)}"
 
 
-def _replicated(queue: NamedQueue) -> Destination:
-    return Destination(queue.name, queue.topic, queue.subscription, queue.topic_id)
+def _replicated(queue: NamedQueue) -> RoutedQueue:
+    return RoutedQueue(queue.name, queue.topic, queue.subscription, queue.topic_id)

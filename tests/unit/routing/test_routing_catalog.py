@@ -103,6 +103,19 @@ def test_a_full_catalog_refuses_all_of_a_command_but_accepts_repeats(monkeypatch
     assert (bind(cluster, *rows[:2]), bind(cluster, *rows[:2])) == (2, 0)
 
 
+def test_the_bindings_at_each_end_are_limited(monkeypatch):
+    monkeypatch.setattr(apply_routing, "BINDINGS_PER_END_MAX", 1)
+    cluster = Cluster(1)
+    fields = queue(cluster)
+    bind(cluster, binding("amq.topic", "q", **fields), binding("amq.direct", "amq.match"))
+    for row in (
+        binding("amq.topic", "amq.fanout"),
+        binding("amq.fanout", "q", **fields),
+        binding("amq.fanout", "amq.match"),
+    ):
+        assert cluster.refused(r.AddBindings(bindings=(row,))) == "QUOTA"
+
+
 def test_a_checkpoint_restores_the_topology():
     cluster = Cluster(1)
     declare(cluster, "ünï", alternate=("",), is_durable=True)
