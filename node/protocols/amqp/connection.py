@@ -458,9 +458,10 @@ class AmqpConnection(asyncio.Protocol):
         self._timer = asyncio.get_running_loop().call_later(CLOSE_OK_S_MAX, self.abort)
         if self._failure is not None:
             self._send(self._failure)
+        # The receiver of close-ok closes the socket. Some clients fail if the node is first.
         if self._owes_close_ok:
             self._send(m.ConnectionCloseOk())
-        if self._failure is None:
+        elif self._failure is None:
             self._close_socket()
 
     def _take_while_closing(self, ids: tuple[int, int]) -> None:
@@ -468,7 +469,6 @@ class AmqpConnection(asyncio.Protocol):
             self._owes_close_ok = True
             if self._is_released:
                 self._send(m.ConnectionCloseOk())
-                self._close_socket()
         elif ids == m.ConnectionCloseOk.IDS and self._is_released:
             self._close_socket()
 

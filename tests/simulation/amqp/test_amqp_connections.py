@@ -29,7 +29,9 @@ def test_the_handshake_refuses_what_rabbitmq_refuses():
     async def scenario(cluster):
         client = await cluster.connect()
         assert client.start.server_properties["capabilities"]["publisher_confirms"] is True
-        await client.close()
+        assert await client.control.call(m.ConnectionClose()) == m.ConnectionCloseOk()
+        await asyncio.sleep(1)
+        assert not client.gone.is_set(), "the receiver of close-ok closes the socket"
         for options, code, text in [
             ({"frame_max": 1 << 20}, 530, "frame_max = 1048576 is higher"),
             ({"frame_max": 100}, 530, "frame_max = 100 is lower"),
