@@ -14,7 +14,7 @@ from node.consume.queue.config import check_config, refuse_other_config
 from node.metadata.names import escape
 from node.rpc.call import Deadline
 from node.transient.directory import REPLY_PREFIX
-from node.transient.memory_queue import MemoryQueue
+from node.transient.memory_queue import InMemoryQueue as MemoryQueue
 from node.transient.owner import QueueLocked, QueueOwner
 from node.transient.service import TransientQueues
 from quorumq.v1 import queues_pb2 as pb

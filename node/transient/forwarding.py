@@ -38,7 +38,7 @@ class _ForwardedCopy:
     size: int
 
 
-class ForwardingLink:
+class TransientLink:
     """Sends to one node, with one request in flight. Copies of a message share its bytes.
 
     While the node does not answer, a copy waits until its queue is deleted or HOLD_S have passed.

@@ -22,30 +22,30 @@ _REJECTING = (pb.QUEUE_OVERFLOW_REJECT_PUBLISH, pb.QUEUE_OVERFLOW_REJECT_PUBLISH
 _EXPIRED_PER_TURN = 2_000
 
 
-class MemoryQueueHost(Protocol):
+class InMemoryQueueHost(Protocol):
     """Describes what a queue needs from its node."""
 
     budget: TransientBudget
     counters: NodeCounters
 
-    def dead_letter(self, queue: MemoryQueue, record: Record, reason: pb.DeathReason) -> None:
+    def dead_letter(self, queue: InMemoryQueue, record: Record, reason: pb.DeathReason) -> None:
         """Takes a message for the queue's dead-letter exchange, and calls no queue meanwhile."""
 
-    def queue_closed(self, queue: MemoryQueue) -> None:
+    def queue_closed(self, queue: InMemoryQueue) -> None:
         """Learns that a queue has ended."""
 
     async def await_removals(self) -> None:
         """Waits briefly until no node routes to the queues that have ended."""
 
 
-class MemoryQueue:
+class InMemoryQueue:
     """Implements `MessageSource`, and delivers synchronously whenever a consumer has room.
 
     Messages expire only at the head of the queue, so the counts include expired ones behind it.
     """
 
     def __init__(
-        self, target: TransientTarget, config: pb.QueueConfig, host: MemoryQueueHost
+        self, target: TransientTarget, config: pb.QueueConfig, host: InMemoryQueueHost
     ) -> None:
         self.target = target
         self.name = target.name

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from node.rpc.errors import RequestRefused
-from node.transient.memory_queue import MemoryQueue
+from node.transient.memory_queue import InMemoryQueue
 
 
 class QueueLocked(RequestRefused):
@@ -23,7 +23,7 @@ class QueueOwner:
         self, on_lost: Callable[[str], None], await_removals: Callable[[], Awaitable[None]]
     ) -> None:
         self.on_lost = on_lost
-        self.queues: dict[MemoryQueue, None] = {}
+        self.queues: dict[InMemoryQueue, None] = {}
         self.is_closed = False
         self._await_removals = await_removals
         self._had_names = False

@@ -21,8 +21,8 @@ from node.rpc.errors import RequestRefused
 from node.transient import directory
 from node.transient.budget import TransientBudget
 from node.transient.directory import TransientDirectory, TransientTarget
-from node.transient.forwarding import FORWARD, Completion, ForwardingLink, ForwardingReceiver
-from node.transient.memory_queue import MemoryQueue
+from node.transient.forwarding import FORWARD, Completion, ForwardingReceiver, TransientLink
+from node.transient.memory_queue import InMemoryQueue
 from node.transient.owner import QueueLocked, QueueOwner
 from node.transient.reaper import TransientReaper
 from node.v1 import transient_pb2 as pb
@@ -40,7 +40,7 @@ _MAILBOX = QueueConfig(auto_delete=True, idle_expiry_ms=30_000)
 
 
 class TransientQueues:
-    """Holds this node's queues by their tokens, and implements `MemoryQueueHost`.
+    """Holds this node's queues by their tokens, and implements `InMemoryQueueHost`.
 
     A queue is held before its object is proposed, and its token is never held again. An object
     whose node does not hold its token can therefore be deleted by anybody at any time.
@@ -67,11 +67,11 @@ class TransientQueues:
         self._objects = objects
         self._tasks = tasks
         self._spread = spread
-        self._held: dict[bytes, MemoryQueue] = {}
-        self._owners: dict[MemoryQueue, QueueOwner] = {}
-        self._declared: dict[MemoryQueue, None] = {}  # These were seen in the catalog.
+        self._held: dict[bytes, InMemoryQueue] = {}
+        self._owners: dict[InMemoryQueue, QueueOwner] = {}
+        self._declared: dict[InMemoryQueue, None] = {}  # These were seen in the catalog.
         self._checked_version = 0
-        self._links: dict[int, ForwardingLink] = {}
+        self._links: dict[int, TransientLink] = {}
         self._reaper = TransientReaper(cluster, self.directory, self._held, self._close_lost)
         cluster.calls.serve(FORWARD, ForwardingReceiver(self._enqueue).serve)
         cluster.calls.serve(PROBE, self._serve_probe)
@@ -79,7 +79,7 @@ class TransientQueues:
         tasks.start(self._reaper.delete_closed(), name="transient deletions")
 
     @property
-    def queues(self) -> list[MemoryQueue]:
+    def queues(self) -> list[InMemoryQueue]:
         """Returns this node's queues and mailboxes."""
         return list(self._held.values())
 
@@ -101,14 +101,14 @@ class TransientQueues:
         if target.is_mailbox and self._is_gone(target):
             return done(None)
         if (link := self._links.get(node_id)) is None:
-            link = ForwardingLink(node_id, self._cluster, self._is_gone, self.counters, self._tasks)
+            link = TransientLink(node_id, self._cluster, self._is_gone, self.counters, self._tasks)
             self._links[node_id] = link
         return link.submit(target, data, done)
 
     def new_owner(self, on_lost: Callable[[str], None]) -> QueueOwner:
         return QueueOwner(on_lost, self.await_removals)
 
-    def open_mailbox(self, owner: QueueOwner) -> MemoryQueue:
+    def open_mailbox(self, owner: QueueOwner) -> InMemoryQueue:
         """Returns a queue for replies, which ends with its consumer and is not in the catalog."""
         mailbox = self._hold(directory.new_reply_target(self._cluster.node_id), _MAILBOX, owner)
         mailbox.touch()
@@ -120,7 +120,7 @@ class TransientQueues:
 
     async def lookup(
         self, key: str, owner: QueueOwner | None, deadline: Deadline
-    ) -> MemoryQueue | None:
+    ) -> InMemoryQueue | None:
         """Returns the owner's queue, or None if no transient queue has the key.
 
         It raises QueueLocked for another connection's queue. If that queue's node does not answer,
@@ -141,7 +141,7 @@ class TransientQueues:
 
     async def declare(
         self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
-    ) -> tuple[MemoryQueue, bool]:
+    ) -> tuple[InMemoryQueue, bool]:
         """Returns the owner's queue, and whether this call created it."""
         await self._router.ensure_cluster_version(directory.TRANSIENT_QUEUES_VERSION)
         is_new = False
@@ -160,7 +160,7 @@ class TransientQueues:
         if within_s > 0:
             await self._reaper.await_discarded(min(within_s, _REMOVAL_WAIT_S))
 
-    def dead_letter(self, queue: MemoryQueue, record: Record, reason: DeathReason) -> None:
+    def dead_letter(self, queue: InMemoryQueue, record: Record, reason: DeathReason) -> None:
         assert self.dead_letters is not None, "the composition root sets it"
         config = queue.config
         has_key = config.HasField("dead_letter_routing_key")
@@ -173,7 +173,7 @@ class TransientQueues:
             routing_key=config.dead_letter_routing_key if has_key else None,
         )
 
-    def queue_closed(self, queue: MemoryQueue) -> None:
+    def queue_closed(self, queue: InMemoryQueue) -> None:
         del self._held[queue.target.token]
         del self._owners.pop(queue).queues[queue]
         self._declared.pop(queue, None)
@@ -187,7 +187,7 @@ class TransientQueues:
 
     async def _create(
         self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
-    ) -> MemoryQueue | None:
+    ) -> InMemoryQueue | None:
         """Returns None if another transient queue has taken the name."""
         if len(self._declared) >= NODE_QUEUES_MAX:
             text = f"this node has {NODE_QUEUES_MAX} exclusive queues, the maximum"
@@ -230,10 +230,12 @@ class TransientQueues:
             request_id=request_id,
         )
 
-    def _hold(self, target: TransientTarget, config: QueueConfig, owner: QueueOwner) -> MemoryQueue:
+    def _hold(
+        self, target: TransientTarget, config: QueueConfig, owner: QueueOwner
+    ) -> InMemoryQueue:
         if owner.is_closed:
             raise _owner_closed()
-        queue = self._held[target.token] = MemoryQueue(target, config, self)
+        queue = self._held[target.token] = InMemoryQueue(target, config, self)
         self._owners[queue] = owner
         owner.queues[queue] = None
         return queue

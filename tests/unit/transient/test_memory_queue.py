@@ -9,7 +9,7 @@ from node.consume.push.source import ConsumerConflict, Disposition
 from node.observability.counters import NodeCounters
 from node.transient.budget import TransientBudget
 from node.transient.directory import TransientTarget, new_reply_target, new_token, reply_target
-from node.transient.memory_queue import MemoryQueue
+from node.transient.memory_queue import InMemoryQueue
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.loop import run_simulation
@@ -24,7 +24,7 @@ class RecordingHost:
 
     def queue(self, **config):
         target = TransientTarget(name="q", key="default/q", node_id=1, token=new_token())
-        return MemoryQueue(target, pb.QueueConfig(dead_letter_exchange="dlx", **config), self)
+        return InMemoryQueue(target, pb.QueueConfig(dead_letter_exchange="dlx", **config), self)
 
     def dead_letter(self, _queue, record, reason):
         self.dead.append((record.value, pb.DeathReason.Name(reason).removeprefix("DEATH_REASON_")))
