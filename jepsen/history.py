@@ -89,7 +89,7 @@ lists the values whose entries succeeded; the others are indeterminate.
 **amqp**: each connection is a process. An `ok` of an ack, requeue or reject means only that the
 client sent it. A `fail` means that the node closed the channel or returned a message.
 
-    amqp-open     {}: the channel begins to confirm or to consume
+    amqp-open     {}: the channel selects confirms or transactions, or begins to consume
     amqp-publish  {queues that the bindings select, values} → the same and {confirmed: [value, …]},
                   which an `info` has too
     amqp-deliver  {queue} → the same and {messages: [[value, redelivered], …]}

@@ -49,8 +49,12 @@ SUITES = {
             Mix("queue", "kill:leaders", SECURE),
             Mix("keys", "partition,pause"),
             Mix("sqs", "kill:leader,partition", seconds=20),
-            Mix("log,groups,compaction,growth", THREE_FAULTS, (*KAFKA, IN_TURN, "--rate=600"), 30),
-            Mix("amqp", THREE_FAULTS, (IN_TURN, "--nodes=3", "--rate=600"), seconds=15),
+            Mix(
+                "log,groups,compaction,growth,amqp",
+                THREE_FAULTS,
+                (*KAFKA, IN_TURN, "--rate=750"),
+                30,
+            ),
         ),
     ),
     "full": (

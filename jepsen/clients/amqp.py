@@ -64,6 +64,8 @@ class AmqpLink:
         self.channel.add_on_close_callback(self._on_close)
         self.channel.add_on_return_callback(self._on_return)
         self.channel.add_on_cancel_callback(self._on_cancel)
+        empty = [pika.spec.Basic.GetEmpty]
+        self.channel.add_callback(self._replies.put_nowait, empty, one_shot=False)
         await self._reply()
 
     def close(self) -> None:
@@ -104,9 +106,24 @@ class AmqpLink:
             for tag in sorted(answered) if isinstance(answer, pika.spec.Basic.Ack) else ():
                 yield tag
 
+    async def commit(self) -> None:
+        try:
+            await self.call("tx_commit")
+        except AmqpRejected as error:
+            # A closed channel is the only way to report that a commit was not completed.
+            if isinstance(error.__cause__, ChannelClosedByBroker):
+                raise AmqpIndeterminate(str(error)) from error
+            raise
+
     async def consume(self, queue: str, prefetch: int) -> None:
         await self.call("basic_qos", prefetch_count=prefetch)
         await self.call("basic_consume", queue, _forward_to(self._deliveries))
+
+    async def get(self, queue: str) -> list[AmqpDelivery]:
+        """Returns one message, or nothing if the queue is empty."""
+        self.send("basic_get", queue, _forward_to(self._replies))
+        reply = await self._reply()
+        return [reply] if isinstance(reply, AmqpDelivery) else []
 
     async def deliveries(self, wait_s: float) -> list[AmqpDelivery]:
         """Returns what the consumer has received, or nothing if `wait_s` pass first."""
@@ -136,7 +153,9 @@ class AmqpLink:
 
     def _on_close(self, _source: object, reason: BaseException) -> None:
         is_blamed = isinstance(reason, ChannelClosedByBroker)
-        self._fail((AmqpRejected if is_blamed else AmqpIndeterminate)(repr(reason)))
+        error = (AmqpRejected if is_blamed else AmqpIndeterminate)(repr(reason))
+        error.__cause__ = reason
+        self._fail(error)
 
     def _on_return(self, _channel: object, method: Any, _properties: object, body: bytes) -> None:
         self._fail(AmqpRejected(f"{body!r} was returned: {method.reply_text}"))

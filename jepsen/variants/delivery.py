@@ -93,4 +93,16 @@ DELIVERY = (
             ),
         ),
     ),
+    Variant(
+        "confirms-early",
+        "The AMQP listener confirms a message before it is stored.",
+        ("--workload=amqp", "--nemesis=power-loss-all"),
+        (
+            Change(
+                "node/protocols/amqp/publishing.py",
+                "partial(self._answer, first))\n",
+                "lambda _: None)\n        self._answer(first, [None] * len(messages))\n",
+            ),
+        ),
+    ),
 )

@@ -29,12 +29,22 @@ from jepsen.workloads.workload import ProcessEnded, Workload, WorkloadOptions, t
 
 EXCHANGE, RELAY, DEAD_LETTER_EXCHANGE = "orders", "relay", "rejected"
 FIRST, SECOND = "first", "second"
-QUEUES = (FIRST, SECOND, DEAD_LETTERS)
-ROUTES = {"to.first": [FIRST], "to.second": [SECOND], "to.first.second": [FIRST, SECOND]}
+# Only the drain consumes this queue. In the others, a message that is consumed at once can be lost
+# afterwards without anyone noticing.
+BACKLOG = "backlog"
+QUEUES = (FIRST, SECOND, DEAD_LETTERS, BACKLOG)
+ROUTES = {
+    "to.first": [FIRST],
+    "to.second": [SECOND],
+    "to.backlog": [BACKLOG],
+    "to.first.backlog": [FIRST, BACKLOG],
+    "to.first.backlog.second": [FIRST, BACKLOG, SECOND],
+}
 PUBLISHERS, CONSUMERS = 8, 3  # The latter is for each queue.
 BATCH_MAX = 8
 PUBLISH_SHARE = 0.1  # of the rate; the consumers must keep up
-PREFETCHES = (1, 10, 100, 100)
+TRANSACTIONAL = 0.2  # of the publishers' connections; the others use confirms
+PREFETCHES = (None, 1, 10, 100, 100)  # Without a prefetch count, a consumer polls with basic.get.
 LIFE_S = (1.0, 8.0)  # of a consumer's connection
 REQUEUED, REJECTED = 0.05, 0.1  # of the deliveries
 WAIT_S, RETRY_S = 0.2, 0.1
@@ -93,7 +103,8 @@ class AmqpWorkload(Workload):
         return self._is_drained if self._is_draining else self.stopping
 
     async def _consume_all(self) -> None:
-        consumers = [partial(self._consume, queue) for queue in QUEUES * CONSUMERS]
+        queues = [queue for queue in QUEUES if queue != BACKLOG or self._is_draining]
+        consumers = [partial(self._consume, queue) for queue in queues * CONSUMERS]
         await together(*map(self._reconnecting, consumers))
 
     async def _reconnecting(self, live: Callable[[int, AmqpLink], Awaitable[None]]) -> None:
@@ -121,14 +132,19 @@ class AmqpWorkload(Workload):
         self._record(process, "ok", function, asked)
 
     async def _publish(self, process: int, link: AmqpLink) -> None:
+        is_transactional = self.random.random() < TRANSACTIONAL
         with self._operation(process, "amqp-open"):
-            await link.enable_confirms()
+            await (link.call("tx_select") if is_transactional else link.enable_confirms())
         async for _ in self.pace(round(PUBLISHERS / PUBLISH_SHARE)):
             key = self.random.choice(list(ROUTES))
             values = [next(self._values) for _ in range(self.random.randint(1, BATCH_MAX))]
             with self._operation(process, "amqp-publish", queues=ROUTES[key], values=values) as op:
                 confirmed = op["confirmed"] = []
                 by_tag = {link.publish(EXCHANGE, key, b"%d" % value): value for value in values}
+                if is_transactional:
+                    await link.commit()
+                    confirmed += values
+                    continue
                 async for tag in link.confirmations(by_tag):
                     confirmed.append(by_tag[tag])
                 if len(confirmed) < len(values):
@@ -136,15 +152,19 @@ class AmqpWorkload(Workload):
 
     async def _consume(self, queue: str, process: int, link: AmqpLink) -> None:
         """Ends by closing the connection, usually while it holds messages."""
-        with self._operation(process, "amqp-open"):
-            await link.consume(queue, 100 if self._is_draining else self.random.choice(PREFETCHES))
+        prefetch = 100 if self._is_draining else self.random.choice(PREFETCHES)
+        if prefetch is not None:
+            with self._operation(process, "amqp-open"):
+                await link.consume(queue, prefetch)
         ends_at = monotonic() + self.random.uniform(*LIFE_S)
         while not self._is_over:
             with self._operation(process, "amqp-deliver", queue=queue) as op:
-                deliveries = await link.deliveries(WAIT_S)
+                deliveries = await (link.deliveries(WAIT_S) if prefetch else link.get(queue))
                 op["messages"] = [[_value_of(d), d.is_redelivered] for d in deliveries]
             if deliveries:
                 self._delivered_at = monotonic()
+            elif prefetch is None:
+                await asyncio.sleep(WAIT_S)
             if monotonic() > ends_at and not self._is_draining:
                 return
             self._settle(process, link, queue, deliveries)
@@ -203,6 +223,7 @@ async def _declare(link: AmqpLink) -> None:
         arguments = {"x-dead-letter-exchange": DEAD_LETTER_EXCHANGE} if queue == SECOND else {}
         await link.call("queue_declare", queue, durable=True, arguments=arguments)
     await link.call("queue_bind", FIRST, EXCHANGE, "*.first.#")
+    await link.call("queue_bind", BACKLOG, EXCHANGE, "#.backlog.#")
     await link.call("exchange_bind", RELAY, EXCHANGE, "#.second")
     await link.call("queue_bind", SECOND, RELAY)
     await link.call("queue_bind", DEAD_LETTERS, DEAD_LETTER_EXCHANGE)
