@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any
@@ -43,7 +44,7 @@ _BATCH_BYTES = 256 << 10
 )
 @click.option(
     "--priority",
-    type=click.IntRange(0, 255),
+    type=click.IntRange(0, 9),
     default=0,
     help="Priority in queues that have --priority-max. Default: 0.",
 )
@@ -77,6 +78,8 @@ def publish(
     headers = typed_pairs.parse_typed_pairs(given.pop("headers"), option="--header")
 
     async def work(client: Client) -> LinePublisher:
+        if exchange:  # A wrong name is reported before any input is awaited.
+            await client.routing.get_exchange(exchange, namespace=namespace)
         template = Record(headers=map(encoded_header, headers), **given)
         publisher = LinePublisher(client, namespace, exchange, template)
         await publisher.run(lines(file, input_format, encoding))
@@ -88,6 +91,7 @@ def publish(
         {"messages": done.published, "unrouted": done.unrouted, "queues": queues}
     )
     if done.unrouted:
+        sys.stdout.flush()
         text = f"{done.unrouted} of {done.published} messages reached no queue and were discarded"
         if mandatory:
             raise failures.CommandFailed("ROUTE_NOT_FOUND", text)

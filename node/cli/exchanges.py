@@ -70,7 +70,7 @@ def create(ctx: click.Context, /, name: str, **given: Any) -> None:
     declared = run(ctx, lambda client: client.routing.declare_exchange(name, **given), changes=True)
     output, shown = Output(settings_of(ctx).output), as_dict(declared.exchange)
     if output.form == "table":
-        shown |= shown.pop("config")
+        shown |= {field: "''" if v == "" else v for field, v in shown.pop("config").items()}
     output.one(shown)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import BinaryIO
 
 import click
@@ -63,6 +64,7 @@ def rabbitmq(
         raise
     report.print(Output(settings_of(ctx).output), is_dry_run=dry_run)
     if report.missing:
+        sys.stdout.flush()
         verb = "cannot be" if dry_run else "was not" if report.missing == 1 else "were not"
         things = "1 item" if report.missing == 1 else f"{report.missing:,} items"
         raise failures.CommandFailed("INCOMPLETE", f"{things} {verb} carried over")

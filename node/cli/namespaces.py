@@ -4,20 +4,31 @@ from __future__ import annotations
 
 import click
 
+from node.metadata.model import is_short_name
 
-def _not_empty(_ctx: click.Context, _: click.Parameter, value: str | None) -> str | None:
+
+def _namespace(_ctx: click.Context, _: click.Parameter, value: str | None) -> str | None:
     # An unset shell variable must not select the default namespace by accident.
     if value == "":
         raise click.BadParameter("the name is empty")
-    return value
+    if value is None or is_short_name(value):
+        return value
+    # These modules are slow to import, and only a virtual host such as `/prod` needs them.
+    from node.protocols.amqp.vhosts import namespace_of
+    from node.rpc.errors import RequestRefused
+
+    try:
+        return namespace_of(value)
+    except RequestRefused as error:
+        raise click.BadParameter(error.error.message) from error
 
 
 namespace_option = click.option(
     "--namespace",
     default="default",
-    callback=_not_empty,
-    help="The namespace, which AMQP clients call a virtual host. Default: default.",
+    callback=_namespace,
+    help="The namespace, or the name of an AMQP virtual host. Default: default.",
 )
 listed_namespace_option = click.option(
-    "--namespace", callback=_not_empty, help="List only this namespace."
+    "--namespace", callback=_namespace, help="List only this namespace."
 )

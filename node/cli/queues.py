@@ -83,6 +83,11 @@ _with_settings = options(
     click.option(
         "--single-active-consumer", is_flag=True, help="Deliver only to the oldest consumer."
     ),
+    click.option(
+        "--shows-delivery-count",
+        is_flag=True,
+        help="Send x-delivery-count to AMQP consumers even without --delivery-limit.",
+    ),
 )
 
 
@@ -150,6 +155,7 @@ def list_queues(ctx: click.Context, namespace: str | None, prefix: str) -> None:
     rows = [as_dict(queue) for queue in found]
     if output.form == "table":
         for row in rows:
+            del row["config"]["shows_delivery_count"]
             row["settings"] = _notable(row["config"]) | _notable(row.get("policy", {})) or None
     output.items(rows, _COLUMNS)
 

@@ -16,7 +16,7 @@ from tests.integration.command import quorumq
 @pytest.mark.longer
 async def test_a_topology_is_built_used_and_removed(cluster):
     async def run(line, given=b""):
-        return await quorumq(cluster, *shlex.split(line), "--namespace", "cli", given=given)
+        return await quorumq(cluster, *shlex.split(line), "--namespace", "/cli", given=given)
 
     binding = "files --queue a/b --argument kind=pdf --argument pages:=3"
     exchange, queue = await asyncio.gather(

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from node.cli import failures
 from node.cli.rabbitmq.definitions import Definition
 from node.cli.rabbitmq.report import ImportItem, ImportReport
 from node.protocols.amqp.arguments import ALTERNATE_EXCHANGE
@@ -61,16 +62,19 @@ class PolicySet:
             definition.get("apply-to", str, "all"),
             definition.get("priority", int, 0),
         )
+        if apply_to == "streams":
+            return
+        if not any(apply_to in targets for targets in _TARGETS.values()):
+            raise failures.bad_input(f"{definition.place}: apply-to cannot be {apply_to!r}")
         policy = RabbitPolicy(item, pattern, apply_to, priority, settings)
         self._policies[item.kind, item.vhost].append(policy)
-        if apply_to != "streams":
-            self._report_keys(item, settings)
+        self._report_keys(item, settings)
 
     def _report_keys(self, item: ImportItem, settings: Mapping[str, Any]) -> None:
         report, carried = self._report, (*_QUEUE_KEYS, ALTERNATE_EXCHANGE)
         for key in sorted(settings):
             if key in STORAGE_KEYS:
-                report.note(item, f"{key} is not needed: all queues are replicated on disk.")
+                report.note(item, f"{key} is ignored: all queues are stored in the same way.")
             elif key == "consumer-timeout":
                 report.note(item, "consumer-timeout is ignored: acknowledgements never time out.")
             elif key in _FEDERATION_KEYS:

@@ -16,6 +16,7 @@ import { Nodes } from "./views/nodes.js";
 import { Operations } from "./views/operations.js";
 import { Overview } from "./views/overview.js";
 import { Protocols } from "./views/protocols.js";
+import { Routing } from "./views/routing.js";
 import { Subscription } from "./views/subscription.js";
 import { Subscriptions } from "./views/subscriptions.js";
 import { Topic } from "./views/topic.js";
@@ -40,6 +41,7 @@ const SECTIONS = [
         ? html`<${Subscription} topic=${fullName(topic)} name=${name} tab=${tab} />`
         : html`<${Subscriptions} />`,
   },
+  { id: "routing", label: "Routing", view: ([tab]) => html`<${Routing} tab=${tab} />` },
   {
     id: "dead-letters",
     label: "Dead letters",

@@ -54,6 +54,7 @@ def test_files_of_any_unicode_encoding_are_read(encoding):
         ({"queues": [{"name": "a"}, {}]}, "queues[1] has no name"),
         ({"queues": [{"name": "a", "durable": "false"}]}, "durable must be true or false"),
         ({"queues": [{"name": "a", "vhost": ""}]}, "queues[0]: virtual host"),
+        ({"policies": [policy("a", "", apply_to="queue")]}, "apply-to cannot be 'queue'"),
         ({"vhosts": [{"name": "/"}, {"name": "default"}]}, "would share the namespace"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

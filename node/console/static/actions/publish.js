@@ -81,7 +81,7 @@ export function publishRecord(topic) {
 
 /** @param {string} value
  * @param {string} format */
-function bytesOf(value, format) {
+export function bytesOf(value, format) {
   try {
     if (format === "json") JSON.parse(value);
   } catch (error) {
@@ -93,7 +93,7 @@ function bytesOf(value, format) {
 }
 
 /** @param {string} text */
-function parseHeaders(text) {
+export function parseHeaders(text) {
   const lines = text.split("\n").filter((line) => line.trim());
   return lines.map((line) => {
     const [name, ...value] = line.split(":");

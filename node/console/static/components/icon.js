@@ -9,6 +9,8 @@ const PATHS = {
   protocols: "M9 3v5M15 3v5M6 8h12v4a6 6 0 0 1-12 0zM12 18v3",
   topics: "M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 17l9 5 9-5",
   subscriptions: "M3 13h5l2 3h4l2-3h5M3 13l3-8h12l3 8v6H3z",
+  routing:
+    "M3 12h18M9 12c4 0 3-7 7-7h5M9 12c4 0 3 7 7 7h5M19 3l2 2-2 2M19 10l2 2-2 2M19 17l2 2-2 2",
   "dead-letters": "M12 19H3V5h18v7M3 6l9 7 9-7M16 16l5 5M21 16l-5 5",
   trace: "M6 3v3M6 10v4M6 18v3M4 6h4v4H4zM4 14h4v4H4zM12 8h8M12 16h6",
   operations: "M20 11a8 8 0 0 0-14-4L4 9M4 4v5h5M4 13a8 8 0 0 0 14 4l2-2M20 20v-5h-5",

@@ -27,9 +27,8 @@ export function Shell({ session, sections, onSignIn }) {
   }));
   const openPalette = () => openDialog(html`<${Palette} views=${views} />`);
   // A change of tab keeps the focus and the state of the page around it.
-  const page = [id, ...rest.slice(0, id === "subscriptions" ? 2 : id === "access" ? 0 : 1)].join(
-    "/",
-  );
+  const depth = { subscriptions: 2, access: 0, routing: 0 }[id] ?? 1;
+  const page = [id, ...rest.slice(0, depth)].join("/");
 
   useEffect(() => {
     if (!document.querySelector("dialog[open]")) main.current?.focus({ preventScroll: true });

@@ -88,6 +88,15 @@ export function security(rpc, body, signal) {
   return request("POST", `security/${rpc}`, body, signal);
 }
 
+/** @template {keyof Api.RoutingService} K
+ * @param {K} rpc
+ * @param {Sparse<Api.RoutingService[K][0]>} body
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<Api.RoutingService[K][1]>} */
+export function routing(rpc, body, signal) {
+  return request("POST", `routing/${rpc}`, body, signal);
+}
+
 /** Fetches the pages of a list until it ends or has at least `limit` items.
  * @param {(paging: {page_size: number, page_token: string}) => Promise<any>} fetchPage
  * @param {string} field The field of a page that holds its items.

@@ -119,5 +119,5 @@ export function parseQuantity(text, kind) {
 
 /** @param {string} protocol A key of NodeInfo.protocol_endpoints. */
 export function protocolLabel(protocol) {
-  return { kafka: "Kafka", sqs: "Amazon SQS" }[protocol] ?? protocol;
+  return { amqp: "AMQP", kafka: "Kafka", sqs: "Amazon SQS" }[protocol] ?? protocol;
 }

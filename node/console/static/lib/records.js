@@ -75,7 +75,7 @@ export function fromProto(record, { partition, offset, append_time_ms }) {
 }
 
 /** @param {Api.Header} header */
-function protoHeader(header) {
+export function protoHeader(header) {
   const type = header.type.replace("HEADER_TYPE_", "").replace("UNSPECIFIED", "BYTES");
   const bytes = decoded(header.value);
   const view = bytes?.length === 8 ? new DataView(bytes.buffer) : undefined;

@@ -27,7 +27,8 @@ export function Protocols({ name }) {
     ${loaded(cluster, ({ nodes }) => {
       const names = [...new Set(nodes.flatMap((it) => Object.keys(it.protocol_endpoints)))].sort();
       if (!names.length) {
-        const hint = "Set kafka_listen or sqs_listen on the nodes to serve those clients.";
+        const hint =
+          "Set amqp_listen, kafka_listen or sqs_listen on the nodes to serve those clients.";
         return card("", empty("protocols", "No protocol listeners", hint));
       }
       const labels = Object.fromEntries(names.map((it) => [it, protocolLabel(it)]));

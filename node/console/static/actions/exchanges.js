@@ -1,0 +1,207 @@
+// Creates and deletes exchanges and bindings, and publishes through an exchange.
+
+import { closeDialog, Dialog, openDialog } from "../components/dialog.js";
+import { openForm } from "../components/form.js";
+import { button, link } from "../components/page.js";
+import { notice } from "../components/states.js";
+import { routing } from "../lib/api.js";
+import { fromText, toBase64 } from "../lib/bytes.js";
+import { plural } from "../lib/format.js";
+import { href } from "../lib/router.js";
+import { html } from "../lib/ui.js";
+import { bytesOf, parseHeaders } from "./publish.js";
+
+/** @import { Field } from "../components/form.js" */
+
+/** @type {Field} */
+export const NAMESPACE = {
+  name: "namespace",
+  label: "Namespace",
+  placeholder: "default",
+  help: "AMQP clients call it a virtual host.",
+};
+export const DURABLE = switchField(
+  "durable",
+  "Durable",
+  "AMQP clients must declare the same. Both kinds survive a restart.",
+);
+
+/** @param {string} name
+ * @param {string} label
+ * @param {string} help
+ * @returns {Field} */
+export function switchField(name, label, help) {
+  return { name, label, help, type: "switch", advanced: true };
+}
+
+/** @param {string} name */
+export function exchangeLabel(name) {
+  return name || "(default exchange)";
+}
+
+/** @param {string} text
+ * @returns {Api.Header[]} */
+function textHeaders(text = "") {
+  return parseHeaders(text).map(({ name, value }) => ({
+    name,
+    value: toBase64(fromText(value)),
+    type: "HEADER_TYPE_STRING",
+  }));
+}
+
+export function createExchange() {
+  openForm({
+    title: "Create exchange",
+    fields: [
+      { name: "name", label: "Name", required: true },
+      NAMESPACE,
+      {
+        name: "type",
+        label: "Type",
+        options: {
+          EXCHANGE_TYPE_DIRECT: "Direct: by equal routing key",
+          EXCHANGE_TYPE_TOPIC: "Topic: by pattern",
+          EXCHANGE_TYPE_FANOUT: "Fanout: to every binding",
+          EXCHANGE_TYPE_HEADERS: "Headers: by header values",
+        },
+      },
+      {
+        name: "alternate_exchange",
+        label: "Alternate exchange",
+        placeholder: "None",
+        help: "Receives the messages that match no binding.",
+      },
+      DURABLE,
+      switchField("auto_delete", "Auto-delete", "It is deleted with its last binding."),
+      switchField("internal", "Internal", "It accepts messages only from other exchanges."),
+    ],
+    initial: { durable: true },
+    submit: "Create",
+    async run({ name, namespace, ...config }) {
+      const { already_existed } = await routing("DeclareExchange", { name, namespace, config });
+      return already_existed ? "The exchange already existed." : `Created ${name}.`;
+    },
+  });
+}
+
+/** @param {Api.ExchangeInfo} exchange */
+export function deleteExchange({ name, namespace }) {
+  openForm({
+    title: `Delete ${name}`,
+    explanation: "The exchange and its bindings are deleted. Queues keep their messages.",
+    confirmName: name.trim(),
+    submit: "Delete",
+    danger: true,
+    async run() {
+      await routing("DeleteExchange", { name, namespace });
+      return `Deleted ${name}.`;
+    },
+  });
+}
+
+/** @param {{namespace?: string, source?: string, destination?: string}} initial */
+export function createBinding(initial) {
+  openForm({
+    title: "Create binding",
+    fields: [
+      { name: "source", label: "From exchange", required: true },
+      NAMESPACE,
+      { name: "kind", label: "To", options: { queue: "A queue", exchange: "Another exchange" } },
+      { name: "destination", label: "Destination", required: true },
+      {
+        name: "routing_key",
+        label: "Routing key",
+        help: "In a topic exchange, * stands for one word and # for any number.",
+      },
+      {
+        name: "pairs",
+        label: "Arguments",
+        type: "lines",
+        help: "For a headers exchange: one name: value pair on each line, and x-match: all or any.",
+      },
+    ],
+    initial,
+    submit: "Create",
+    async run({ source, namespace, kind, destination, routing_key, pairs }) {
+      const binding = { source, [kind]: destination, routing_key, arguments: textHeaders(pairs) };
+      const { added } = await routing("Bind", { namespace, bindings: [binding] });
+      return added ? `Bound ${destination} to ${source}.` : "The binding already existed.";
+    },
+  });
+}
+
+/** @param {Api.Binding} binding */
+export function deleteBinding(binding) {
+  const { namespace, source, queue, exchange } = binding;
+  openForm({
+    title: "Delete binding",
+    explanation: `This binding will no longer route messages from ${source} to ${queue ?? exchange}.`,
+    submit: "Delete",
+    danger: true,
+    async run() {
+      await routing("Unbind", { namespace, bindings: [binding] });
+      return "Deleted the binding.";
+    },
+  });
+}
+
+/** @param {Api.ExchangeInfo} exchange */
+export function publishMessage({ name, namespace }) {
+  openForm({
+    title: `Publish through ${exchangeLabel(name)}`,
+    explanation: "This is a real message: the consumers of every matching queue receive it.",
+    fields: [
+      { name: "subject", label: "Routing key", help: name ? undefined : "The name of a queue." },
+      {
+        name: "format",
+        label: "Format",
+        options: { text: "Text", json: "JSON, checked before sending", hex: "Hex bytes" },
+      },
+      { name: "value", label: "Body", type: "lines" },
+      {
+        name: "headers",
+        label: "Headers",
+        type: "lines",
+        help: "One name: value pair on each line.",
+      },
+      {
+        name: "priority",
+        label: "Priority",
+        type: "integer",
+        placeholder: "0 to 9",
+        advanced: true,
+      },
+      {
+        name: "ttl_ms",
+        label: "Time to live",
+        type: "duration",
+        placeholder: "Unlimited",
+        advanced: true,
+      },
+    ],
+    submit: "Publish",
+    async run({ value = "", format, headers, ...rest }) {
+      const body = toBase64(bytesOf(value, format));
+      const records = [{ ...rest, value: body, headers: textHeaders(headers) }];
+      const { results } = await routing("Publish", { namespace, exchange: name, records });
+      openDialog(html`<${Destinations} namespace=${namespace} result=${results[0]} />`);
+      return undefined;
+    },
+  });
+}
+
+/** @param {{namespace: string, result: Api.PublishResult}} props */
+function Destinations({ namespace, result: { queue_count, queues, error } }) {
+  const unnamed = queue_count - queues.length;
+  /** @param {string} name */
+  const item = (name) =>
+    html`<li>${link(href(["routing", "queues"], { q: `${namespace}/${name}` }), name)}</li>`;
+  return html`<${Dialog} title=${queue_count ? `Routed to ${plural(queue_count, "queue")}` : "Not routed"}>
+    <div class="dialog-body">
+      ${!queue_count && html`<p>No binding led to a queue, so the message was discarded.</p>`}
+      ${queue_count > 0 && html`<ul>${queues.map(item)}${unnamed > 0 && html`<li>${plural(unnamed, "other queue")}</li>`}</ul>`}
+    </div>
+    ${error && notice("critical", `Not every queue confirmed its copy: ${error.message}`)}
+    <footer>${button("Done", closeDialog, { kind: "primary" })}</footer>
+  <//>`;
+}

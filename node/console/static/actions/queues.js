@@ -1,0 +1,111 @@
+// Creates, purges and deletes named queues.
+
+import { openForm } from "../components/form.js";
+import { routing } from "../lib/api.js";
+import { plural } from "../lib/format.js";
+import { DURABLE, NAMESPACE, switchField } from "./exchanges.js";
+
+/** @type {import("../components/form.js").Field[]} */
+export const QUEUE_FIELDS = [
+  { name: "message_ttl_ms", label: "Message TTL", type: "duration", placeholder: "Unlimited" },
+  { name: "length_max", label: "Maximum length", type: "integer", placeholder: "Unlimited" },
+  {
+    name: "dead_letter_exchange",
+    label: "Dead-letter exchange",
+    placeholder: "None",
+    help: "Receives rejected, expired and dropped messages.",
+  },
+  {
+    name: "dead_letter_routing_key",
+    label: "Dead-letter routing key",
+    placeholder: "The message's own",
+    help: "Without an exchange, this names a queue.",
+  },
+  {
+    name: "length_bytes_max",
+    label: "Maximum size",
+    type: "size",
+    placeholder: "Unlimited",
+    advanced: true,
+  },
+  {
+    name: "overflow",
+    label: "When full",
+    options: {
+      QUEUE_OVERFLOW_UNSPECIFIED: "Default: drop the oldest",
+      QUEUE_OVERFLOW_DROP_HEAD: "Drop the oldest",
+      QUEUE_OVERFLOW_REJECT_PUBLISH: "Refuse",
+      QUEUE_OVERFLOW_REJECT_PUBLISH_DLX: "Refuse and dead-letter",
+    },
+    advanced: true,
+  },
+  {
+    name: "delivery_limit",
+    label: "Delivery limit",
+    type: "integer",
+    placeholder: "Unlimited",
+    help: "How often a message may return to the queue.",
+    advanced: true,
+  },
+  {
+    name: "priority_max",
+    label: "Highest priority",
+    type: "integer",
+    placeholder: "No priorities",
+    advanced: true,
+  },
+  {
+    name: "idle_expiry_ms",
+    label: "Delete when unused for",
+    type: "duration",
+    placeholder: "Never",
+    advanced: true,
+  },
+  DURABLE,
+  switchField("auto_delete", "Auto-delete", "It is deleted when its last consumer has gone."),
+  switchField("single_active_consumer", "Single active consumer", "The others stand by."),
+];
+
+export function createQueue() {
+  openForm({
+    title: "Create queue",
+    fields: [{ name: "name", label: "Name", required: true }, NAMESPACE, ...QUEUE_FIELDS],
+    initial: { durable: true },
+    submit: "Create",
+    async run({ name, namespace, ...config }) {
+      if (config.dead_letter_routing_key) config.dead_letter_exchange ??= "";
+      const { already_existed } = await routing("DeclareQueue", { name, namespace, config });
+      return already_existed ? "The queue already existed." : `Created ${name}.`;
+    },
+  });
+}
+
+/** @param {Api.QueueInfo} queue */
+export function purgeQueue({ name, namespace }) {
+  openForm({
+    title: `Purge ${name}`,
+    explanation: "The ready messages are discarded for good. Unacknowledged ones stay.",
+    confirmName: name.trim(),
+    submit: "Purge",
+    danger: true,
+    async run() {
+      const { purged_messages } = await routing("PurgeQueue", { name, namespace });
+      return `Discarded ${plural(purged_messages, "message")}.`;
+    },
+  });
+}
+
+/** @param {Api.QueueInfo} queue */
+export function deleteQueue({ name, namespace }) {
+  openForm({
+    title: `Delete ${name}`,
+    explanation: "The queue, its messages and its bindings are deleted. This cannot be undone.",
+    confirmName: name.trim(),
+    submit: "Delete",
+    danger: true,
+    async run() {
+      await routing("DeleteQueue", { name, namespace });
+      return `Deleted ${name}.`;
+    },
+  });
+}
