@@ -72,7 +72,7 @@ async def test_default_ports_match_the_client_library() -> None:
 
 async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
     (tmp_path / "cluster.py").write_text("raise SystemExit('imported from the working directory')")
-    async with dev(f"--port={port}", "--kafka", cwd=tmp_path) as (process, banner):
+    async with dev(f"--port={port}", "--kafka", "--amqp", cwd=tmp_path) as (process, banner):
         directory = Path(re.findall(r"logs: (\S+)", banner)[0])
         async with await connect(f"127.0.0.1:{port}") as client:
             await client.admin.create_topic("t")
@@ -86,6 +86,8 @@ async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
         kafka = AdminClient({"bootstrap.servers": f"127.0.0.1:{port + 40}"})
         assert list((await asyncio.to_thread(kafka.list_topics, timeout=30)).topics) == ["t"]
         del kafka
+        assert f"  amqp://127.0.0.1:{port + 20}/%2F\n" in banner
+        assert not is_free(port + 20)
         assert directory.exists()
         process.send_signal(signal.SIGINT)
         assert await process.wait() == 0
@@ -118,6 +120,7 @@ async def test_optional_listeners_move_if_their_port_is_taken_and_can_be_disable
         assert "Console" not in banner
         assert "SQS" not in banner
         assert "Kafka" not in banner
+        assert "AMQP" not in banner
         assert is_free(port + 60)
         assert is_free(port + 80)
         process.send_signal(signal.SIGINT)
