@@ -8,7 +8,7 @@ from math import inf
 from typing import Protocol
 
 from node.consume.push.rotation import ReceiverRotation
-from node.consume.push.source import ConsumerConflict, Disposition, MessageReceiver, SourcedMessage
+from node.consume.push.source import ConsumerConflict, Disposition, PushReceiver, SourcedMessage
 from node.observability.counters import NodeCounters
 from node.rpc.errors import RequestRefused
 from node.transient.backlog import HeldMessage, ReadyMessages
@@ -138,7 +138,7 @@ class InMemoryQueue:
             self._consumers.remove(receiver)
             receiver.cancelled(self._deleted())
 
-    async def attach(self, receiver: MessageReceiver, *, is_exclusive: bool) -> None:
+    async def attach(self, receiver: PushReceiver, *, is_exclusive: bool) -> None:
         if self.is_closed:
             raise self._deleted()
         if self._consumers and (is_exclusive or self._has_exclusive_consumer):
@@ -147,7 +147,7 @@ class InMemoryQueue:
         self._consumers.add(receiver)
         self.touch()
 
-    def detach(self, receiver: MessageReceiver) -> None:
+    def detach(self, receiver: PushReceiver) -> None:
         if receiver not in self._consumers:
             return
         self._consumers.remove(receiver)
@@ -158,7 +158,7 @@ class InMemoryQueue:
         else:
             self.touch()
 
-    def wake(self, receiver: MessageReceiver) -> None:
+    def wake(self, receiver: PushReceiver) -> None:
         self._consumers.wake(receiver)
         if self._ready:
             self._advance(self._loop.time())

@@ -159,7 +159,8 @@ def test_the_service_config_repeats_what_is_certainly_not_done_or_does_no_harm()
     that was carried out."""
     config = json.loads((PROTO / "service_config.json").read_text())
     everything, harmless = config["methodConfig"]
-    services = {f"quorumq.v1.{name}Service" for name in ("Messaging", "Admin", "Security")}
+    names = ("Messaging", "Admin", "Security", "Routing")
+    services = {f"quorumq.v1.{name}Service" for name in names}
     assert {name["service"] for name in everything["name"]} == services
     assert all("method" not in name for name in everything["name"])
     assert everything["retryPolicy"]["retryableStatusCodes"] == ["ABORTED"]

@@ -35,8 +35,6 @@ from node.protocols.amqp.record_headers import (
 from node.protocols.amqp.tables import FieldTable, MalformedTable, decode_table, raw_fields
 from quorumq.v1 import records_pb2 as pb
 
-ROUTING_KEYS_MAX = 1_000
-
 _DIRECT_REPLY_TO = b"amq.rabbitmq.reply-to"
 _EXPIRATION = re.compile(rb"[+-]?[0-9]+")
 _EXPIRATION_MS_MAX = 315_360_000_000  # RabbitMQ accepts ten years.
@@ -118,8 +116,6 @@ def _extra_routing_keys(table: FieldTable) -> list[str]:
             if not isinstance(listed := table[name], list):
                 raise precondition_failed(f"invalid message: the header {name} must be an array")
             keys += [key for key in listed if isinstance(key, str) and len(key) < 256]
-    if len(keys) > ROUTING_KEYS_MAX:
-        raise precondition_failed(f"invalid message: CC and BCC have over {ROUTING_KEYS_MAX} keys")
     return keys
 
 
