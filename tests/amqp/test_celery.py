@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 import pytest
+from kombu import pools
 from kombu.exceptions import OperationalError
 
 from tests.amqp.celery_tasks import create_app
@@ -12,6 +13,12 @@ from tests.amqp.celery_workers import celery_worker
 from tests.kafka.waiting import PATIENCE_S, until
 
 CONFIRMS = {"broker_transport_options": {"confirm_publish": True}}
+
+
+@pytest.fixture(autouse=True)
+def new_pools() -> None:
+    """Kombu shares a pool between applications whose first URL is the same."""
+    pools.reset()
 
 
 def check_tasks(app) -> None:

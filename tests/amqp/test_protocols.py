@@ -23,7 +23,8 @@ async def test_a_native_client_shares_a_queue(channels, client, name) -> None:
         (record,) = await consumer.getmany(1, timeout_ms=45_000)
         record.ack()
     assert (record.value, record.key, record.subject) == (b"from AMQP", b"k", name)
-    assert (record.headers["message-id"], record.headers["count"]) == ("m1", 7)
+    headers = {header.name: header.value for header in record.headers}
+    assert (headers["message-id"], headers["count"]) == ("m1", 7)
 
     async with client.producer(name) as producer:
         await producer.send_and_wait(b"native", key=b"k", headers={"count": 8})

@@ -74,7 +74,7 @@ def test_pika_has_the_rights_of_its_user(secure, name) -> None:
         ):
             with pytest.raises(ChannelClosedByBroker, match=r"403.*ACCESS_REFUSED"):
                 forbidden(connection.channel())
-        assert PikaInbox(owner, name).bodies(1) == [b"secret"]
+        assert owner.basic_get(name)[2] == b"secret"
 
 
 @pytest.mark.parametrize(("user", "password"), [("owner", "wrong"), ("guest", "guest")])

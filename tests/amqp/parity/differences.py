@@ -1,4 +1,4 @@
-"""Lists the accepted differences from RabbitMQ. docs/amqp.md must state each of them."""
+"""Lists the accepted differences from RabbitMQ that a short sequence of methods can show."""
 
 from __future__ import annotations
 
@@ -6,7 +6,15 @@ from typing import NamedTuple
 
 from tests.amqp.parity.comparison import Difference
 from tests.amqp.parity.probe import MethodCall, call
-from tests.amqp.parity.scenarios import consume, declare, publish
+from tests.amqp.parity.scenarios import (
+    consume,
+    dead_letters_to,
+    declare,
+    declare_exclusive,
+    get,
+    publish,
+    reject,
+)
 
 
 class KnownDifference(NamedTuple):
@@ -16,25 +24,126 @@ class KnownDifference(NamedTuple):
     observed: Difference
 
 
-def _delivery(tag: int, body: str) -> dict[str, object]:
-    fields = {"consumer_tag": "c2", "delivery_tag": tag, "redelivered": False, "exchange": ""}
-    return {**fields, "routing_key": "@q0", "properties": {}, "body": body}
+def _delivery(tag: int, body: str, **properties: object) -> dict[str, object]:
+    fields = {"consumer_tag": "c1", "delivery_tag": tag, "redelivered": False, "exchange": ""}
+    return {**fields, "routing_key": "@q0", "properties": properties, "body": body}
 
 
-# Each key is a quotation from the manual.
+def _close(code: int, text: str, class_id: int, method_id: int) -> list[dict[str, object]]:
+    return [{"reply_code": code, "reply_text": text, "class_id": class_id, "method_id": method_id}]
+
+
+def _dead_letter(*routing_keys: str) -> list[dict[str, object]]:
+    origin = {"exchange": "", "queue": "@q0", "reason": "rejected"}
+    death = {**origin, "count": 1, "time": "a time", "routing-keys": list(routing_keys)}
+    headers = {f"x-{end}-death-{key}": origin[key] for end in ("first", "last") for key in origin}
+    headers |= {"CC": ["other"], "x-death": [death]}
+    return [_delivery(2, "m", headers=headers) | {"routing_key": "@dead0"}]
+
+
+_DECLARED = [{"queue": "@q0", "message_count": 0, "consumer_count": 0}]
+_REFUSED = _close(406, "PRECONDITION_FAILED", 50, 10)
+_ONLY_QUORUMQ_ACCEPTS = {
+    "1 Channel.Close": (_REFUSED, None),
+    "1 Queue.DeclareOk": (None, _DECLARED),
+}
+_ONLY_QUORUMQ_CREATES = {**_ONLY_QUORUMQ_ACCEPTS, "queues": ({}, {"@q0": (0, 0)})}
+_PREFETCH_1 = call(1, "Basic.Qos", prefetch_count=1)
+_REDELIVERY = _delivery(22, "m", headers={"x-delivery-count": 21}) | {"redelivered": True}
+
+# Each key is a quotation from docs/amqp.md.
 DIFFERENCES = {
     "`basic.qos` also applies to the channel's running consumers": KnownDifference(
         [
-            declare(),
-            call(2, "Basic.Qos", prefetch_count=1),
-            consume(2),
-            publish("first"),
-            publish("second"),
-            call(2, "Basic.Qos", prefetch_count=2),
+            *(declare(), _PREFETCH_1, consume(1), publish("first"), publish("second")),
+            call(1, "Basic.Qos", prefetch_count=2),
         ],
         {
-            "2 Basic.Deliver": (None, [_delivery(2, "second")]),
+            "1 Basic.Deliver": (None, [_delivery(2, "second")]),
             "queues": ({"@q0": (1, 1)}, {"@q0": (0, 1)}),
+        },
+    ),
+    "gives no room to a new consumer with the same tag": KnownDifference(
+        [
+            *(declare(), _PREFETCH_1, consume(1), publish("a"), publish("b"), publish("c")),
+            call(1, "Basic.Cancel", consumer_tag="c1"),
+            consume(1),
+            call(1, "Basic.Ack", delivery_tag=1),
+        ],
+        {
+            "1 Basic.Deliver": ([_delivery(3, "c")], None),
+            "queues": ({"@q0": (0, 1)}, {"@q0": (1, 1)}),
+        },
+    ),
+    "`basic.get` never adds to the consumer count": KnownDifference(
+        [declare(queue_type="quorum"), publish(), get()],
+        {"queues": ({"@q0": (0, 1)}, {"@q0": (0, 0)})},
+    ),
+    "The type is not compared when a queue is declared again": KnownDifference(
+        [declare(queue_type="quorum"), declare(queue_type="classic")], _ONLY_QUORUMQ_ACCEPTS
+    ),
+    "Every flag and argument works with both types": KnownDifference(
+        [declare(queue_type="classic", delivery_limit=1)], _ONLY_QUORUMQ_CREATES
+    ),
+    "are neither checked nor compared": KnownDifference(
+        [declare(queue_mode="other")], _ONLY_QUORUMQ_CREATES
+    ),
+    "An argument that has its default value equals an absent one": KnownDifference(
+        [declare(), declare(overflow="drop-head")], _ONLY_QUORUMQ_ACCEPTS
+    ),
+    "`x-queue-type=stream` is refused": KnownDifference(
+        [declare(queue_type="stream")],
+        {
+            "1 Channel.Close": (None, _REFUSED),
+            "1 Queue.DeclareOk": (_DECLARED, None),
+            "queues": ({"@q0": (0, 0)}, {}),
+        },
+    ),
+    "There is no default delivery limit": KnownDifference(
+        [
+            *(declare(queue_type="quorum"), publish(), consume(1)),
+            *(reject(tag, requeue=True) for tag in range(1, 22)),
+        ],
+        {"1 Basic.Deliver": (None, [_REDELIVERY])},
+    ),
+    "Priorities need `x-max-priority`": KnownDifference(
+        [declare(queue_type="quorum"), publish("a"), publish("b", priority=9), consume(1)],
+        {
+            "1 Basic.Deliver": (
+                [_delivery(1, "b", priority=9), _delivery(2, "a")],
+                [_delivery(1, "a"), _delivery(2, "b", priority=9)],
+            )
+        },
+    ),
+    "even if the binding does not exist": KnownDifference(
+        [declare_exclusive(), call(3, "Queue.Unbind", queue="@own", exchange="amq.direct")],
+        {
+            "3 Channel.Close": (None, _close(405, "RESOURCE_LOCKED", 50, 50)),
+            "3 Queue.UnbindOk": ([{}], None),
+        },
+    ),
+    "Dead-lettering ignores `CC` and `BCC` keys": KnownDifference(
+        [
+            *(declare("@dead0"), declare(**dead_letters_to("@dead0"))),
+            *(publish(headers={"CC": ["other"]}), get(), consume(1, "@dead0"), reject(1)),
+        ],
+        {"1 Basic.Deliver": (_dead_letter("@q0", "other"), _dead_letter("@q0"))},
+    ),
+    "a queue that was deleted before the commit": KnownDifference(
+        [
+            *(declare(), call(1, "Tx.Select"), publish(), call(3, "Queue.Delete", queue="@q0")),
+            call(1, "Tx.Commit"),
+        ],
+        {
+            "1 Connection.Close": (_close(506, "RESOURCE_ERROR", 90, 20), None),
+            "1 Tx.CommitOk": (None, [{}]),
+        },
+    ),
+    "`amq.rabbitmq.trace` and `amq.rabbitmq.log` do not exist": KnownDifference(
+        [call(1, "Exchange.Declare", exchange="amq.rabbitmq.trace", passive=True)],
+        {
+            "1 Channel.Close": (None, _close(404, "NOT_FOUND", 40, 10)),
+            "1 Exchange.DeclareOk": ([{}], None),
         },
     ),
 }

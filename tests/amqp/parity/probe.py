@@ -13,9 +13,8 @@ from tests.amqp.parity.wire import ProbeConnection, ReceivedMethod
 CHANNELS = (1, 2, 3, 4)
 # `@` stands for a prefix that is unique to a run. Only the first connection owns exclusive queues.
 QUEUES = ("@q0", "@q1", "@q2", "@own", "@dead0", "@dead1")
-EXCHANGES = ("@x0", "@x1", "@x2", "@spare", "@dlx")
+EXCHANGES = ("@x0", "@x1", "@x2", "@dlx")
 CLOSE = {"reply_code": 200, "reply_text": "", "class_id": 0, "method_id": 0}
-_COUNTING_CHANNELS = {queue: 10 + number for number, queue in enumerate(QUEUES)}
 _BARRIER = {"consumer_tag": "barrier"}
 
 
@@ -58,10 +57,11 @@ class AmqpProbe:
         self._addresses, self._prefix = addresses, f"p{uuid4().hex[:10]}-"
         self._connections = [ProbeConnection(address) for address in addresses]
         self._confirmed: dict[int, set[int]] = {channel: set() for channel in CHANNELS}
+        self._declared: dict[str, int] = {}  # Each queue has a channel for counting.
         self.events: dict[str, Any] = {}
 
     def close(self) -> None:
-        for queue in QUEUES:
+        for queue in self._declared:
             self._call(call(1, "Queue.Delete", queue=queue))
         for exchange in EXCHANGES:
             self._call(call(1, "Exchange.Delete", exchange=exchange))
@@ -73,6 +73,8 @@ class AmqpProbe:
         self.events = {}
         connection = self._connection(step[0].channel)
         for channel, name, fields in step:
+            if name == "Queue.Declare" and fields["queue"] in QUEUES:
+                self._declared.setdefault(fields["queue"], 10 + len(self._declared))
             number = 0 if name.startswith("Connection.") else channel
             connection.call(number, name, _replaced(fields, "@", self._prefix))
         self._flush(step[0].channel)
@@ -105,14 +107,15 @@ class AmqpProbe:
         self._collect(int(channel in CHANNELS[2:]))
 
     def _counts(self) -> dict[str, tuple[int, int]]:
-        for channel in _COUNTING_CHANNELS.values():
-            connection = self._connection(channel)
-        for queue, channel in _COUNTING_CHANNELS.items():
+        connection = self._connection(1)
+        for channel in self._declared.values():
+            connection.open_channel(channel)
+        for queue, channel in self._declared.items():
             name = queue.replace("@", self._prefix)
             connection.send(channel, "Queue.Declare", {"queue": name, "passive": True})
-        connection.wait_for_any(list(_COUNTING_CHANNELS.values()))
+        connection.wait_for_any(list(self._declared.values()))
         counts = {}
-        for queue, channel in _COUNTING_CHANNELS.items():
+        for queue, channel in self._declared.items():
             assert connection.received[channel], connection.received[0]
             ((name, fields),) = connection.received.pop(channel)
             if name == "Queue.DeclareOk":

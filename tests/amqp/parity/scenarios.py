@@ -27,6 +27,10 @@ def reject(tag: int, *, requeue: bool = False) -> MethodCall:
     return call(1, "Basic.Reject", delivery_tag=tag, requeue=requeue)
 
 
+def declare_exclusive(**arguments: object) -> MethodCall:
+    return call(1, "Queue.Declare", **declare("@own", **arguments).fields, exclusive=True)
+
+
 def dead_letters_to(queue: str) -> dict[str, str]:
     return {"dead_letter_exchange": "", "dead_letter_routing_key": queue}
 
@@ -185,6 +189,50 @@ SCENARIOS: dict[str, list[MethodCall]] = {
         consume(3),
         call(1, "Basic.Cancel", consumer_tag="c1"),
         consume(3),
+    ],
+    "exclusive consumer of a single active consumer's queue": [
+        declare(single_active_consumer=True),
+        consume(1, exclusive=True),
+    ],
+    "another connection's exclusive queue": [
+        declare_exclusive(),
+        call(1, "Queue.Bind", queue="@own", exchange="amq.direct"),
+        call(2, "Queue.Declare", queue="@own", durable=True),
+        call(3, "Queue.Declare", queue="@own", passive=True),
+        call(3, "Queue.Declare", queue="@own", durable=True, exclusive=True),
+        call(3, "Queue.Bind", queue="@own", exchange="amq.topic"),
+        call(3, "Queue.Unbind", queue="@own", exchange="amq.direct"),
+        *(call(3, name, queue="@own") for name in ("Queue.Purge", "Queue.Delete", "Basic.Get")),
+        consume(3, "@own"),
+        call(1, "Connection.Close", **CLOSE),
+    ],
+    "dead letters of an exclusive queue": [
+        declare("@dead0"),
+        consume(3, "@dead0"),
+        declare_exclusive(max_length=1, **_DEAD),
+        publish("dropped", "@own"),
+        publish("rejected", "@own", expiration="600000"),
+        get("@own"),
+        reject(1),
+        publish("expired", "@own", expiration="0"),
+    ],
+    "acknowledgements in a transaction": [
+        declare(),
+        publish(),
+        call(1, "Tx.Select"),
+        get(),
+        call(1, "Basic.Ack", delivery_tag=1),
+        call(1, "Tx.Rollback"),
+        call(1, "Basic.Ack", delivery_tag=1),
+        call(1, "Channel.Close", **CLOSE),
+        get(),
+    ],
+    "a transaction that overflows": [
+        declare(max_length=1, overflow="reject-publish"),
+        call(1, "Tx.Select"),
+        publish("stored"),
+        publish("refused"),
+        call(1, "Tx.Commit"),
     ],
     "consumer priority": [
         declare(),

@@ -6,6 +6,10 @@ The protocol leaves some orders open, so a sequence keeps to these rules:
 - A dead-letter queue has one source, and nothing else publishes to it.
 - Several messages are published at once only if no priority or length limit makes their fate
   depend on how fast a consumer takes them.
+
+It also avoids the known differences: `basic.qos` is sent only while its channel has no consumer,
+only its owner unbinds an exclusive queue, and a transaction is rolled back if a queue was
+deleted during it.
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ class DrawnChannel:
     mode: str = ""
     consumer: str = ""  # The queue, which is also the consumer tag.
     no_ack: bool = False
+    can_commit: bool = True
     unacknowledged: list[int] = field(default_factory=list)
 
 
@@ -80,8 +85,11 @@ class StepSource:
                 return step
 
     def follow(self, events: dict[str, Any]) -> None:
+        has_lost_queue = bool(self._counts.keys() - events["queues"].keys())
         self._counts = events["queues"]
         for number, channel in self._channels.items():
+            if has_lost_queue and channel.mode == "Tx":
+                channel.can_commit = False
             for fields in events.get(f"{number} Basic.Deliver", []):
                 channel.unacknowledged += [] if channel.no_ack else [fields["delivery_tag"]]
             for fields in events.get(f"{number} Basic.GetOk", []):
@@ -164,6 +172,7 @@ class StepSource:
 
     def _unbind(self, channel: int) -> Step:
         group, fields = self._random.choice(self._bindings)
+        channel = 1 if fields.get("queue") == "@own" else channel
         return [call(channel, f"{group}.Unbind", **fields)]
 
     def _publish(self, channel: int) -> Step:
@@ -243,9 +252,11 @@ class StepSource:
         return [call(channel, f"{mode}.Select")]
 
     def _end_transaction(self, channel: int) -> Step:
-        if self._channels[channel].mode != "Tx" and self._chance(0.98):
+        state = self._channels[channel]
+        if state.mode != "Tx" and self._chance(0.98):
             return []
-        return [call(channel, "Tx.Commit" if self._chance(0.7) else "Tx.Rollback")]
+        commits, state.can_commit = state.can_commit and self._chance(0.7), True
+        return [call(channel, "Tx.Commit" if commits else "Tx.Rollback")]
 
     def _recover(self, channel: int) -> Step:
         self._channels[channel].unacknowledged.clear()
