@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -77,16 +76,8 @@ def _mode(arguments: Iterable[pb.Header]) -> bytes:
 
 
 def _comparable(header: pb.Header) -> Hashable:
-    """Numbers are equal across their types, and so are strings and bytes."""
+    """Strings equal bytes. As in RabbitMQ, an integer never equals a float or a boolean."""
     if not header.HasField("value"):
         return None
-    value = header.value
-    if header.type == pb.HEADER_TYPE_BOOL:
-        return (any(value),)  # Python's True would equal 1.
-    if len(value) == 8:
-        if header.type == pb.HEADER_TYPE_DOUBLE:
-            number = float(struct.unpack(">d", value)[0])
-            return number if number == number else "NaN"  # A key must equal itself.
-        if header.type in (pb.HEADER_TYPE_INT64, pb.HEADER_TYPE_TIMESTAMP_MS):
-            return int.from_bytes(value, signed=True)
-    return value
+    is_text = header.type in (pb.HEADER_TYPE_UNSPECIFIED, pb.HEADER_TYPE_STRING)
+    return pb.HEADER_TYPE_BYTES if is_text else header.type, header.value

@@ -1,5 +1,6 @@
 """Restores exchanges and bindings into another cluster."""
 
+import aio_pika
 import pytest
 
 from node.local_cluster import LocalCluster
@@ -26,7 +27,7 @@ async def reached(client):
 
 @pytest.mark.longer
 async def test_a_backup_keeps_the_durable_topology(tmp_path):
-    async with LocalCluster(1) as old, await connect(old.servers) as client:
+    async with LocalCluster(1, amqp=True) as old, await connect(old.servers) as client:
         call = client.admin._call
         for name in ("durable", "passing"):
             config = pb.ExchangeConfig(type=pb.EXCHANGE_TYPE_FANOUT, durable=name == "durable")
@@ -36,7 +37,13 @@ async def test_a_backup_keeps_the_durable_topology(tmp_path):
         for name in ("a:b", "plain"):
             await call(methods.DECLARE_QUEUE, queues_pb2.DeclareQueueRequest(name=name))
         await call(methods.BIND, pb.BindRequest(bindings=BINDINGS))
-        await create(client, tmp_path)
+        async with await aio_pika.connect(old.nodes[1].amqp_url) as connection:
+            queue = await (await connection.channel()).declare_queue("in-memory", exclusive=True)
+            await queue.bind("durable")
+            await create(client, tmp_path)
+        saved = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+        assert b"default/plain" in saved
+        assert b"in-memory" not in saved
     async with LocalCluster(1) as new, await connect(new.servers) as client:
         call = client.admin._call
         await restore(client, tmp_path)

@@ -100,11 +100,11 @@ def test_a_pattern_full_of_hashes_needs_no_backtracking():
         ({"x-match": "any-with-x", "x-a": 1, "b": 2}, {"x-a": 1}, True),
         ({"a": None}, {"a": "anything"}, True),
         ({"a": None}, {}, False),
-        ({"a": 1}, {"a": 1.0}, True),
+        ({"a": 1}, {"a": 1.0}, False),
         ({"a": 1}, {"a": True}, False),
         ({"a": 1}, {"a": "1"}, False),
         ({"a": "text"}, {"a": b"text"}, True),
-        ({"a": float("nan")}, {"a": 1}, False),
+        ({"a": 1.5}, {"a": 1.5}, True),
     ],
 )
 def test_headers_match_by_mode_and_value(arguments, table, matches):
