@@ -16,8 +16,8 @@ from node.auth.quotas import PrincipalQuotas, Traffic
 from node.consume.push.source import (
     ConsumerConflict,
     Disposition,
-    MessageReceiver,
     MessageSource,
+    PushReceiver,
     SourcedMessage,
 )
 from node.consume.push.sources import ReplicatedSources
@@ -29,8 +29,8 @@ __all__ = [
     "ConsumingApi",
     "Consumption",
     "Disposition",
-    "MessageReceiver",
     "MessageSource",
+    "PushReceiver",
     "SourcedMessage",
 ]
 
@@ -48,7 +48,7 @@ class Consumption:
     def __init__(
         self,
         source: MessageSource,
-        receiver: MessageReceiver,
+        receiver: PushReceiver,
         ticket: Ticket,
         quotas: PrincipalQuotas,
     ) -> None:
@@ -120,7 +120,7 @@ class ConsumingApi:
     async def consume(
         self,
         queue: NamedQueue | MemoryQueue,
-        receiver: MessageReceiver,
+        receiver: PushReceiver,
         context: RequestContext,
         *,
         is_exclusive: bool = False,
@@ -130,6 +130,8 @@ class ConsumingApi:
             ticket = await self._admission.admit("Consume", context)
             try:
                 source = await self._source(queue, ticket, receiver.priority)
+                if is_exclusive and _has_single_active_consumer(queue):
+                    raise ConsumerConflict
             except BaseException:
                 ticket.__exit__()
                 raise
@@ -173,3 +175,8 @@ class ConsumingApi:
         needed = Permission(Action.CONSUME, queue.topic, queue.subscription)
         await self._admission.authorize(ticket, None, lambda *_: (needed,))
         return self._sources.of(queue, partial(self._count_ready, queue), priority=priority)
+
+
+def _has_single_active_consumer(queue: NamedQueue | MemoryQueue) -> bool:
+    config = queue.config if isinstance(queue, MemoryQueue) else queue.subscription_config
+    return config.single_active_consumer

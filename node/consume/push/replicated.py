@@ -11,7 +11,7 @@ from typing import Any
 from node.consume.push.lease_ahead import TICK_S, LeaseAhead, may_lease_ahead
 from node.consume.push.roster import ConsumerRoster
 from node.consume.push.shared_session import BUFFER_BYTES_MAX, SharedSession
-from node.consume.push.source import Disposition, MessageReceiver, SourcedMessage
+from node.consume.push.source import Disposition, PushReceiver, SourcedMessage
 from node.metadata.subscription_settings import QueueSettings
 from node.rpc.call import HOLD_S
 from node.rpc.errors import RequestRefused
@@ -55,7 +55,7 @@ class ReplicatedSource:
 
     # --- consumers -------------------------------------------------------------------------------
 
-    async def attach(self, receiver: MessageReceiver, *, is_exclusive: bool) -> None:
+    async def attach(self, receiver: PushReceiver, *, is_exclusive: bool) -> None:
         self.uses += 1
         self._follow_settings()
         self.roster.join(receiver, is_exclusive=is_exclusive)
@@ -66,13 +66,13 @@ class ReplicatedSource:
             self.detach(receiver)
             raise
 
-    def detach(self, receiver: MessageReceiver) -> None:
+    def detach(self, receiver: PushReceiver) -> None:
         self.roster.leave(receiver)
         if self._shared is not None and not self._rotation:
             self._give_back(self._shared)
         self.changed()
 
-    def wake(self, receiver: MessageReceiver) -> None:
+    def wake(self, receiver: PushReceiver) -> None:
         self._rotation.wake(receiver)
         self.changed()
 
@@ -172,7 +172,7 @@ class ReplicatedSource:
                 self._is_urgent = self._is_urgent and shared.unsent > 0
             is_busy = self._ahead.acks or self._ahead.records or shared.buffer or shared.paused
             if is_busy and self._timer is None:
-                self._timer = self._loop.call_later(TICK_S, self._tick)
+                self._timer = self._loop.call_later(TICK_S, self._tick, self._loop.time())
         # The next single active consumer must not start before this one's messages are back.
         is_leaving = self._rotation.is_single_active and not self.roster.count
         if not (is_leaving and shared is not None and shared.paused):
@@ -202,9 +202,13 @@ class ReplicatedSource:
         room = self._rotation.room(each_max, _DEMAND_RECORDS_MAX)
         return room + len(self._takers) + (self._ahead.records if self._rotation else 0)
 
-    def _tick(self) -> None:
+    def _tick(self, began_at: float | None) -> None:
         self._timer = None
         if (shared := self._shared) is None:
+            return
+        if began_at is not None and self._loop.time() - began_at > 1.5 * TICK_S:
+            # This node has stalled, and has yet to read what its consumers sent meanwhile.
+            self._timer = self._loop.call_later(TICK_S / 2, self._tick, None)
             return
         records_max = BUFFER_BYTES_MAX // 2 // (shared.record_bytes or _UNKNOWN_RECORD_BYTES)
         self._ahead.tick(records_max if self._follow_settings() else 0)

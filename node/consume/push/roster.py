@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from node.consume.push.rotation import ReceiverRotation
-from node.consume.push.source import ConsumerConflict, MessageReceiver
+from node.consume.push.source import ConsumerConflict, PushReceiver
 from node.consume.queue.session.session import ConsumeSession
 from node.rpc.errors import RequestRefused
 
@@ -16,9 +16,9 @@ class ConsumerRoster:
 
     def __init__(self) -> None:
         self.rotation = ReceiverRotation()
-        self.joining: dict[MessageReceiver, int] = {}  # each with the version that added it
+        self.joining: dict[PushReceiver, int] = {}  # each with the version that added it
         self.version = self.confirmed_version = 0
-        self._exclusive: MessageReceiver | None = None
+        self._exclusive: PushReceiver | None = None
         self._session: ConsumeSession | None = None
         self._reported_version: int | None = None
         self._accepted = False  # The leaders have accepted the consumers in `rotation`.
@@ -27,19 +27,19 @@ class ConsumerRoster:
     def count(self) -> int:
         return len(self.rotation) + len(self.joining)
 
-    def join(self, receiver: MessageReceiver, *, is_exclusive: bool) -> None:
+    def join(self, receiver: PushReceiver, *, is_exclusive: bool) -> None:
         if self._exclusive is not None or (is_exclusive and self.count):
             raise ConsumerConflict
         self.version += 1
         self.joining[receiver] = self.version
         self._exclusive = receiver if is_exclusive else None
 
-    def check_joined(self, receiver: MessageReceiver, failure: RequestRefused | None) -> None:
+    def check_joined(self, receiver: PushReceiver, failure: RequestRefused | None) -> None:
         """Raises RequestRefused if a receiver that is no longer joining was not admitted."""
         if receiver not in self.rotation:
             raise RequestRefused.from_error(failure.error) if failure else ConsumerConflict()
 
-    def leave(self, receiver: MessageReceiver) -> None:
+    def leave(self, receiver: PushReceiver) -> None:
         if self.joining.pop(receiver, None) is not None or receiver in self.rotation:
             self.rotation.remove(receiver)
             self.version += 1

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from itertools import chain
 
-from node.consume.push.source import MessageReceiver
+from node.consume.push.source import PushReceiver
 
 # This keeps the cost of a delivery independent of the number of idle receivers.
 _COUNTED_MAX = 64
@@ -21,30 +21,30 @@ class ReceiverRotation:
 
     def __init__(self, *, is_single_active: bool = False) -> None:
         self.is_single_active = is_single_active
-        self._members: dict[MessageReceiver, None] = {}
-        self._awake: dict[int, OrderedDict[MessageReceiver, None]] = {}  # by descending priority
+        self._members: dict[PushReceiver, None] = {}
+        self._awake: dict[int, OrderedDict[PushReceiver, None]] = {}  # by descending priority
 
     def __len__(self) -> int:
         return len(self._members)
 
-    def __iter__(self) -> Iterator[MessageReceiver]:
+    def __iter__(self) -> Iterator[PushReceiver]:
         return iter(list(self._members))
 
-    def __contains__(self, receiver: MessageReceiver) -> bool:
+    def __contains__(self, receiver: PushReceiver) -> bool:
         return receiver in self._members
 
-    def add(self, receiver: MessageReceiver) -> None:
+    def add(self, receiver: PushReceiver) -> None:
         """Adds a receiver, which is skipped until its first `wake`."""
         self._members[receiver] = None
 
-    def remove(self, receiver: MessageReceiver) -> None:
+    def remove(self, receiver: PushReceiver) -> None:
         self._members.pop(receiver, None)
         if (rank := self._awake.get(receiver.priority)) is not None:
             rank.pop(receiver, None)
             if not rank:
                 del self._awake[receiver.priority]
 
-    def wake(self, receiver: MessageReceiver) -> None:
+    def wake(self, receiver: PushReceiver) -> None:
         if receiver not in self._members:
             return
         if (rank := self._awake.get(receiver.priority)) is None:
@@ -52,7 +52,7 @@ class ReceiverRotation:
             self._awake = dict(sorted(self._awake.items(), reverse=True))
         rank[receiver] = None
 
-    def next(self) -> MessageReceiver | None:
+    def next(self) -> PushReceiver | None:
         """Returns the receiver whose turn it is, or None if none has room."""
         if self.is_single_active:
             return next((one for one in self._active() if one.room() > 0), None)
@@ -82,7 +82,7 @@ class ReceiverRotation:
             del self._awake[receiver.priority][receiver]
         return min(total, total_max)
 
-    def _active(self) -> tuple[MessageReceiver, ...]:
+    def _active(self) -> tuple[PushReceiver, ...]:
         oldest = next(iter(self._members), None)
         if oldest is None or oldest not in self._awake.get(oldest.priority, ()):
             return ()

@@ -34,7 +34,7 @@ class ConsumerConflict(RequestRefused):
         super().__init__("OPERATION_CONFLICT", "the queue is in exclusive use")
 
 
-class MessageReceiver(Protocol):
+class PushReceiver(Protocol):
     """Represents a consumer. Its methods never call the source back before they return."""
 
     priority: int  # Higher ones are served as long as they have room.
@@ -53,13 +53,13 @@ class MessageReceiver(Protocol):
 class MessageSource(Protocol):
     """Represents a queue on this node. Its receivers take turns."""
 
-    async def attach(self, receiver: MessageReceiver, *, is_exclusive: bool) -> None:
+    async def attach(self, receiver: PushReceiver, *, is_exclusive: bool) -> None:
         """Adds a consumer, or raises RequestRefused. Deliveries begin with the first `wake`."""
 
-    def detach(self, receiver: MessageReceiver) -> None:
+    def detach(self, receiver: PushReceiver) -> None:
         """Removes a consumer, if it is attached. Its messages can still be settled."""
 
-    def wake(self, receiver: MessageReceiver) -> None:
+    def wake(self, receiver: PushReceiver) -> None:
         """Notes that the receiver's room may have changed other than by a delivery."""
 
     async def take(self) -> tuple[SourcedMessage | None, int]:

@@ -79,7 +79,7 @@ class DeliveryLedger:
 
 
 class ChannelConsumer:
-    """Implements `MessageReceiver` for one consumer tag, and outlives it with its deliveries.
+    """Implements `PushReceiver` for one consumer tag, and outlives it with its deliveries.
 
     An instance without `consumption` holds the message of a basic.get.
     """

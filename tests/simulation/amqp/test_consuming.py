@@ -112,6 +112,7 @@ def test_errors_close_what_they_close_in_rabbitmq():
         await fill(owner, "q", 1)
         await owner.declare("mine", exclusive=True)
         await owner.declare("taken")
+        await owner.declare("single", {"x-single-active-consumer": True})
         tag = await owner.consume("taken", exclusive=True)
         once = m.BasicConsume(queue="q", consumer_tag="c", nowait=True)
         requeue = m.BasicReject(delivery_tag=1, requeue=True)
@@ -125,6 +126,7 @@ def test_errors_close_what_they_close_in_rabbitmq():
             ("channel", 405, 2, m.BasicConsume(queue="mine")),
             ("channel", 403, 1, m.BasicConsume(queue="taken")),
             ("channel", 403, 2, m.BasicConsume(queue="taken")),
+            ("channel", 403, 1, m.BasicConsume(queue="single", exclusive=True)),
             ("channel", 403, 3, once, m.BasicConsume(queue="q", exclusive=True)),
             ("channel", 406, 1, m.BasicConsume(queue="q", arguments={"x-priority": "high"})),
             ("channel", 406, 1, m.BasicConsume(queue="amq.rabbitmq.reply-to")),
@@ -176,6 +178,7 @@ def test_consumers_take_turns_and_learn_of_a_deletion():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_a_channel_prefetch_is_shared_without_starving_a_queue():
     async def scenario(cluster):
         channel = await cluster.channel()

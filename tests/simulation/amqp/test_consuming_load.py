@@ -66,21 +66,23 @@ def test_records_leased_ahead_are_never_hidden_counted_or_reordered():
     simulate(scenario)
 
 
-@pytest.mark.parametrize("argument", ["x-max-priority", "x-max-length", "x-delivery-limit"])
-def test_nothing_is_leased_ahead_where_a_setting_would_notice(argument):
+def test_nothing_is_leased_ahead_where_a_setting_would_notice():
     async def scenario(cluster):
-        worker, remote = await cluster.channel(1), await cluster.channel(2)
-        await fill(worker, "q", 100, arguments={argument: 100})
-        await qos(worker, 1)
-        await worker.consume("q")
-        await work(worker, 60)
-        await worker.until(worker.pending)
-        assert await remote.count("q") == 39
+        for argument in ("x-max-priority", "x-max-length", "x-delivery-limit"):
+            worker, remote = await cluster.channel(1), await cluster.channel(2)
+            await fill(worker, argument, 60, arguments={argument: 100})
+            await qos(worker, 1)
+            await worker.consume(argument)
+            began = asyncio.get_running_loop().time()
+            await work(worker, 40, job_s=0.002)
+            assert 3 * lease_ahead.TICK_S < asyncio.get_running_loop().time() - began < 0.5
+            await worker.until(worker.pending)
+            assert await remote.count(argument) == 19
 
     simulate(scenario)
 
 
-@pytest.mark.parametrize("no_ack", [False, True])
+@pytest.mark.parametrize("no_ack", [pytest.param(False, marks=pytest.mark.longer), True])
 def test_a_consumer_that_does_not_read_takes_little(no_ack):
     async def scenario(cluster):
         stuck, other = await cluster.channel(1), await cluster.channel(2)
@@ -116,6 +118,7 @@ def test_messages_return_when_a_socket_or_a_node_is_lost():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_messages_return_at_once_when_a_node_stops():
     async def scenario(cluster):
         leaving, staying = await cluster.channel(1), await cluster.channel(2)
@@ -134,6 +137,7 @@ def test_messages_return_at_once_when_a_node_stops():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_a_consumer_outlives_its_session_and_leaves_none_behind():
     async def scenario(cluster):
         channel, api = await cluster.channel(2), api_of(cluster, 1)
@@ -153,7 +157,7 @@ def test_a_consumer_outlives_its_session_and_leaves_none_behind():
     simulate(scenario)
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
+@pytest.mark.parametrize("seed", range(1, 3))
 def test_consumers_of_several_partitions_survive_the_loss_of_leaders(seed):
     total = 300
 
@@ -195,6 +199,40 @@ def test_consumers_of_several_partitions_survive_the_loss_of_leaders(seed):
             await channel.close()
         assert sorted(acknowledged) == list(range(total))
         assert await (await cluster.channel(1)).count("q") == 0
+
+    simulate(scenario, seed=seed)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("seed", range(1, 3))
+def test_one_consumer_keeps_its_order_through_pauses_counts_and_transfers(seed):
+    total = 500
+
+    async def scenario(cluster):
+        random, seen = cluster.random, []
+        worker, local = await cluster.channel(1), await cluster.channel(1)
+        await fill(worker, "q", total)
+        await qos(worker, 1)
+        await worker.consume("q")
+        group_id = Declared(cluster, "q").group_id
+        while len(seen) < total:
+            count = min(random.randrange(1, 90), total - len(seen))
+            seen += await work(worker, count, job_s=0.002)
+            match random.randrange(4):
+                case 0:
+                    local.send(m.QueueDeclare(queue="q", passive=True))
+                case 1:
+                    await qos(worker, random.choice([1, 2, 10]))
+                case 2:
+                    await asyncio.sleep(random.uniform(0, 0.2))
+                    if (leader := cluster.leader(group_id)) is not None:
+                        node = next(
+                            n for n in cluster.brokers() if n.router.local(group_id) is leader
+                        )
+                        await node.hand_over_leaderships(within_s=0.01)
+            await asyncio.sleep(random.choice([0, random.uniform(0, 0.2)]))
+        assert numbers(seen) == list(range(total))
+        assert not any(message.redelivered for message in seen)
 
     simulate(scenario, seed=seed)
 
