@@ -5,11 +5,12 @@ import asyncio
 import pytest
 
 from node.api.queues import QueueSpec
+from node.partition.commands import DECLARED_QUEUES_VERSION
 from node.v1 import consume_pb2 as link_pb
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.secured import refused, secured
 
@@ -117,8 +118,11 @@ async def test_purge_and_delete_count_ready_messages_only(cluster):
 
 
 @pytest.mark.longer
-@simulated
-async def test_auto_delete_waits_for_the_last_consumer_through_a_failover(cluster):
+def test_auto_delete_waits_for_the_last_consumer_through_a_failover():
+    simulate(auto_delete_through_a_failover)
+
+
+async def auto_delete_through_a_failover(cluster):
     queue = await declared(cluster, auto_delete=True)
     await queue.publish(b"old")
     await queue.settle(await queue.get(), release={})
@@ -192,6 +196,22 @@ async def test_a_session_without_consumers_is_not_the_single_active_one(cluster)
         await shared.report(0)
         await asyncio.sleep(1)
         assert (second, third) == (numbers(4), [])
+
+
+def test_an_older_node_prevents_typed_declarations_only():
+    def prepare(cluster):
+        cluster.nodes[3].machine_version_max = DECLARED_QUEUES_VERSION - 1
+
+    async def scenario(cluster):
+        with refused("FEATURE_NOT_ENABLED", "older version"):
+            await declared(cluster)
+        queues = api_of(cluster).queues
+        assert await queues.list(ANYONE) == []
+        await queues.declare("q", QueueSpec(), ANYONE)
+        with refused("FEATURE_NOT_ENABLED", "older version"):
+            await queues.purge_queue(pb.PurgeQueueRequest(name="q"), ANYONE)
+
+    simulate(scenario, prepare=prepare)
 
 
 @secured
