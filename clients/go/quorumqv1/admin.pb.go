@@ -1730,6 +1730,8 @@ type SubscriptionConfig struct {
 	AcceptLateAcks       *bool                  `protobuf:"varint,16,opt,name=accept_late_acks,json=acceptLateAcks,proto3,oneof" json:"accept_late_acks,omitempty"`
 	CountEveryDelivery   *bool                  `protobuf:"varint,17,opt,name=count_every_delivery,json=countEveryDelivery,proto3,oneof" json:"count_every_delivery,omitempty"`
 	LeaseTotalMsMax      *int64                 `protobuf:"varint,18,opt,name=lease_total_ms_max,json=leaseTotalMsMax,proto3,oneof" json:"lease_total_ms_max,omitempty"`
+	Declared             *QueueConfig           `protobuf:"bytes,19,opt,name=declared,proto3,oneof" json:"declared,omitempty"`
+	Policy               *QueueConfig           `protobuf:"bytes,20,opt,name=policy,proto3,oneof" json:"policy,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -1888,6 +1890,20 @@ func (x *SubscriptionConfig) GetLeaseTotalMsMax() int64 {
 		return *x.LeaseTotalMsMax
 	}
 	return 0
+}
+
+func (x *SubscriptionConfig) GetDeclared() *QueueConfig {
+	if x != nil {
+		return x.Declared
+	}
+	return nil
+}
+
+func (x *SubscriptionConfig) GetPolicy() *QueueConfig {
+	if x != nil {
+		return x.Policy
+	}
+	return nil
 }
 
 type SubscriptionInfo struct {
@@ -9297,7 +9313,7 @@ var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
 const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorumq/v1/admin.proto\x12\n" +
-	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x18quorumq/v1/records.proto\"\x93\b\n" +
+	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\x93\b\n" +
 	"\vTopicConfig\x12#\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rH\x00R\n" +
@@ -9422,7 +9438,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"_namespace\"k\n" +
 	"\x12ListTopicsResponse\x12-\n" +
 	"\x06topics\x18\x01 \x03(\v2\x15.quorumq.v1.TopicInfoR\x06topics\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xcc\t\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd4\n" +
+	"\n" +
 	"\x12SubscriptionConfig\x125\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.quorumq.v1.SubscriptionKindH\x00R\x04kind\x88\x01\x01\x12\x1e\n" +
 	"\blease_ms\x18\x02 \x01(\x03H\x01R\aleaseMs\x88\x01\x01\x123\n" +
@@ -9443,7 +9460,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0eidle_expiry_ms\x18\x0f \x01(\x03H\x0eR\fidleExpiryMs\x88\x01\x01\x12-\n" +
 	"\x10accept_late_acks\x18\x10 \x01(\bH\x0fR\x0eacceptLateAcks\x88\x01\x01\x125\n" +
 	"\x14count_every_delivery\x18\x11 \x01(\bH\x10R\x12countEveryDelivery\x88\x01\x01\x120\n" +
-	"\x12lease_total_ms_max\x18\x12 \x01(\x03H\x11R\x0fleaseTotalMsMax\x88\x01\x01B\a\n" +
+	"\x12lease_total_ms_max\x18\x12 \x01(\x03H\x11R\x0fleaseTotalMsMax\x88\x01\x01\x128\n" +
+	"\bdeclared\x18\x13 \x01(\v2\x17.quorumq.v1.QueueConfigH\x12R\bdeclared\x88\x01\x01\x124\n" +
+	"\x06policy\x18\x14 \x01(\v2\x17.quorumq.v1.QueueConfigH\x13R\x06policy\x88\x01\x01B\a\n" +
 	"\x05_kindB\v\n" +
 	"\t_lease_msB\x16\n" +
 	"\x14_failed_attempts_maxB\x11\n" +
@@ -9461,7 +9480,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0f_idle_expiry_msB\x13\n" +
 	"\x11_accept_late_acksB\x17\n" +
 	"\x15_count_every_deliveryB\x15\n" +
-	"\x13_lease_total_ms_max\"\xdc\x01\n" +
+	"\x13_lease_total_ms_maxB\v\n" +
+	"\t_declaredB\t\n" +
+	"\a_policy\"\xdc\x01\n" +
 	"\x10SubscriptionInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x0fsubscription_id\x18\x02 \x01(\tR\x0esubscriptionId\x12\x14\n" +
@@ -10469,16 +10490,17 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*fieldmaskpb.FieldMask)(nil),        // 134: google.protobuf.FieldMask
 	(*Leader)(nil),                       // 135: quorumq.v1.Leader
 	(*Error)(nil),                        // 136: quorumq.v1.Error
-	(*StartPosition)(nil),                // 137: quorumq.v1.StartPosition
-	(*PartitionGrowth)(nil),              // 138: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                          // 139: quorumq.v1.TimeBy
-	(*Record)(nil),                       // 140: quorumq.v1.Record
-	(*DeliveryRange)(nil),                // 141: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),            // 142: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),               // 143: quorumq.v1.SettlementOutcome
-	(Feature)(0),                         // 144: quorumq.v1.Feature
-	(Codec)(0),                           // 145: quorumq.v1.Codec
-	(*Limit)(nil),                        // 146: quorumq.v1.Limit
+	(*QueueConfig)(nil),                  // 137: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                // 138: quorumq.v1.StartPosition
+	(*PartitionGrowth)(nil),              // 139: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                          // 140: quorumq.v1.TimeBy
+	(*Record)(nil),                       // 141: quorumq.v1.Record
+	(*DeliveryRange)(nil),                // 142: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),            // 143: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),               // 144: quorumq.v1.SettlementOutcome
+	(Feature)(0),                         // 145: quorumq.v1.Feature
+	(Codec)(0),                           // 146: quorumq.v1.Codec
+	(*Limit)(nil),                        // 147: quorumq.v1.Limit
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -10496,187 +10518,189 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	21,  // 12: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	12,  // 13: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
 	2,   // 14: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	25,  // 15: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
-	25,  // 16: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	137, // 17: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
-	26,  // 18: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	25,  // 19: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	134, // 20: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
-	26,  // 21: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	136, // 22: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
-	26,  // 23: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	34,  // 24: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	26,  // 25: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	135, // 26: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
-	40,  // 27: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	136, // 28: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	138, // 29: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
-	39,  // 30: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	41,  // 31: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	135, // 32: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	137, // 33: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	43,  // 34: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	139, // 35: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	136, // 36: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	45,  // 37: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	140, // 38: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	49,  // 39: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	49,  // 40: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	53,  // 41: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	141, // 42: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	56,  // 43: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	58,  // 44: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	62,  // 45: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	137, // 46: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	137, // 47: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	66,  // 48: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	142, // 49: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	3,   // 50: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	3,   // 51: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	140, // 52: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	72,  // 53: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	74,  // 54: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	143, // 55: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	76,  // 56: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	79,  // 57: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	49,  // 58: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	98,  // 59: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	4,   // 60: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	129, // 61: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	144, // 62: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	135, // 63: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	82,  // 64: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	84,  // 65: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	83,  // 66: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	145, // 67: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	146, // 68: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	98,  // 69: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 70: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 71: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 72: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	135, // 73: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	135, // 74: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	5,   // 75: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	6,   // 76: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	136, // 77: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	98,  // 78: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 79: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 80: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	136, // 81: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	49,  // 82: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	107, // 83: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	105, // 84: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	111, // 85: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	111, // 86: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	105, // 87: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	7,   // 88: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	140, // 89: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	112, // 90: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	113, // 91: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	114, // 92: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	8,   // 93: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	2,   // 94: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	119, // 95: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	10,  // 96: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	49,  // 97: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	9,   // 98: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	115, // 99: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	117, // 100: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	116, // 101: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	118, // 102: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	130, // 103: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	131, // 104: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	121, // 105: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	121, // 106: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	121, // 107: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	123, // 108: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	132, // 109: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	133, // 110: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	2,   // 111: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	122, // 112: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	124, // 113: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	125, // 114: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	126, // 115: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	127, // 116: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	13,  // 117: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	15,  // 118: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	17,  // 119: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	19,  // 120: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	23,  // 121: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	27,  // 122: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	29,  // 123: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	31,  // 124: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	33,  // 125: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	36,  // 126: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	38,  // 127: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	44,  // 128: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	47,  // 129: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	50,  // 130: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	52,  // 131: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	55,  // 132: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	59,  // 133: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	61,  // 134: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	64,  // 135: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	67,  // 136: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	69,  // 137: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	71,  // 138: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	75,  // 139: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	78,  // 140: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	106, // 141: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	109, // 142: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	120, // 143: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	81,  // 144: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	86,  // 145: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	88,  // 146: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	90,  // 147: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	92,  // 148: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	94,  // 149: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	96,  // 150: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	99,  // 151: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	101, // 152: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	103, // 153: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	14,  // 154: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	16,  // 155: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	18,  // 156: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	22,  // 157: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	24,  // 158: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	28,  // 159: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	30,  // 160: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	32,  // 161: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	35,  // 162: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	37,  // 163: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	42,  // 164: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	46,  // 165: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	48,  // 166: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	51,  // 167: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	54,  // 168: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	57,  // 169: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	60,  // 170: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	63,  // 171: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	65,  // 172: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	68,  // 173: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	70,  // 174: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	73,  // 175: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	77,  // 176: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	80,  // 177: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	108, // 178: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	110, // 179: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	128, // 180: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	85,  // 181: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	87,  // 182: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	89,  // 183: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	91,  // 184: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	93,  // 185: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	95,  // 186: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	97,  // 187: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	100, // 188: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	102, // 189: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	104, // 190: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	154, // [154:191] is the sub-list for method output_type
-	117, // [117:154] is the sub-list for method input_type
-	117, // [117:117] is the sub-list for extension type_name
-	117, // [117:117] is the sub-list for extension extendee
-	0,   // [0:117] is the sub-list for field type_name
+	137, // 15: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	137, // 16: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	25,  // 17: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
+	25,  // 18: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	138, // 19: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	26,  // 20: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	25,  // 21: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
+	134, // 22: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	26,  // 23: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	136, // 24: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	26,  // 25: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
+	34,  // 26: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	26,  // 27: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
+	135, // 28: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	40,  // 29: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
+	136, // 30: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	139, // 31: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	39,  // 32: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	41,  // 33: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	135, // 34: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	138, // 35: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	43,  // 36: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	140, // 37: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	136, // 38: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	45,  // 39: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	141, // 40: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	49,  // 41: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	49,  // 42: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	53,  // 43: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	142, // 44: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	56,  // 45: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	58,  // 46: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	62,  // 47: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	138, // 48: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	138, // 49: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	66,  // 50: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	143, // 51: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	3,   // 52: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
+	3,   // 53: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
+	141, // 54: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	72,  // 55: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	74,  // 56: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	144, // 57: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	76,  // 58: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	79,  // 59: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	49,  // 60: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	98,  // 61: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	4,   // 62: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	129, // 63: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	145, // 64: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	135, // 65: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	82,  // 66: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	84,  // 67: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	83,  // 68: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	146, // 69: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	147, // 70: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	98,  // 71: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	98,  // 72: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	98,  // 73: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	98,  // 74: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	135, // 75: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	135, // 76: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	5,   // 77: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	6,   // 78: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	136, // 79: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	98,  // 80: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	98,  // 81: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	98,  // 82: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	136, // 83: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	49,  // 84: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	107, // 85: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	105, // 86: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	111, // 87: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	111, // 88: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	105, // 89: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	7,   // 90: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	141, // 91: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	112, // 92: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	113, // 93: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	114, // 94: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	8,   // 95: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	2,   // 96: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	119, // 97: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	10,  // 98: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	49,  // 99: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	9,   // 100: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	115, // 101: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	117, // 102: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	116, // 103: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	118, // 104: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	130, // 105: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	131, // 106: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	121, // 107: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	121, // 108: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	121, // 109: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	123, // 110: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	132, // 111: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	133, // 112: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	2,   // 113: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	122, // 114: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	124, // 115: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	125, // 116: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	126, // 117: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	127, // 118: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	13,  // 119: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	15,  // 120: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	17,  // 121: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	19,  // 122: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	23,  // 123: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	27,  // 124: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	29,  // 125: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	31,  // 126: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	33,  // 127: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	36,  // 128: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	38,  // 129: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	44,  // 130: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	47,  // 131: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	50,  // 132: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	52,  // 133: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	55,  // 134: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	59,  // 135: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	61,  // 136: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	64,  // 137: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	67,  // 138: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	69,  // 139: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	71,  // 140: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	75,  // 141: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	78,  // 142: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	106, // 143: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	109, // 144: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	120, // 145: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	81,  // 146: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	86,  // 147: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	88,  // 148: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	90,  // 149: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	92,  // 150: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	94,  // 151: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	96,  // 152: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	99,  // 153: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	101, // 154: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	103, // 155: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	14,  // 156: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	16,  // 157: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	18,  // 158: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	22,  // 159: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	24,  // 160: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	28,  // 161: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	30,  // 162: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	32,  // 163: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	35,  // 164: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	37,  // 165: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	42,  // 166: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	46,  // 167: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	48,  // 168: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	51,  // 169: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	54,  // 170: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	57,  // 171: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	60,  // 172: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	63,  // 173: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	65,  // 174: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	68,  // 175: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	70,  // 176: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	73,  // 177: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	77,  // 178: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	80,  // 179: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	108, // 180: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	110, // 181: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	128, // 182: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	85,  // 183: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	87,  // 184: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	89,  // 185: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	91,  // 186: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	93,  // 187: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	95,  // 188: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	97,  // 189: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	100, // 190: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	102, // 191: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	104, // 192: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	156, // [156:193] is the sub-list for method output_type
+	119, // [119:156] is the sub-list for method input_type
+	119, // [119:119] is the sub-list for extension type_name
+	119, // [119:119] is the sub-list for extension extendee
+	0,   // [0:119] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -10686,6 +10710,7 @@ func file_quorumq_v1_admin_proto_init() {
 	}
 	file_quorumq_v1_errors_proto_init()
 	file_quorumq_v1_messaging_proto_init()
+	file_quorumq_v1_queues_proto_init()
 	file_quorumq_v1_records_proto_init()
 	file_quorumq_v1_admin_proto_msgTypes[0].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[4].OneofWrappers = []any{}

@@ -56,6 +56,7 @@ const (
 	Reason_REASON_SESSION_NOT_FOUND      Reason = 56
 	Reason_REASON_USER_NOT_FOUND         Reason = 57
 	Reason_REASON_TOKEN_NOT_FOUND        Reason = 58
+	Reason_REASON_EXCHANGE_NOT_FOUND     Reason = 59
 	Reason_REASON_OFFSET_OUT_OF_RANGE    Reason = 60
 	Reason_REASON_RECORD_TOO_LARGE       Reason = 70
 	Reason_REASON_BATCH_TOO_LARGE        Reason = 71
@@ -106,6 +107,7 @@ var (
 		56:  "REASON_SESSION_NOT_FOUND",
 		57:  "REASON_USER_NOT_FOUND",
 		58:  "REASON_TOKEN_NOT_FOUND",
+		59:  "REASON_EXCHANGE_NOT_FOUND",
 		60:  "REASON_OFFSET_OUT_OF_RANGE",
 		70:  "REASON_RECORD_TOO_LARGE",
 		71:  "REASON_BATCH_TOO_LARGE",
@@ -153,6 +155,7 @@ var (
 		"REASON_SESSION_NOT_FOUND":      56,
 		"REASON_USER_NOT_FOUND":         57,
 		"REASON_TOKEN_NOT_FOUND":        58,
+		"REASON_EXCHANGE_NOT_FOUND":     59,
 		"REASON_OFFSET_OUT_OF_RANGE":    60,
 		"REASON_RECORD_TOO_LARGE":       70,
 		"REASON_BATCH_TOO_LARGE":        71,
@@ -547,7 +550,7 @@ const file_quorumq_v1_errors_proto_rawDesc = "" +
 	"\f_next_offsetB\x12\n" +
 	"\x10_earliest_offsetB\x10\n" +
 	"\x0e_latest_offsetB\b\n" +
-	"\x06_limit*\xc7\t\n" +
+	"\x06_limit*\xe6\t\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10REASON_NO_LEADER\x10\x01\x12\x18\n" +
@@ -581,7 +584,8 @@ const file_quorumq_v1_errors_proto_rawDesc = "" +
 	"\x1aREASON_OPERATION_NOT_FOUND\x107\x12\x1c\n" +
 	"\x18REASON_SESSION_NOT_FOUND\x108\x12\x19\n" +
 	"\x15REASON_USER_NOT_FOUND\x109\x12\x1a\n" +
-	"\x16REASON_TOKEN_NOT_FOUND\x10:\x12\x1e\n" +
+	"\x16REASON_TOKEN_NOT_FOUND\x10:\x12\x1d\n" +
+	"\x19REASON_EXCHANGE_NOT_FOUND\x10;\x12\x1e\n" +
 	"\x1aREASON_OFFSET_OUT_OF_RANGE\x10<\x12\x1b\n" +
 	"\x17REASON_RECORD_TOO_LARGE\x10F\x12\x1a\n" +
 	"\x16REASON_BATCH_TOO_LARGE\x10G\x12\x1a\n" +
