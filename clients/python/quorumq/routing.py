@@ -85,6 +85,7 @@ class Routing(ServiceCalls):
 
     async def declare_queue(
         self,
+        /,
         name: str,
         *,
         namespace: str = "default",
