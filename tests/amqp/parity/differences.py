@@ -49,6 +49,8 @@ _ONLY_QUORUMQ_ACCEPTS = {
 }
 _ONLY_QUORUMQ_CREATES = {**_ONLY_QUORUMQ_ACCEPTS, "queues": ({}, {"@q0": (0, 0)})}
 _PREFETCH_1 = call(1, "Basic.Qos", prefetch_count=1)
+_FETCHED = {key: value for key, value in _delivery(1, "b").items() if key != "consumer_tag"}
+_FETCHED["message_count"] = 0
 _REDELIVERY = _delivery(22, "m", headers={"x-delivery-count": 21}) | {"redelivered": True}
 
 # Each key is a quotation from docs/amqp.md.
@@ -120,6 +122,18 @@ DIFFERENCES = {
         {
             "3 Channel.Close": (None, _close(405, "RESOURCE_LOCKED", 50, 50)),
             "3 Queue.UnbindOk": ([{}], None),
+        },
+    ),
+    "finds nothing while another node has the active consumer": KnownDifference(
+        [
+            declare(single_active_consumer=True),
+            call(3, "Basic.Qos", prefetch_count=1),
+            *(consume(3), publish("a"), publish("b"), get()),
+        ],
+        {
+            "1 Basic.GetEmpty": (None, [{"cluster_id": ""}]),
+            "1 Basic.GetOk": ([_FETCHED], None),
+            "queues": ({"@q0": (0, 1)}, {"@q0": (1, 1)}),
         },
     ),
     "Dead-lettering ignores `CC` and `BCC` keys": KnownDifference(

@@ -129,6 +129,14 @@ SCENARIOS: dict[str, list[MethodCall]] = {
         publish(headers={"CC": ["@q1", "@q0"], "BCC": ["@q2"]}),
         *(get(queue) for queue in ("@q0", "@q1", "@q2")),
     ],
+    "types of header values": [
+        declare(),
+        call(1, "Queue.Bind", queue="@q0", exchange="amq.match", arguments={"k": None, "n": 1.0}),
+        *(
+            call(1, "Basic.Publish", exchange="amq.match", properties={"headers": headers})
+            for headers in ({"k": 0, "n": 1}, {"k": 0, "n": 1.0}, {"n": 1.0}, {"k": 0, "n": True})
+        ),
+    ],
     "expiry": [
         declare("@dead0"),
         consume(3, "@dead0"),

@@ -8,8 +8,8 @@ The protocol leaves some orders open, so a sequence keeps to these rules:
   depend on how fast a consumer takes them.
 
 It also avoids the known differences: `basic.qos` is sent only while its channel has no consumer,
-only its owner unbinds an exclusive queue, and a transaction is rolled back if a queue was
-deleted during it.
+`basic.get` never competes with a single active consumer, only its owner unbinds an exclusive
+queue, and a transaction is rolled back if a queue was deleted during it.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ class StepSource:
         self._definitions: dict[str, dict[str, Any]] = {}
         self._bindings: list[tuple[str, dict[str, Any]]] = []
         self._counts: dict[str, tuple[int, int]] = {}
+        self._single_active: set[str] = set()
         self._published = 0
 
     def prologue(self) -> list[Step]:
@@ -142,6 +143,7 @@ class StepSource:
                 arguments[key] = 3_600_000
         if self._chance(0.15):
             arguments["x-single-active-consumer"] = True
+            self._single_active.add(name)
         drawn = {"durable": self._chance(0.7), "auto_delete": self._chance(0.2)}
         drawn |= {"exclusive": name == "@own", "arguments": arguments}
         return call(channel, "Queue.Declare", queue=name, **self._definition(name, drawn))
@@ -200,6 +202,8 @@ class StepSource:
     def _get(self, channel: int) -> Step:
         filled = tuple(name for name, (messages, _) in self._counts.items() if messages)
         queue = self._queue(channel, filled if filled and self._chance(0.85) else QUEUES)
+        if queue in self._single_active and self._counts.get(queue, (0, 0))[1]:
+            return []
         return [call(channel, "Basic.Get", queue=queue, no_ack=self._chance(0.15))]
 
     def _settle(self, channel: int) -> Step:

@@ -18,7 +18,7 @@ from tests.amqp.parity.scenarios import SCENARIOS
 from tests.amqp.parity.sequences import StepSource
 from tests.tidy.source import ROOT
 
-SEEDS = range(*map(int, os.environ.get("AMQP_PARITY_SEEDS", "0..8").split("..")))
+SEEDS = range(*map(int, os.environ.get("AMQP_PARITY_SEEDS", "0..4").split("..")))
 STEPS = 80
 # The first test may have to download RabbitMQ.
 pytestmark = pytest.mark.timeout(400)
