@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from node.api.admission import AS_REFUSALS, Admission
+from node.api.changes import require
 from node.api.exchange_rights import exchange_right
 from node.api.reply_topics import reply_topic_rule
 from node.api.rules import denied
@@ -20,7 +21,7 @@ from node.metadata.model import Topic
 from node.metadata.routing_model import DEFAULT_EXCHANGE
 from node.records.batches import batch_of
 from node.records.ingest import BatchRefused
-from node.routing.copies import Failures, RoutedMessage
+from node.routing.copies import COPY_BYTES, Failures, RoutedMessage, answered
 from node.routing.origin import EXCHANGE_HEADER, exchange_of
 from node.routing.router import KEYS_MAX, Headers, Route, resource_of
 from node.routing.service import RoutingCore
@@ -38,7 +39,6 @@ __all__ = ["EXCHANGE_HEADER", "ExchangePublisher", "Route", "RoutedMessage", "ex
 PATIENCE_S = 60.0
 # A caller waits while it has sent this much to queues in the memory of nodes, without an answer.
 TRANSIENT_BYTES_MAX = 4 << 20
-_COPY_BYTES = 512
 _MISSING_MAX = 32
 # A paused caller checks this often whether its quotas or the disk allow it to continue.
 _PAUSE_STEP_S = 0.25
@@ -110,6 +110,8 @@ class ExchangePublisher:
             if exchange == DEFAULT_EXCHANGE:
                 await self._look_for(keys, deadline)
             await self._core.barrier.catch_up(deadline)
+            # A queue that this node has only now learned of may belong to another topic.
+            require(self._context, self._rights(exchange, keys))
         if (route := self._router.route(self._namespace, exchange, keys, headers)) is None:
             raise no_exchange(self._namespace, exchange)
         if route.exchange.is_internal:
@@ -131,11 +133,15 @@ class ExchangePublisher:
                 size += len(data) * max(1, len(route.destinations))
             self._admission.quotas.charge(self._context.principal, Traffic.PRODUCE, size)
         if held := sum(
-            len(m.data) + _COPY_BYTES * len(m.route.targets) for m in messages if m.route.targets
+            len(m.data) + COPY_BYTES * len(m.route.targets) for m in messages if m.route.targets
         ):
             self._transient_bytes += held
             done = partial(self._release, held, done)
         self._last_topics = self._core.copies.send(messages, failures, self._deadline().at, done)
+
+    async def store(self, messages: Sequence[RoutedMessage]) -> Failures:
+        """Does the same for any number of copies, and returns the results."""
+        return await answered(messages, self.submit)
 
     @property
     def has_room(self) -> bool:

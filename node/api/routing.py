@@ -20,7 +20,7 @@ from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
 from node.metadata.routing_model import StoredBinding
-from node.routing.copies import RoutedMessage, answered, no_room
+from node.routing.copies import RoutedMessage, no_room
 from node.routing.origin import remove_exchange
 from node.routing.router import Route
 from node.routing.service import RoutingCore
@@ -110,7 +110,7 @@ class RoutingApi:
             # A unary call cannot be paused like a connection, so it is refused instead.
             if not self._core.copies.has_room(self._core.copies.topics_of(messages)):
                 raise no_room()
-            failures = await answered(partial(publisher.submit, messages))
+            failures = await publisher.store(messages)
             results = zip(messages, failures, strict=True)
             return pb.PublishResponse(
                 results=[_result(message.route, failure, context) for message, failure in results]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 from typing import NamedTuple
@@ -20,6 +20,10 @@ from node.transient.service import TransientQueues
 
 # For each message, why one of its copies was refused.
 Failures = list[RequestRefused | None]
+
+# One more copy of a message counts as this many bytes, for the memory and the time that it takes.
+COPY_BYTES = 512
+SLICE_BYTES = 4 << 20
 
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
 
@@ -122,7 +126,7 @@ class CopySender:
         except TimeoutError:
             raise no_room() from None
         return await answered(
-            lambda done: self.send(messages, [None] * len(messages), deadline.at, done)
+            messages, lambda part, done: self.send(part, [None] * len(part), deadline.at, done)
         )
 
     def topics_of(self, messages: Sequence[RoutedMessage]) -> list[Topic]:
@@ -130,11 +134,12 @@ class CopySender:
         return [topic for topic in map(self._catalog.topic_by_id, ids) if topic is not None]
 
     def has_room(self, topics: Sequence[Topic]) -> bool:
-        return all(map(self._publisher.has_room, topics or (None,)))
+        return self._transient.has_room and all(map(self._publisher.has_room, topics or (None,)))
 
     async def room(self, topics: Sequence[Topic]) -> None:
         for topic in topics or (None,):
             await self._publisher.room(topic)
+        await self._transient.room()
 
     def _stored(
         self, completion: _Completion, topic: Topic, places: list[int], outcomes: list[Outcome]
@@ -147,11 +152,36 @@ class CopySender:
         completion.answer()
 
 
-async def answered(start: Callable[[Callable[[Failures], None]], object]) -> Failures:
-    """Returns what `start` passes to the callback that it is given."""
-    future: asyncio.Future[Failures] = asyncio.get_running_loop().create_future()
-    start(lambda failures: None if future.done() else future.set_result(failures))
-    return await future
+async def answered(
+    messages: Sequence[RoutedMessage],
+    submit: Callable[[Sequence[RoutedMessage], Callable[[Failures], None]], object],
+) -> Failures:
+    """Submits the messages and returns their results.
+
+    A wide fan-out goes in slices, so that it neither stalls the node nor overflows a link.
+    """
+    failures: Failures = []
+    for part in _slices(messages):
+        future: asyncio.Future[Failures] = asyncio.get_running_loop().create_future()
+        submit(part, partial(_resolve, future))
+        failures += await future
+    return failures
+
+
+def _resolve(future: asyncio.Future[Failures], failures: Failures) -> None:
+    if not future.done():
+        future.set_result(failures)
+
+
+def _slices(messages: Sequence[RoutedMessage]) -> Iterator[Sequence[RoutedMessage]]:
+    """Messages that each go to one replicated queue stay together, however many they are."""
+    first = size = 0
+    for place, (route, data, _) in enumerate(messages):
+        if size >= SLICE_BYTES:
+            yield messages[first:place]
+            first, size = place, 0
+        size += COPY_BYTES * route.extra_copies + (len(data) if route.targets else 0)
+    yield messages[first:]
 
 
 def no_room() -> RequestRefused:

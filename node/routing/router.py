@@ -50,7 +50,15 @@ class RoutedQueue:
 class Route:
     """Lists the queues that receive a message. Instances are shared and must not be changed."""
 
-    __slots__ = ("destinations", "exchange", "field", "is_routed", "targets", "topic_ids")
+    __slots__ = (
+        "destinations",
+        "exchange",
+        "extra_copies",
+        "field",
+        "is_routed",
+        "targets",
+        "topic_ids",
+    )
 
     def __init__(self, exchange: StoredExchange, destinations: Sequence[RoutedQueue]) -> None:
         self.exchange = exchange
@@ -59,6 +67,7 @@ class Route:
         # Queues that share a topic all see the one copy in it.
         self.topic_ids = tuple({one.topic_id: None for one in destinations if one.topic_id})
         self.targets = tuple(one.target for one in destinations if one.target is not None)
+        self.extra_copies = max(0, len(self.topic_ids) + len(self.targets) - 1)
         self.field = exchange_field(exchange.name)
 
     @property

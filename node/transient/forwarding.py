@@ -63,6 +63,18 @@ class TransientLink:
         self._sequence = 0
         self._waiting: deque[_ForwardedCopy] = deque()
         self._is_sending = False
+        self._is_answered = True  # the latest attempt
+        self._attempt_ended = asyncio.Event()
+
+    @property
+    def is_congested(self) -> bool:
+        """Returns whether all senders should wait. A silent node must not hold up everybody."""
+        return self._is_answered and self.used_bytes >= LINK_BYTES_MAX // 4
+
+    async def room(self) -> None:
+        while self.is_congested:
+            self._attempt_ended.clear()
+            await self._attempt_ended.wait()
 
     def submit(self, target: TransientTarget, data: bytes, done: Completion) -> None:
         is_shared = bool(self._waiting) and data is self._waiting[-1].data
@@ -96,6 +108,7 @@ class TransientLink:
             stopped = RequestRefused("OUTCOME_UNKNOWN", "the node stopped")
             for copy in (*batch, *self._waiting):
                 self._complete(copy, stopped)
+            self._end_attempt(is_answered=False)
             raise
         self._is_sending = False
 
@@ -107,6 +120,7 @@ class TransientLink:
                     self._node_id, FORWARD, request, timeout_s=self._attempt_s(batch)
                 )
             except PeerError as error:
+                self._end_attempt(is_answered=False)
                 await asyncio.sleep(_PAUSE_S)
                 self._abandon((*batch, *self._waiting), error)
                 self._waiting = deque(copy for copy in self._waiting if copy.done is not None)
@@ -114,11 +128,16 @@ class TransientLink:
                     return
             else:
                 break
+        self._end_attempt(is_answered=True)
         self._counters.transient_forwarded_messages += len(batch)
         refusals = dict(response.refusals)
         for position, copy in enumerate(batch):
             refusal = refusals.get(position)
             self._complete(copy, None if refusal is None else RequestRefused.from_error(refusal))
+
+    def _end_attempt(self, *, is_answered: bool) -> None:
+        self._is_answered = is_answered
+        self._attempt_ended.set()
 
     def _attempt_s(self, batch: list[_ForwardedCopy]) -> float:
         """Grows with the wait so far, so that a slow node gets the time that it needs."""

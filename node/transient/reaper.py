@@ -21,7 +21,8 @@ OWNER_SILENCE_MS = 5_000
 
 _SCAN_EVERY_S = 0.5
 _PROPOSAL_MS = 2_000
-_DELETIONS_AT_ONCE = 4
+# All queues of a dead node must be gone before the calls that wait for their names time out.
+_DELETIONS_AT_ONCE = 64
 _DELETIONS_PER_ROUND = 200
 
 

@@ -70,6 +70,7 @@ class TransientQueues:
         self._held: dict[bytes, InMemoryQueue] = {}
         self._owners: dict[InMemoryQueue, QueueOwner] = {}
         self._declared: dict[InMemoryQueue, None] = {}  # These were seen in the catalog.
+        self._declaring = 0
         self._checked_version = 0
         self._links: dict[int, TransientLink] = {}
         self._reaper = TransientReaper(cluster, self.directory, self._held, self._close_lost)
@@ -82,6 +83,9 @@ class TransientQueues:
     def queues(self) -> list[InMemoryQueue]:
         """Returns this node's queues and mailboxes."""
         return list(self._held.values())
+
+    def held(self, token: bytes) -> InMemoryQueue | None:
+        return self._held.get(token)
 
     def find(self, namespace: str, name: str) -> TransientTarget | None:
         """Returns where a message for this queue or reply address goes, as this node knows it."""
@@ -104,6 +108,15 @@ class TransientQueues:
             link = TransientLink(node_id, self._cluster, self._is_gone, self.counters, self._tasks)
             self._links[node_id] = link
         return link.submit(target, data, done)
+
+    @property
+    def has_room(self) -> bool:
+        """Returns whether the nodes that answer keep up with the messages forwarded to them."""
+        return not any(link.is_congested for link in self._links.values())
+
+    async def room(self) -> None:
+        for link in list(self._links.values()):
+            await link.room()
 
     def new_owner(self, on_lost: Callable[[str], None]) -> QueueOwner:
         return QueueOwner(on_lost, self.await_removals)
@@ -189,17 +202,20 @@ class TransientQueues:
         self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
     ) -> InMemoryQueue | None:
         """Returns None if another transient queue has taken the name."""
-        if len(self._declared) >= NODE_QUEUES_MAX:
+        if len(self._declared) + self._declaring >= NODE_QUEUES_MAX:
             text = f"this node has {NODE_QUEUES_MAX} exclusive queues, the maximum"
             raise RequestRefused("QUOTA", text, limit=("transient_queues", NODE_QUEUES_MAX))
         node_id, token = self._cluster.node_id, directory.new_token()
         target = TransientTarget(name=name, key=key, node_id=node_id, token=token)
         queue = self._hold(target, config, owner)
+        self._declaring += 1
         try:
             stored = await self._objects.write(partial(self._declaration, target), deadline)
         except BaseException:  # If the command commits later, a scan deletes its object.
             queue.close()
             raise
+        finally:
+            self._declaring -= 1
         if stored is None:
             queue.close()
             return None

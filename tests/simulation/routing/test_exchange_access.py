@@ -2,10 +2,13 @@
 
 import asyncio
 import json
+from dataclasses import replace
 
 from node.api.exchange_publishing import RoutedMessage
+from node.api.queues import QueueSpec
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.records_pb2 import Header, Record
+from tests.simulation.api.adapters import api_of
 from tests.simulation.api.secured import refused, root, secured
 from tests.simulation.routing.exchanges import RoutingCaller
 
@@ -54,6 +57,22 @@ async def test_routing_opens_no_way_around_the_rights(setup):
     entries = map(json.loads, (setup.folder / "audit").read_text().splitlines())
     outcomes = {(entry["operation"], entry["outcome"]) for entry in entries}
     assert {("DeclareExchange", "OK"), ("Bind", "OK"), ("Publish", "PERMISSION_DENIED")} <= outcomes
+
+
+@secured
+async def test_a_lagging_node_checks_the_right_on_the_topic_of_a_new_queue(setup):
+    cluster, who = setup.cluster, await setup.user("tenant", "admin shop/own*")
+    leader = cluster.nodes[1].broker.controller.leader_node
+    lagging = leader % 3 + 1
+    context = replace(who(), namespace="shop")
+    publisher = await api_of(cluster, lagging).routing.open_publisher(context)
+    cluster.network.isolate(lagging, cluster.nodes)
+    resolving = asyncio.create_task(publisher.resolve("", ("own",), list))
+    spec = QueueSpec(topic="jobs", subscription="other")
+    await api_of(cluster, leader).queues.declare("own", spec, replace(root(), namespace="shop"))
+    cluster.network.heal()
+    with refused("PERMISSION_DENIED"):
+        await resolving
 
 
 @secured

@@ -9,6 +9,7 @@ from node.api.queues import QueueSpec
 from node.api.transient import QueueLocked
 from node.metadata.object_commands import PutObject
 from node.rpc.errors import RequestRefused
+from node.transient import service
 from node.transient.directory import TRANSIENT_QUEUES_VERSION
 from node.v1.transient_pb2 import TransientQueueDefinition
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
@@ -137,6 +138,19 @@ async def test_an_interrupted_declaration_leaves_nothing_behind(cluster):
     await asyncio.sleep(2)
     assert not names_in_catalog(cluster)
     assert not service_of(cluster, 2).queues
+
+
+def test_simultaneous_declarations_stay_within_the_limit_of_a_node(monkeypatch):
+    monkeypatch.setattr(service, "NODE_QUEUES_MAX", 3)
+
+    async def scenario(cluster):
+        connection = OwningConnection(cluster, 2)
+        results = await asyncio.gather(*map(connection.declare, "abcde"), return_exceptions=True)
+        assert [one.reason for one in results if isinstance(one, Exception)] == ["QUOTA"] * 2
+        connection.owner.close()
+        await OwningConnection(cluster, 2).declare("f")
+
+    simulate(scenario)
 
 
 def test_exclusive_queues_wait_for_the_upgrade():
