@@ -21,6 +21,8 @@ from quorumq.v1.records_pb2 import Record
 # A channel submits what it has collected at the end of a turn of the event loop, or at these sizes.
 _COLLECTED_MAX = 1_000
 _COLLECTED_BYTES_MAX = 256 << 10
+# Copies count too, because back-pressure applies only between submissions.
+_EXTRA_COPY_BYTES = 128
 _REMEMBERED_PROPERTIES_BYTES_MAX = 256
 # These are the class and method ids, the reply code and the reply text of basic.return.
 _NO_ROUTE = b"\x00\x3c\x00\x32" + ReplyCode.NO_ROUTE.to_bytes(2) + b"\x08NO_ROUTE"
@@ -155,7 +157,7 @@ class ChannelPublishing:
         if not self._collected:
             asyncio.get_running_loop().call_soon(self._submit)
         self._collected.append(message)
-        self._collected_bytes += len(data)
+        self._collected_bytes += len(data) + _EXTRA_COPY_BYTES * route.extra_copies
         if len(self._collected) >= _COLLECTED_MAX or self._collected_bytes >= _COLLECTED_BYTES_MAX:
             self._submit()
 
@@ -225,16 +227,7 @@ class ChannelPublishing:
 
     async def _store(self, messages: list[RoutedMessage]) -> None:
         assert self._publisher is not None
-        refusals: list[RequestRefused] = []
-        is_answered = asyncio.Event()
-
-        def answer(outcomes: list[RequestRefused | None]) -> None:
-            refusals.extend(filter(None, outcomes))
-            is_answered.set()
-
-        self._publisher.submit(messages, answer)
-        await is_answered.wait()
-        if refusals:
+        if refusals := list(filter(None, await self._publisher.store(messages))):
             raise precondition_failed(f"partial tx completion: {refusals[0].error.message}")
 
 
