@@ -6,7 +6,9 @@ What is raised here is none, and goes past them.
 
 from __future__ import annotations
 
+import codecs
 import io
+import json
 import os
 import sys
 from typing import Any
@@ -27,12 +29,22 @@ def prepare() -> None:
         os.open(os.devnull, os.O_RDONLY)  # so that writing fails, as it must
     if sys.stderr is None:
         sys.stderr = open(os.devnull, "w")  # noqa: SIM115
+    codecs.register_error("quorumq-escape", _escaped)
     sys.stdout = io.TextIOWrapper(
         io.BufferedWriter(_Output(1, "w", closefd=False)),
         encoding=sys.stdout.encoding if sys.stdout else "utf-8",
-        errors=sys.stdout.errors if sys.stdout else "strict",
+        errors="quorumq-escape",
         line_buffering=os.isatty(1),
     )
+
+
+def _escaped(error: UnicodeError) -> tuple[str | bytes, int]:
+    """Writes a character that the locale lacks as JSON would, which keeps JSON output valid."""
+    assert isinstance(error, UnicodeEncodeError)
+    character = error.object[error.start]
+    if "\udc80" <= character <= "\udcff":  # It stands for an undecodable byte of a path.
+        return character.encode(errors="surrogateescape"), error.start + 1
+    return json.dumps(character)[1:-1], error.start + 1
 
 
 class _Output(io.FileIO):

@@ -208,6 +208,13 @@ def test_output_that_cannot_be_written_is_one_line(output: str, code: int, said:
     assert ended.stderr == (said and f"error: OUTPUT_FAILED: {what}: {said}\n")
 
 
+def test_characters_that_the_locale_lacks_are_escaped() -> None:
+    program = "from node.cli.standard_streams import *; prepare(); print('\\xfc\\U0001f600\\udcff')"
+    environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
+    printed = subprocess.check_output([sys.executable, "-c", program], env=environment)
+    assert printed == rb"\u00fc\ud83d\ude00" + b"\xff\n"
+
+
 def test_an_exit_code_needs_no_standard_error() -> None:
     command = f'"{sys.executable}" -m node nothing 2> /dev/full'
     assert subprocess.run(command, shell=True, check=False).returncode == failures.USAGE
