@@ -155,8 +155,11 @@ def list_queues(ctx: click.Context, namespace: str | None, prefix: str) -> None:
     rows = [as_dict(queue) for queue in found]
     if output.form == "table":
         for row in rows:
-            del row["config"]["shows_delivery_count"]
-            row["settings"] = _notable(row["config"]) | _notable(row.get("policy", {})) or None
+            settings = _notable(row.get("config") or {}) | _notable(row.get("policy", {}))
+            settings.pop("shows_delivery_count", None)
+            if "exclusive_node_id" in row:
+                settings["exclusive_node_id"] = row["exclusive_node_id"]
+            row["settings"] = settings or None
     output.items(rows, _COLUMNS)
 
 
@@ -206,7 +209,7 @@ def delete(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
 def _show(ctx: click.Context, queue: pb.QueueInfo) -> None:
     output, shown = Output(settings_of(ctx).output), as_dict(queue)
     if output.form == "table":
-        shown |= _notable(shown.pop("config"))
+        shown |= _notable(shown.pop("config", None) or {})
         shown["policy"] = _notable(shown.pop("policy", {})) or None
     output.one(shown)
 

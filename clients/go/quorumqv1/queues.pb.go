@@ -423,6 +423,7 @@ type QueueInfo struct {
 	UnacknowledgedMessages *uint64                `protobuf:"varint,7,opt,name=unacknowledged_messages,json=unacknowledgedMessages,proto3,oneof" json:"unacknowledged_messages,omitempty"`
 	Consumers              *uint32                `protobuf:"varint,8,opt,name=consumers,proto3,oneof" json:"consumers,omitempty"`
 	Policy                 *QueueConfig           `protobuf:"bytes,9,opt,name=policy,proto3,oneof" json:"policy,omitempty"`
+	ExclusiveNodeId        *uint32                `protobuf:"varint,10,opt,name=exclusive_node_id,json=exclusiveNodeId,proto3,oneof" json:"exclusive_node_id,omitempty"`
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -518,6 +519,13 @@ func (x *QueueInfo) GetPolicy() *QueueConfig {
 		return x.Policy
 	}
 	return nil
+}
+
+func (x *QueueInfo) GetExclusiveNodeId() uint32 {
+	if x != nil && x.ExclusiveNodeId != nil {
+		return *x.ExclusiveNodeId
+	}
+	return 0
 }
 
 type DeclareQueueRequest struct {
@@ -1138,7 +1146,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x10_original_ttl_ms\"b\n" +
 	"\fDeathHistory\x12)\n" +
 	"\x06deaths\x18\x01 \x03(\v2\x11.quorumq.v1.DeathR\x06deaths\x12'\n" +
-	"\x05first\x18\x02 \x01(\v2\x11.quorumq.v1.DeathR\x05first\"\xb3\x03\n" +
+	"\x05first\x18\x02 \x01(\v2\x11.quorumq.v1.DeathR\x05first\"\xfa\x03\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1148,12 +1156,15 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x0eready_messages\x18\x06 \x01(\x04H\x00R\rreadyMessages\x88\x01\x01\x12<\n" +
 	"\x17unacknowledged_messages\x18\a \x01(\x04H\x01R\x16unacknowledgedMessages\x88\x01\x01\x12!\n" +
 	"\tconsumers\x18\b \x01(\rH\x02R\tconsumers\x88\x01\x01\x124\n" +
-	"\x06policy\x18\t \x01(\v2\x17.quorumq.v1.QueueConfigH\x03R\x06policy\x88\x01\x01B\x11\n" +
+	"\x06policy\x18\t \x01(\v2\x17.quorumq.v1.QueueConfigH\x03R\x06policy\x88\x01\x01\x12/\n" +
+	"\x11exclusive_node_id\x18\n" +
+	" \x01(\rH\x04R\x0fexclusiveNodeId\x88\x01\x01B\x11\n" +
 	"\x0f_ready_messagesB\x1a\n" +
 	"\x18_unacknowledged_messagesB\f\n" +
 	"\n" +
 	"_consumersB\t\n" +
-	"\a_policy\"\xb9\x01\n" +
+	"\a_policyB\x14\n" +
+	"\x12_exclusive_node_id\"\xb9\x01\n" +
 	"\x13DeclareQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +

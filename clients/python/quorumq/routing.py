@@ -120,7 +120,7 @@ class Routing(ServiceCalls):
     async def list_queues(
         self, *, namespace: str | None = None, prefix: str = "", with_counts: bool = False
     ) -> list[queues_pb2.QueueInfo]:
-        """Returns the replicated queues of one namespace or of all."""
+        """Returns the queues of one namespace or of all."""
         request = queues_pb2.ListQueuesRequest(
             namespace=namespace,
             all_namespaces=namespace is None,

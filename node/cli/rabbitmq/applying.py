@@ -60,7 +60,7 @@ class TopologyImporter:
     async def run(self) -> None:
         """Raises the QuorumqError that ended the import. It can be repeated from any point."""
         exchanges = {(x.namespace, x.name): x.config for x in await self._routing.list_exchanges()}
-        queues = {(q.namespace, q.name): q for q in await self._routing.list_queues()}
+        queues = {(q.namespace, q.name): q for q in await self._routing.list_queues() if q.topic}
         self._topics_left -= len(await self._client.admin.list_topics())
         self._usable.update(("exchange", *key) for key in exchanges)
         self._usable.update(("queue", *key) for key in queues)

@@ -144,11 +144,18 @@ function queueSettings({ config, policy }) {
 
 /** @param {Api.QueueInfo} queue */
 function queueActions(queue) {
+  if (!queue.topic) return [];
   const options = { kind: "small", allowed: can("ADMIN", queue.topic) };
   return [
     button("Purge", () => purgeQueue(queue), options),
     button("Delete", () => deleteQueue(queue), options),
   ];
+}
+
+/** Counts the ready and the unacknowledged messages of an exclusive queue.
+ * @param {Api.QueueInfo} queue */
+function heldMessages({ ready_messages: ready, unacknowledged_messages: unacknowledged }) {
+  return ready === undefined ? undefined : Number(ready) + Number(unacknowledged);
 }
 
 function Queues() {
@@ -165,7 +172,7 @@ function Queues() {
   );
   const rows = query.data ?? [];
   const statistics = useListStatistics(rows.length, () =>
-    pageOf({ rows, columns: [], search: fullName }, params).shown.map((it) => it.topic),
+    pageOf({ rows, columns: [], search: fullName }, params).shown.flatMap((it) => it.topic || []),
   );
   const byName = new Map(
     statistics.data?.subscriptions.map((it) => [`${it.topic} ${it.name}`, it]),
@@ -177,12 +184,15 @@ function Queues() {
     {
       label: "Queue",
       kind: "wide",
-      cell: (it) => link(subscriptionHref(it.topic, it.subscription), it.name),
+      cell: (it) =>
+        it.topic
+          ? link(subscriptionHref(it.topic, it.subscription), it.name)
+          : html`${it.name} ${badge("neutral", `Exclusive, node ${it.exclusive_node_id}`)}`,
       sort: (it) => it.name,
     },
     NAMESPACE,
-    numeric("Messages", (it) => figures(it)?.backlog_records),
-    numeric("Unacknowledged", (it) => figures(it)?.leased_records),
+    numeric("Messages", (it) => figures(it)?.backlog_records ?? heldMessages(it)),
+    numeric("Unacknowledged", (it) => figures(it)?.leased_records ?? it.unacknowledged_messages),
     { label: "Settings", kind: "wide", cell: queueSettings },
     {
       label: "Bindings",
@@ -198,7 +208,7 @@ function Queues() {
       id: fullName,
       search: fullName,
       columns: rows.length > STATISTICS_MAX ? unsortable(columns) : columns,
-      empty: empty("routing", "No queues to show", "Exclusive queues are not listed."),
+      empty: empty("routing", "No queues to show", "A queue receives messages from exchanges."),
     }),
   );
 }
