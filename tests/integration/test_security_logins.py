@@ -3,12 +3,14 @@
 import asyncio
 import base64
 import json
+import ssl
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import grpc.aio
 import jwt
+import pika
 import pytest
 import pytest_asyncio
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
@@ -60,7 +62,7 @@ async def secure_cluster():
             "log_level": "debug",
         }
         try:
-            async with LocalCluster(secure=True, settings=settings) as cluster:
+            async with LocalCluster(secure=True, amqp=True, settings=settings) as cluster:
                 yield cluster
         finally:
             issuer.shutdown()
@@ -164,6 +166,33 @@ async def test_a_jwt_has_the_rights_of_its_subject_and_groups(secure_cluster, ro
         assert (await anext(aiter(member.reader(topic)))).value == b"1"
         with pytest.raises(PermissionDenied, match="oidc:root"):
             await member.send(topic, b"2")
+
+
+async def test_a_jwt_is_an_amqp_password_and_can_be_replaced(secure_cluster, root):
+    await root.security.grant("group:amqp", "produce", topic="jwt/*")
+    host, _, port = secure_cluster.nodes[1].amqp_endpoint.rpartition(":")
+    tls = pika.SSLOptions(ssl.create_default_context(cafile=secure_cluster.tls.ca_file), host)
+
+    def log_in(token):
+        credentials = pika.PlainCredentials("", token)
+        return pika.BlockingConnection(
+            pika.ConnectionParameters(
+                host, int(port), "jwt", credentials, ssl_options=tls, stack_timeout=60
+            )
+        )
+
+    def use():
+        with pytest.raises(pika.exceptions.ProbableAuthenticationError, match="expired"):
+            log_in(signed(exp=time.time() - 1))
+        with log_in(signed("RS256", groups=["amqp"])) as connection:
+            channel = connection.channel()
+            channel.confirm_delivery()
+            channel.basic_publish("amq.fanout", "", b"", pika.BasicProperties(user_id="oidc:app"))
+            connection.update_secret(signed(), "without the group")
+            with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="403"):
+                channel.basic_publish("amq.fanout", "", b"")
+
+    await asyncio.to_thread(use)
 
 
 async def test_an_invalid_jwt_is_rejected_with_its_cause(secure_cluster):

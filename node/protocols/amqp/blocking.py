@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from typing import TypeVar
 
 from node.protocols.amqp.parts import ConnectionLink
 
@@ -12,8 +13,10 @@ BLOCKED_AFTER_S = 1.0
 _REASON = "the node cannot accept messages now, or a quota is exhausted"
 _BLOCKED_CHANNELS = object()
 
+T = TypeVar("T")
 
-async def wait_as_blocked(connection: ConnectionLink, room: Awaitable[None]) -> None:
+
+async def wait_as_blocked(connection: ConnectionLink, step: Awaitable[T]) -> T:
     is_blocked = False
 
     def block() -> None:
@@ -23,7 +26,7 @@ async def wait_as_blocked(connection: ConnectionLink, room: Awaitable[None]) -> 
 
     timer = asyncio.get_running_loop().call_later(BLOCKED_AFTER_S, block)
     try:
-        await room
+        return await step
     finally:
         timer.cancel()
         if is_blocked:

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import Protocol
 
 from node.protocols.transit_bytes import TransitBytes, TransitHolder
 
 # Above these totals, the connection with the oldest large transfer is closed.
 RECEIVING_BYTES_MAX = SENDING_BYTES_MAX = 128 << 20
-# A body above this size is read only when its whole size has been reserved.
+# A body above this size is read only when its whole size has been reserved. It keeps that room
+# while it waits for its channel.
 LARGE_BODY_BYTES = 128 << 10
 RESERVED_BYTES_MAX = 64 << 20
 # While others wait for a reservation, a body must advance by LARGE_BODY_BYTES in this time.
 STALLED_CHECKS = 5
+# If nobody gets a reservation for this many seconds, the largest holders are closed.
+STARVED_CHECKS = 60
 # Deliveries wait while the connections with a large output hold this much together.
 LARGE_OUTPUT_BYTES, LARGE_OUTPUTS_BYTES_HIGH = 1 << 20, 48 << 20
 NODE_CHANNELS_MAX = 65_536
@@ -47,6 +51,8 @@ class AmqpBudget:
         self._large_outputs = TransitBytes(SENDING_BYTES_MAX)
         self._reserved_bytes = 0
         self._reserved: dict[BudgetedConnection, int] = {}
+        self._kept: dict[BudgetedConnection, int] = {}  # These bodies are complete.
+        self._starved_checks = 0
         self._waiting: dict[BudgetedConnection, int] = {}  # in order of arrival
         # These are the received bytes at the last advance, and the checks since then.
         self._progress: dict[BudgetedConnection, tuple[int, int]] = {}
@@ -77,12 +83,14 @@ class AmqpBudget:
         else:
             self._reserved.pop(connection, None)
             self._progress.pop(connection, None)
-        for waiter, wanted in list(self._waiting.items()):
-            if self._reserved_bytes + wanted > RESERVED_BYTES_MAX:
-                break
-            del self._waiting[waiter]
-            self._grant(waiter, wanted)
-            waiter.resume_reading(self)
+        self._admit_waiters()
+
+    def keep(self, connection: BudgetedConnection, size: int) -> None:
+        """Counts a large command that waits for its channel. A negative size releases it."""
+        self._reserved_bytes += size
+        if kept := self._kept.pop(connection, 0) + size:
+            self._kept[connection] = kept
+        self._admit_waiters()
 
     def hold_output(self, connection: BudgetedConnection, size: int) -> None:
         """Sets how many bytes wait for the client to read them."""
@@ -101,13 +109,35 @@ class AmqpBudget:
         self.release(connection, self._reserved.get(connection, 0))
 
     async def watch(self) -> None:
-        """Keeps clients that have stopped within a large message from delaying others for long."""
+        """Keeps clients whose large messages do not advance from delaying others for long."""
         while True:
             await asyncio.sleep(1.0)
             if self.is_congested:
                 self._large_outputs.evict_stalled()
             for connection in list(self._reserved) if self._waiting else ():
                 self._check_progress(connection)
+            self._starved_checks = self._starved_checks + 1 if self._waiting else 0
+            if self._starved_checks >= STARVED_CHECKS:
+                self._evict_largest()
+
+    def _admit_waiters(self) -> None:
+        while self._waiting:
+            waiter, wanted = next(iter(self._waiting.items()))
+            if self._reserved_bytes + wanted > RESERVED_BYTES_MAX:
+                break
+            del self._waiting[waiter]
+            self._starved_checks = 0
+            self._grant(waiter, wanted)
+            waiter.resume_reading(self)
+
+    def _evict_largest(self) -> None:
+        held = Counter(self._reserved) + Counter(self._kept)
+        missing = self._reserved_bytes + next(iter(self._waiting.values())) - RESERVED_BYTES_MAX
+        for connection, size in held.most_common():
+            if missing <= 0:
+                break
+            missing -= size
+            connection.abort("its messages have waited too long, and others need the memory")
 
     def _grant(self, connection: BudgetedConnection, size: int) -> None:
         self._reserved_bytes += size

@@ -67,6 +67,7 @@ class AmqpChannel:
         self._partial: PartialMessage | None = None
         self._backlog: deque[_Command] | None = None
         self._current = b""  # This is the method for which the task waits.
+        self._current_bytes = 0  # Its command counts as part of the backlog.
         self._waiting: Waiting = None
         self._failure: m.ChannelClose | None = None
         self._is_ending = self.has_failed = self._awaits_close_ok = False
@@ -118,7 +119,7 @@ class AmqpChannel:
             raise unexpected_frame("expected method frame, got non method frame instead")
         elif payload.startswith(PUBLISH):
             self._partial, self.is_direct = PartialMessage(payload), False
-            self.connection.hold(len(payload), is_partial=True)
+            self.connection.intake.hold_partial(len(payload))
         else:
             self._submit((payload, b"", b""))
 
@@ -131,25 +132,31 @@ class AmqpChannel:
         else:
             if waiting is not None:
                 self._wait(waiting, method)
+                self._hold_current(_size_of((method, properties, body)))
 
     def _add_content(self, message: PartialMessage, kind: int, payload: bytes) -> None:
         before = message.held_bytes
         message.add(kind, payload)
         if kind == HEADER_FRAME and _is_reserved(message):
-            self.connection.reserve(message.body_size)
-        self.connection.hold(message.held_bytes - before, is_partial=True)
+            self.connection.intake.reserve(message.body_size)
+        self.connection.intake.hold_partial(message.held_bytes - before)
         if not message.missing_bytes and self._partial is message:
-            self._drop_partial()
+            self._partial = None
             self.is_direct = self.task is None and self.is_open
             body = message.body_size if message.is_too_large else bytes(message.body)
             self._submit((message.method, message.properties, body))
+            # A body that has to wait is counted first, so that nobody is given its room.
+            self._release_partial(message)
 
     def _drop_partial(self) -> None:
         message, self._partial = self._partial, None
         if message is not None:
-            self.connection.hold(-message.held_bytes, is_partial=True)
-            if _is_reserved(message):
-                self.connection.release(message.body_size)
+            self._release_partial(message)
+
+    def _release_partial(self, message: PartialMessage) -> None:
+        self.connection.intake.hold_partial(-message.held_bytes)
+        if _is_reserved(message):
+            self.connection.intake.release(message.body_size)
 
     def _take_while_closing(self, kind: int, payload: bytes) -> None:
         if kind == METHOD_FRAME and payload.startswith(_CLOSE):
@@ -160,9 +167,19 @@ class AmqpChannel:
     def _submit(self, command: _Command) -> None:
         if self._backlog is not None:
             self._backlog.append(command)
-            self.connection.hold(_size_of(command), is_partial=False)
+            self.connection.intake.hold_command(_size_of(command))
         elif self.is_open and (waiting := self._try(command)) is not None:
             self._wait(waiting, command[0])
+            self._hold_current(_size_of(command))
+
+    def _hold_current(self, size: int) -> None:
+        self._current_bytes = size
+        self.connection.intake.hold_command(size)
+
+    def _release_current(self) -> None:
+        size, self._current_bytes = self._current_bytes, 0
+        if size:
+            self.connection.intake.hold_command(-size)
 
     # --- execution
 
@@ -246,26 +263,26 @@ class AmqpChannel:
                     await waiting
                 except Exception as failure:
                     self._fail(failure, method_ids(self._current))
+            self._release_current()
             if self.has_failed or not backlog:
                 break
-            command = backlog.popleft()
-            self.connection.hold(-_size_of(command), is_partial=False)
-            self._current, self._waiting = command[0], self._try(command)
+            self._current, self._current_bytes = backlog[0][0], _size_of(backlog[0])
+            self._waiting = self._try(backlog.popleft())
             executed += 1
             if self._waiting is None and not executed % _COMMANDS_PER_TURN:
                 await asyncio.sleep(0)
         if self.is_open and (self.has_failed or self._is_ending):
             await self._release()
-        if self._failure is not None and not self._is_ending:
+        if self._failure is not None:
             self._send_failure(self._failure, backlog)
         self._drop_backlog()
         self.task, self.is_direct = None, self.is_open and self._partial is None
 
     def _drop_backlog(self) -> None:
         backlog, self._backlog = self._backlog, None
-        if backlog:
-            self.connection.hold(-sum(map(_size_of, backlog)), is_partial=False)
-            backlog.clear()
+        self._release_current()
+        while backlog:
+            self.connection.intake.hold_command(-_size_of(backlog.popleft()))
 
     # --- closing
 

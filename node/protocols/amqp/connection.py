@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cached_property
@@ -22,12 +22,14 @@ from node.auth.credentials import Origin
 from node.protocols.amqp import handshake
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.budget import NODE_CHANNELS_MAX, AmqpBudget
-from node.protocols.amqp.channel import AmqpChannel, quietly
+from node.protocols.amqp.channel import AmqpChannel
+from node.protocols.amqp.closing import CLOSE_OK_S_MAX, ClosingSequence
 from node.protocols.amqp.content import unexpected_frame
 from node.protocols.amqp.errors import AmqpError, ReplyCode, error_of, not_allowed
 from node.protocols.amqp.frame_input import FrameInput
 from node.protocols.amqp.frames import HEARTBEAT_FRAME, METHOD_FRAME, PROTOCOL_HEADER
 from node.protocols.amqp.heartbeats import HeartbeatTimer
+from node.protocols.amqp.intake import ConnectionIntake
 from node.protocols.amqp.login import AmqpLogin
 from node.protocols.amqp.method_codec import AmqpMethod, decode_method, method_frame, method_ids
 from node.protocols.amqp.options import FRAME_BYTES_MIN
@@ -39,13 +41,8 @@ from node.protocols.client_certificate import client_certificate
 logger = logging.getLogger(__name__)
 
 HANDSHAKE_S_MAX = 10.0
-# Reading pauses while the commands that wait for their channels exceed this size.
-BACKLOG_BYTES_HIGH = 256 << 10
-PARTIAL_BYTES_MAX = 64 << 20
-# A closing connection has this long to execute its backlog, and then the client to confirm.
-FINISH_S_MAX, CLOSE_OK_S_MAX = 30.0, 10.0
 _LOG_INTERVAL_S = 10.0
-_BACKLOG, _TURN, _CONTROL = "backlog", "turn", "control"
+_CONTROL = "control"
 # The second header is that of AMQP 0-9, which RabbitMQ accepts too.
 _PROTOCOL_HEADERS = (PROTOCOL_HEADER, b"AMQP\x01\x01\x00\x09")
 SHUTDOWN = "broker forced connection closure with reason 'shutdown'"
@@ -83,10 +80,9 @@ class AmqpConnection(asyncio.Protocol):
         self.frame_max = FRAME_BYTES_MIN
         self.capabilities: frozenset[str] = frozenset()
         self.state: dict[object, Any] = {}
-        self.received_bytes = 0
-        self.is_reading = True
         self.is_lost = self.has_failed = False
         self.output: FrameOutput
+        self.intake: ConnectionIntake
         loop = asyncio.get_running_loop()
         # This is done when the socket has closed and everything has been released.
         self.closed: asyncio.Future[None] = loop.create_future()
@@ -98,18 +94,12 @@ class AmqpConnection(asyncio.Protocol):
         self._login = AmqpLogin(shared.parts.api.callers, lambda: self._origin, self._force)
         self._channels: dict[int, AmqpChannel] = {}
         self._channels_max = 0
-        self._holders: dict[object, None] = {}
-        self._releases: list[Callable[[], Waiting]] = []
-        self._backlog_bytes = self._partial_bytes = 0
-        self._is_blocked = self._is_discarding = self._is_scheduled = False
-        self._is_released = self._owes_close_ok = False
-        self._failure: m.ConnectionClose | None = None
+        self._is_blocked = False
         self._control: asyncio.Task[None] | None = None
-        self._patience: asyncio.Timeout | None = None
-        self._finish_s = FINISH_S_MAX
         self._heartbeats: HeartbeatTimer | None = None
         self._timer = loop.call_later(HANDSHAKE_S_MAX, self.abort, "its handshake took too long")
         self._transport: asyncio.Transport
+        self._closing: ClosingSequence
 
     # --- what handlers use
 
@@ -131,53 +121,32 @@ class AmqpConnection(asyncio.Protocol):
             known.principal, known.namespace, origin=known.origin, authorizer=known.authorizer
         )
 
-    def pause_reading(self, holder: object) -> None:
-        # After the socket has closed, the input is bounded and must not wait indefinitely.
-        if self._phase is not _ConnectionPhase.CLOSING and not (self.is_lost and holder != _TURN):
-            self._holders[holder] = None
-            self._input.is_stopped = True
-            self._schedule()
-
-    def resume_reading(self, holder: object) -> None:
-        if holder in self._holders:
-            del self._holders[holder]
-            self._schedule()
-
     def notify_blocked(self, reason: str | None) -> None:
         is_news = self._is_blocked != (reason is not None)
-        if is_news and "connection.blocked" in self.capabilities and not self._is_released:
+        if is_news and "connection.blocked" in self.capabilities and not self._closing.is_released:
             self._is_blocked = reason is not None
             self._send(
                 m.ConnectionUnblocked() if reason is None else m.ConnectionBlocked(reason=reason)
             )
 
     def on_close(self, release: Callable[[], Waiting]) -> None:
-        self._releases.append(release)
+        self._closing.releases.append(release)
 
     # --- what channels and the budget use
 
-    def hold(self, size: int, *, is_partial: bool) -> None:
-        if is_partial:
-            self._partial_bytes += size
-            expected = max(self._partial_bytes, self._budget.reserved_by(self))
-            if size > 0 and expected > PARTIAL_BYTES_MAX:
-                text = f"the incomplete messages of a connection exceed {PARTIAL_BYTES_MAX} bytes"
-                raise AmqpError(ReplyCode.RESOURCE_ERROR, text)
-            return
-        self._backlog_bytes += size
-        if self._backlog_bytes > BACKLOG_BYTES_HIGH:
-            self.pause_reading(_BACKLOG)
-        elif self._backlog_bytes <= BACKLOG_BYTES_HIGH // 2:
-            self.resume_reading(_BACKLOG)
-        if not self._backlog_bytes:
-            self._schedule()  # This corrects the node's total.
+    @property
+    def received_bytes(self) -> int:
+        return self.intake.received_bytes
 
-    def reserve(self, size: int) -> None:
-        if not self.is_lost:
-            self._budget.reserve(self, size)
+    @property
+    def is_reading(self) -> bool:
+        return self.intake.is_reading
 
-    def release(self, size: int) -> None:
-        self._budget.release(self, size)
+    def pause_reading(self, holder: object) -> None:
+        self.intake.pause(holder)
+
+    def resume_reading(self, holder: object) -> None:
+        self.intake.resume(holder)
 
     def remove_channel(self, channel: AmqpChannel) -> None:
         self._input.channels.pop(channel.number, None)
@@ -203,6 +172,10 @@ class AmqpConnection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         self._peer = transport.get_extra_info("peername") or ("", 0)
         self.output = FrameOutput(self._transport, self, self._budget)
+        self.intake = ConnectionIntake(
+            self._transport, self, self._budget, self._input, self._advance
+        )
+        self._closing = ClosingSequence(self._transport, self.output)
         self._shared.connections[self] = self._budget.connections[self] = None
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -214,17 +187,15 @@ class AmqpConnection(asyncio.Protocol):
             self._heartbeats.cancel()
         self.output.end()
         self._busy.close()
-        self._holders.clear()
+        self.intake.stop_pausing()
         if self._phase is not _ConnectionPhase.RUNNING:
-            self._discard_input()
+            self.intake.discard()
         self._advance()
         self._conclude()
 
     def data_received(self, data: bytes) -> None:
-        self.received_bytes += len(data)
-        if not self._is_discarding:
-            self._input.feed(data)
-            self._advance()
+        self.intake.feed(data)
+        self._advance()
 
     def pause_writing(self) -> None:
         self.output.pause()
@@ -234,41 +205,19 @@ class AmqpConnection(asyncio.Protocol):
 
     # --- input
 
-    def _schedule(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            asyncio.get_running_loop().call_soon(self._take_turn)
-
-    def _take_turn(self) -> None:
-        self._is_scheduled = False
-        self._holders.pop(_TURN, None)
-        if not self.closed.done():
-            self._advance()
-
     def _advance(self) -> None:
         if self._phase is _ConnectionPhase.HEADER:
             self._take_protocol_header()
-        self._input.is_stopped = bool(self._holders) or self._is_discarding
         try:
-            if self._phase is not _ConnectionPhase.HEADER and self._input.advance():
-                self.pause_reading(_TURN)
+            if self._phase is not _ConnectionPhase.HEADER:
+                self.intake.take_frames()
         except Exception as failure:
-            self._discard_input()
+            self.intake.discard()
             self.close(error_of(failure))
-        if self.is_lost:
-            if not self._holders:
-                self._discard_input()
-                self._begin_closing()
-        elif self.is_reading == bool(self._holders) and not self._transport.is_closing():
-            self.is_reading = not self.is_reading
-            (self._transport.resume_reading if self.is_reading else self._transport.pause_reading)()
-        if not self.closed.done():
-            incomplete = 0 if self._is_discarding else self._input.size + self._partial_bytes
-            self._budget.receiving.hold(self, incomplete + self._backlog_bytes)
-
-    def _discard_input(self) -> None:
-        self._is_discarding = self._input.is_stopped = True
-        self._input.clear()
+        if self.is_lost and not self.intake.is_paused:
+            self.intake.discard()
+            self._begin_closing()
+        self.intake.settle()
 
     def _take_protocol_header(self) -> None:
         if (header := self._input.protocol_header()) is None:
@@ -278,7 +227,7 @@ class AmqpConnection(asyncio.Protocol):
             self._send(handshake.start_method(self.parts.options, self._login.mechanisms()))
             return
         self._log("the connection", f"it began with {header!r}, which is not AMQP 0-9-1")
-        self._discard_input()
+        self.intake.discard()
         self.output.send(PROTOCOL_HEADER)
         self._begin_closing()
 
@@ -286,7 +235,7 @@ class AmqpConnection(asyncio.Protocol):
         """Takes a frame that belongs to no open channel."""
         if self._phase is _ConnectionPhase.CLOSING:
             if kind == METHOD_FRAME and not number:
-                self._take_while_closing(method_ids(payload))
+                self._closing.take(method_ids(payload))
             return
         if kind == HEARTBEAT_FRAME and not number:
             return
@@ -320,7 +269,7 @@ class AmqpConnection(asyncio.Protocol):
     def _execute(self, method: AmqpMethod) -> None:
         phase = self._phase
         if isinstance(method, m.ConnectionClose):
-            self._owes_close_ok = True
+            self._closing.owes_close_ok = True
             self._begin_closing()
         elif isinstance(method, m.ConnectionStartOk) and phase is _ConnectionPhase.STARTING:
             self.capabilities = handshake.capabilities_of(method)
@@ -376,7 +325,7 @@ class AmqpConnection(asyncio.Protocol):
     # --- closing
 
     def close(self, error: AmqpError, ids: tuple[int, int] = (0, 0)) -> None:
-        if self.has_failed or self._is_released:
+        if self.has_failed or self._closing.is_released:
             return
         self.has_failed = True
         self.report(error, "the connection")
@@ -385,33 +334,36 @@ class AmqpConnection(asyncio.Protocol):
             or "authentication_failure_close" in self.capabilities
         )
         if is_announced:
-            self._failure = m.ConnectionClose(
+            close = m.ConnectionClose(
                 reply_code=error.code,
                 reply_text=error.reply_text,
                 class_id=ids[0],
                 method_id=ids[1],
             )
+            self._closing.announce(close)
         self._begin_closing()
 
     def shut_down(self, within_s: float) -> None:
         """Closes the connection, and gives its channels only this long to finish."""
-        self._finish_s = min(self._finish_s, within_s)
-        if self._patience is not None and not self._patience.expired():
-            self._patience.reschedule(asyncio.get_running_loop().time() + self._finish_s)
+        self._closing.hurry(within_s)
         if self._phase is not _ConnectionPhase.CLOSING:
             self._force(SHUTDOWN)
 
-    def abort(self, why: str = "") -> None:
-        """Closes the socket at once, and drops the input that has not been taken."""
+    def disconnect(self, why: str = "") -> None:
+        """Closes the socket at once. The channels still execute the commands that they have."""
         if why:
             self._log("the connection", why)
-        self._discard_input()
+        self.intake.discard()
         self.output.end()
         self._transport.abort()
         # The caller may be iterating over something that losing the connection changes.
         asyncio.get_running_loop().call_soon(self.connection_lost, None)
-        if self.is_lost:
-            self.shut_down(0.0)
+
+    def abort(self, why: str = "") -> None:
+        """Also drops the commands that wait, which frees their memory."""
+        self.intake.stop_counting()
+        self._closing.hurry(0.0)
+        self.disconnect(why)
 
     def _force(self, why: str) -> None:
         self.close(AmqpError(ReplyCode.CONNECTION_FORCED, why))
@@ -421,64 +373,31 @@ class AmqpConnection(asyncio.Protocol):
             return
         self._phase = _ConnectionPhase.CLOSING
         self._input.channels.clear()
-        self._holders.clear()
+        self.intake.stop_pausing()
         self.output.stop_deliveries()
-        self._schedule()
         self.parts.tasks.start(self._finish(), name="closing")
 
     async def _finish(self) -> None:
-        channels = list(self._channels.values())
-        for channel in channels:
-            channel.end()
         if self._control is not None:
             self._control.cancel()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._finish_s) as self._patience:
-                if tasks := [channel.task for channel in channels if channel.task is not None]:
-                    await asyncio.wait(tasks)
-        self._patience = None
-        if self._owes_close_ok and any(channel.task for channel in channels):
+        channels = list(self._channels.values())
+        if not await self._closing.execute_backlogs(channels) and self._closing.owes_close_ok:
             self._force("the connection's last commands could not be completed")
         for channel in channels:
             channel.abandon()
             self.remove_channel(channel)
-        while self._releases:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._finish_s) as self._patience:
-                    await quietly(self._releases.pop())
-        self._patience, self._is_released = None, True
+        await self._closing.release()
         self._login.end()
-        self._say_goodbye()
+        if not self.is_lost:
+            self._timer.cancel()
+            self._timer = asyncio.get_running_loop().call_later(CLOSE_OK_S_MAX, self.abort)
+            self._closing.say_goodbye()
         self._conclude()
 
-    def _say_goodbye(self) -> None:
-        if self.is_lost:
-            return
-        self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(CLOSE_OK_S_MAX, self.abort)
-        if self._failure is not None:
-            self._send(self._failure)
-        # The receiver of close-ok closes the socket. Some clients fail if the node is first.
-        if self._owes_close_ok:
-            self._send(m.ConnectionCloseOk())
-        elif self._failure is None:
-            self._close_socket()
-
-    def _take_while_closing(self, ids: tuple[int, int]) -> None:
-        if ids == m.ConnectionClose.IDS and not self._owes_close_ok:
-            self._owes_close_ok = True
-            if self._is_released:
-                self._send(m.ConnectionCloseOk())
-        elif ids == m.ConnectionCloseOk.IDS and self._is_released:
-            self._close_socket()
-
-    def _close_socket(self) -> None:
-        self.output.flush()
-        self._transport.close()
-
     def _conclude(self) -> None:
-        if self.is_lost and self._is_released and not self.closed.done():
+        if self.is_lost and self._closing.is_released and not self.closed.done():
             self.closed.set_result(None)
+            self.intake.stop_counting()
             self._budget.forget(self)
             self._shared.connections.pop(self, None)
             self.state.clear()

@@ -18,8 +18,10 @@ from node.protocols.amqp.frames import (
 )
 
 LOGIN_FRAME_BYTES_MAX = 32 << 10
-# A connection that sends more frames than this at once lets others have a turn.
+# After this many frames, a connection lets others have a turn. The count spans reads, because an
+# event loop may read a socket many times in a row. Tables take long to decode and count more.
 _FRAMES_PER_TURN = 1_024
+_TABLE_BYTES_PER_FRAME = 64
 _KINDS = (METHOD_FRAME, HEADER_FRAME, BODY_FRAME, HEARTBEAT_FRAME)
 
 
@@ -38,6 +40,7 @@ class FrameInput:
         self._data, self._at = b"", 0
         self._later = bytearray()  # These follow `_data`, and are joined to it once they suffice.
         self._needed = 0
+        self._frames_left = _FRAMES_PER_TURN
 
     @property
     def size(self) -> int:
@@ -79,8 +82,8 @@ class FrameInput:
 
     def _take_frames(self, data: bytes, at: int) -> tuple[int, bool]:
         channels, unpack, end = self.channels, FRAME_HEAD.unpack_from, len(data)
-        published, frames_left = 0, _FRAMES_PER_TURN
-        while at < end and frames_left and not self.is_stopped:
+        published, frames_left = 0, self._frames_left
+        while at < end and frames_left > 0 and not self.is_stopped:
             start = at + 7
             if start > end:
                 self._needed = 7
@@ -106,6 +109,7 @@ class FrameInput:
             ):
                 properties, body, at = content
                 published += 1
+                frames_left -= len(properties) // _TABLE_BYTES_PER_FRAME
                 channel.publish(payload, properties, body)
                 continue
             if data[stop] != 0xCE:
@@ -115,8 +119,9 @@ class FrameInput:
                 self._take_other(kind, number, payload)
             else:
                 channel.take(kind, payload)
-            if size > 1_024 and kind == METHOD_FRAME:  # Tables take long to decode.
-                frames_left = max(0, frames_left - size // 16)
+            if kind != BODY_FRAME:
+                frames_left -= size // _TABLE_BYTES_PER_FRAME
         if published:
             self._requests["basic.publish"] = self._requests.get("basic.publish", 0) + published
-        return at, not frames_left and at < end
+        self._frames_left = frames_left if frames_left > 0 else _FRAMES_PER_TURN
+        return at, frames_left <= 0

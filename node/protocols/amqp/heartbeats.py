@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Protocol
 
 from node.protocols.amqp.budget import BudgetedConnection
 from node.protocols.amqp.frames import HEARTBEAT
@@ -11,12 +12,16 @@ from node.protocols.amqp.output import FrameOutput
 _SILENT_TICKS_MAX = 4
 
 
+class HeartbeatPeer(BudgetedConnection, Protocol):
+    """Describes a connection to its heartbeat timer."""
+
+    def disconnect(self, why: str) -> None: ...
+
+
 class HeartbeatTimer:
     """Ticks twice per interval. It counts ticks, so a stall of the node closes no connection."""
 
-    def __init__(
-        self, connection: BudgetedConnection, output: FrameOutput, interval_s: int
-    ) -> None:
+    def __init__(self, connection: HeartbeatPeer, output: FrameOutput, interval_s: int) -> None:
         self._connection = connection
         self._output = output
         self._interval_s = interval_s
@@ -38,4 +43,6 @@ class HeartbeatTimer:
         self._received_bytes = connection.received_bytes
         self._silent_ticks = self._silent_ticks + 1 if is_silent else 0
         if self._silent_ticks >= _SILENT_TICKS_MAX:
-            connection.abort(f"it has missed heartbeats, whose interval is {self._interval_s} s")
+            connection.disconnect(
+                f"it has missed heartbeats, whose interval is {self._interval_s} s"
+            )

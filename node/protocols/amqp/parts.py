@@ -66,12 +66,6 @@ class ConnectionLink(Protocol):
     def new_context(self) -> RequestContext:
         """Returns a copy of `context` that the caller may change."""
 
-    def pause_reading(self, holder: object) -> None:
-        """Stops taking frames until every holder has resumed. Heartbeats are not expected."""
-
-    def resume_reading(self, holder: object) -> None:
-        """Does nothing if `holder` has not paused."""
-
     def notify_blocked(self, reason: str | None) -> None:
         """Sends connection.blocked, or for None connection.unblocked, if that is news to a client
         that has asked for it."""
@@ -182,6 +176,21 @@ class AmqpModules(NamedTuple):
     topology: TopologyModule
 
 
+class ChannelIntake(Protocol):
+    """Counts the input that channels hold. A negative size releases it."""
+
+    def hold_partial(self, size: int) -> None:
+        """Counts bytes of incomplete messages. Raises AmqpError if there are too many."""
+
+    def hold_command(self, size: int) -> None:
+        """Counts one command that waits."""
+
+    def reserve(self, size: int) -> None:
+        """Pauses reading until the node has room for a large body."""
+
+    def release(self, size: int) -> None: ...
+
+
 class ChannelHost(ConnectionLink, Protocol):
     """Describes a connection to its channels."""
 
@@ -191,16 +200,8 @@ class ChannelHost(ConnectionLink, Protocol):
     is_lost: bool
     has_failed: bool
 
-    def hold(self, size: int, *, is_partial: bool) -> None:
-        """Counts bytes of incomplete messages or of a backlog. A negative size releases them.
-
-        Raises AmqpError if the incomplete messages are too large.
-        """
-
-    def reserve(self, size: int) -> None:
-        """Pauses reading until the node has room for a large body."""
-
-    def release(self, size: int) -> None: ...
+    @property
+    def intake(self) -> ChannelIntake: ...
 
     def remove_channel(self, channel: Any) -> None: ...
 

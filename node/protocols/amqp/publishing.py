@@ -131,7 +131,9 @@ class ChannelPublishing:
         await self._room(self._publisher)
         address = envelope.exchange, envelope.routing_keys, envelope.headers
         try:
-            route = self._publisher.route(*address) or await self._publisher.resolve(*address)
+            route = self._publisher.route(*address) or await wait_as_blocked(
+                connection, self._publisher.resolve(*address)
+            )
         except RequestRefused as refused:
             if refused.reason != "EXCHANGE_NOT_FOUND":
                 raise
@@ -213,7 +215,7 @@ class ChannelPublishing:
 
     async def _commit(self, transaction: OpenTransaction) -> None:
         """Stores the messages before the acknowledgements, so that a failure loses no input."""
-        if self._publisher is not None:
+        if self._publisher is not None and transaction.has_messages:
             await self._room(self._publisher)
         messages, returned = transaction.end()
         if returned:

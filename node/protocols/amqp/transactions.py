@@ -27,6 +27,10 @@ class OpenTransaction:
         self._messages: list[RoutedMessage] = []
         self._returns: list[bytes] = []
 
+    @property
+    def has_messages(self) -> bool:
+        return bool(self._messages)
+
     def add(self, message: RoutedMessage, return_frames: bytes) -> None:
         """Raises AmqpError at a limit."""
         size = len(message.data) + len(return_frames) + _OVERHEAD_BYTES

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.protocols.amqp import budget, connection, content, frames
+from node.protocols.amqp import budget, content, frames, intake
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.method_codec import method_frame
 from tests.simulation.amqp.client import closes
@@ -17,7 +17,7 @@ MIB = 1 << 20
 def _small_limits(monkeypatch):
     monkeypatch.setattr(budget, "RESERVED_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(budget, "SENDING_BYTES_MAX", 2 * MIB)
-    monkeypatch.setattr(connection, "PARTIAL_BYTES_MAX", 2 * MIB)
+    monkeypatch.setattr(intake, "PARTIAL_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(content, "MESSAGE_BYTES_MAX", 2 * MIB)
 
 
@@ -80,6 +80,22 @@ def test_a_waiting_channel_delays_others_only_when_its_backlog_is_full():
         assert await waiting.count("q") == 200
 
     simulate(scenario)
+
+
+def test_the_channels_of_all_connections_are_limited(monkeypatch):
+    monkeypatch.setattr("node.protocols.amqp.connection.NODE_CHANNELS_MAX", 2)
+
+    async def scenario(cluster):
+        closed, dropped = await cluster.channel(), await cluster.channel()
+        with closes("connection", 530, "limit of 2 channels"):
+            await cluster.channel()
+        await closed.close()
+        dropped.client.drop()
+        await dropped.client.socket.connection.closed
+        for _ in range(2):
+            await cluster.channel()
+
+    simulate(scenario, nodes=1)
 
 
 def test_a_client_that_never_reads_its_replies_is_evicted():
