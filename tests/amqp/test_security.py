@@ -32,7 +32,7 @@ async def secure() -> AsyncIterator[LocalCluster]:
         for user, action, topic in (
             ("owner", "admin", "default/t*"),
             ("sender", "produce", "default/t*"),
-            ("celery", "admin", "default/*"),
+            ("celery", "admin", "jobs/*"),
         ):
             await root.security.create_user(user, password=PASSWORD)
             await root.security.grant(user, action, topic=topic)
@@ -104,9 +104,9 @@ def test_the_java_client_has_the_rights_of_its_user(secure, name) -> None:
     assert (len(passed), passed[-1]) == (8, "rights")
 
 
-def test_celery_uses_tls_and_a_password(secure, tmp_path) -> None:
+def test_celery_uses_tls_and_its_own_virtual_host(secure, tmp_path) -> None:
     tls = {"broker_use_ssl": {"ca_certs": str(secure.tls.ca_file), "cert_reqs": ssl.CERT_REQUIRED}}
-    urls = urls_of(secure, "celery")
+    urls = [url.replace("/%2F", "/jobs") for url in urls_of(secure, "celery")]
     with (
         celery_worker(tmp_path, "secure@test", broker_url=urls[1], **tls),
         create_app({"broker_url": urls[0], **tls}) as app,
