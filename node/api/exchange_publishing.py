@@ -110,6 +110,8 @@ class ExchangePublisher:
             if exchange == DEFAULT_EXCHANGE:
                 await self._look_for(keys, deadline)
             await self._core.barrier.catch_up(deadline)
+            # All publishers that have waited for the controller continue at the same moment.
+            await self._core.copies.link_room()
             # A queue that this node has only now learned of may belong to another topic.
             require(self._context, self._rights(exchange, keys))
         if (route := self._router.route(self._namespace, exchange, keys, headers)) is None:

@@ -139,6 +139,9 @@ class CopySender:
     async def room(self, topics: Sequence[Topic]) -> None:
         for topic in topics or (None,):
             await self._publisher.room(topic)
+        await self.link_room()
+
+    async def link_room(self) -> None:
         await self._transient.room()
 
     def _stored(

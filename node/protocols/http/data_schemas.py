@@ -91,7 +91,7 @@ DATA_SCHEMAS: dict[str, JsonObject] = {
         topic=TEXT,
         partition=PARTITION,
         offset=COUNT,
-        **_CONTENT,
+        **_CONTENT | {"priority": integer_schema(0, 255)},  # AMQP has more priorities.
         headers=_array(_response(("name", "type"), **_HEADER)),
         append_time_ms=COUNT,
     ),

@@ -3,7 +3,6 @@
 import asyncio
 
 from node.api.exchange_publishing import RoutedMessage, exchange_of
-from node.routing.copies import answered
 from quorumq.v1 import queues_pb2
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.records_pb2 import Header, Record
@@ -106,7 +105,7 @@ async def test_copies_keep_their_order_and_only_a_refused_one_fails_its_message(
 
     async def submit(values):
         messages = [RoutedMessage(route, Record(value=v).SerializeToString()) for v in values]
-        return await answered(lambda done: publisher.submit(messages, done))
+        return await publisher.store(messages)
 
     results = await asyncio.gather(*(submit(numbers(n, n + 10)) for n in range(0, 40, 10)))
     publisher.close()
