@@ -61,6 +61,7 @@ from node.rpc import methods as own
 from node.rpc.call import Deadline, Handler
 from node.rpc.peer_channel import NodeChannels, SharedChannels
 from node.storage.disk_watch import DiskRoom
+from node.transient.inspection import TransientInspector
 from node.transient.service import TransientQueues
 from quorumq.channel import Method
 
@@ -204,7 +205,8 @@ class Services:
         usage = NamespaceUsage(cluster, router)
         self._tasks.start(usage.run(), name="namespace usage")
         fetching = FetchService(router, self._offsets, self._reading)
-        queues = QueueApi(self._queues, admission, self._routing.barrier.spread)
+        exclusive = TransientInspector(cluster, self._transient)
+        queues = QueueApi(self._queues, exclusive, admission, self._routing.barrier.spread)
         return BrokerApi(
             produce=self._producing,
             producers=ProducerService(cluster, router, counters),
