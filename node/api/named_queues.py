@@ -16,9 +16,13 @@ from node.metadata.model import is_short_name, namespace_of
 from node.metadata.names import escape
 from node.rpc.errors import RequestRefused
 from node.rpc.paging import page
+from node.transient.directory import TransientTarget
+from node.transient.inspection import TransientInspector
+from node.transient.owner import QueueLocked
 from quorumq.v1 import queues_pb2 as pb
 
 _Named = pb.DeclareQueueRequest | pb.GetQueueRequest | pb.DeleteQueueRequest | pb.PurgeQueueRequest
+_AnyQueue = NamedQueue | TransientTarget
 
 
 class NamedQueueApi:
@@ -29,9 +33,14 @@ class NamedQueueApi:
     """
 
     def __init__(
-        self, service: NamedQueues, admission: Admission, spread: Callable[[], Awaitable[object]]
+        self,
+        service: NamedQueues,
+        exclusive: TransientInspector,
+        admission: Admission,
+        spread: Callable[[], Awaitable[object]],
     ) -> None:
         self._service = service
+        self._exclusive = exclusive
         self._declarations = service.declarations
         self._spread = spread
         self.declare_queue = admission.change("DeclareQueue", self._declare, self._declare_rule)
@@ -58,30 +67,41 @@ class NamedQueueApi:
                 break
             if info := await self._service.describe(queue, context, renew=request.renew):
                 return pb.GetQueueResponse(queue=info)
+        if (target := self._exclusive.directory.get(_key(request, context))) is not None:
+            return pb.GetQueueResponse(queue=(await self._exclusive.describe([target]))[0])
         raise _no_queue(request, context)
 
     async def _list(
         self, request: pb.ListQueuesRequest, context: RequestContext
     ) -> pb.ListQueuesResponse:
         namespace = None if request.all_namespaces else _namespace(request.namespace, context)
+        found: list[_AnyQueue] = [*await self._declarations.list(namespace, context)]
+        exclusive = self._exclusive.directory.all()
+        found += (one for one in exclusive if namespace in (None, namespace_of(one.key)))
         visible = [
             queue
-            for queue in await self._declarations.list(namespace, context)
+            for queue in found
             if queue.name.startswith(request.prefix) and context.has(_right(Action.DESCRIBE, queue))
         ]
-        queues, token = page(
+        chosen, token = page(
             sorted(visible, key=_place), _place, size=request.page_size, token=request.page_token
         )
+        queues = [one for one in chosen if isinstance(one, NamedQueue)]
         if request.with_counts:
             infos = await self._service.describe_all(queues, context)
         else:
             infos = list(map(info_of, queues))
+        infos += await self._exclusive.describe(
+            [one for one in chosen if isinstance(one, TransientTarget)]
+        )
+        infos.sort(key=lambda info: (info.namespace, info.name))
         return pb.ListQueuesResponse(queues=infos, next_page_token=token)
 
     async def _delete(
         self, request: pb.DeleteQueueRequest, context: RequestContext
     ) -> pb.DeleteQueueResponse:
         if (queue := await self._find(request, Action.ADMIN, context, fresh=True)) is None:
+            self._refuse_exclusive(request, context)
             return pb.DeleteQueueResponse()
         response = await self._service.delete(queue, request, context)
         await self._spread()
@@ -92,8 +112,13 @@ class NamedQueueApi:
     ) -> pb.PurgeQueueResponse:
         queue = await self._find(request, Action.CONSUME, context)
         if queue is None or (count := await self._service.purge(queue, context)) is None:
+            self._refuse_exclusive(request, context)
             raise _no_queue(request, context)
         return pb.PurgeQueueResponse(purged_messages=count)
+
+    def _refuse_exclusive(self, request: _Named, context: RequestContext) -> None:
+        if self._exclusive.directory.get(_key(request, context)) is not None:
+            raise QueueLocked(request.name)
 
     async def _find(
         self, request: _Named, action: Action, context: RequestContext, *, fresh: bool = False
@@ -134,11 +159,13 @@ def _key(request: _Named, context: RequestContext) -> str:
     return f"{_namespace(request.namespace, context)}/{escape(request.name)}"
 
 
-def _place(queue: NamedQueue) -> str:
+def _place(queue: _AnyQueue) -> str:
     return f"{namespace_of(queue.key)}\0{queue.name}"
 
 
-def _right(action: Action, queue: NamedQueue) -> Permission:
+def _right(action: Action, queue: _AnyQueue) -> Permission:
+    if isinstance(queue, TransientTarget):
+        return Permission(action, queue.key, SUBSCRIPTION)
     return Permission(action, queue.topic, None if action is Action.ADMIN else queue.subscription)
 
 

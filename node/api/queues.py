@@ -17,6 +17,7 @@ from node.auth.permissions import Action, Permission
 from node.metadata.names import escape
 from node.metadata.subscription_settings import effective_config
 from node.rpc.errors import RequestRefused
+from node.transient.inspection import TransientInspector
 from node.v1.objects_pb2 import AuditedQueue
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 
@@ -33,9 +34,13 @@ class QueueApi(NamedQueueApi):
     """
 
     def __init__(
-        self, service: NamedQueues, admission: Admission, spread: Callable[[], Awaitable[object]]
+        self,
+        service: NamedQueues,
+        exclusive: TransientInspector,
+        admission: Admission,
+        spread: Callable[[], Awaitable[object]],
     ) -> None:
-        super().__init__(service, admission, spread)
+        super().__init__(service, exclusive, admission, spread)
         self._directory = service.declarations.directory
         self._admission = admission
 
