@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
+from functools import partial
 
 from cluster.api import ControllerUnavailable
 from cluster.tasks import TaskGroup
@@ -159,15 +160,17 @@ class PartitionBatcher:
             partition=self._partition,
             partition_epoch=records[0].publication.partition_epoch,
         )
+        # The publisher has accepted these records, and some of its callers cannot retry.
         received = ReceivedProduce(request, batch)
+        produce = partial(self._produce.produce_by, received, deadline, waits_for_room=True)
         for record in records:
             record.publication.in_flight.add(record.place)
         if records[0].has_dedup_id:
-            return await self._produce.produce_by(received, deadline)
+            return await produce()
         for _ in range(_IDENTITIES_PER_BATCH_MAX):
             await self._identify(request.producer, deadline)
             try:
-                response = await self._produce.produce_by(received, deadline)
+                response = await produce()
             except RequestRefused as refused:
                 is_lost = refused.reason in _IDENTITY_LOST
                 if is_lost or not refused.error.outcome_known:

@@ -89,7 +89,7 @@ class ProduceService:
         return await self.produce_by(received, Deadline.of(call))
 
     async def produce_by(
-        self, received: ReceivedProduce, deadline: Deadline
+        self, received: ReceivedProduce, deadline: Deadline, *, waits_for_room: bool = False
     ) -> wire.ProduceResponse:
         """Does the same for a batch that has no single caller."""
         loop = asyncio.get_running_loop()
@@ -111,7 +111,9 @@ class ProduceService:
         )
         if len(batches) > 1:
             await asyncio.sleep(0)  # to split them, and to start them, are work for a turn each
-        if self._full_budget(batches, size) is not None:
+        if waits_for_room:
+            await self._room(batches, size, deadline)
+        elif self._full_budget(batches, size) is not None:
             self._counters.throttled_requests += 1
             raise RequestRefused(
                 "THROTTLED",
@@ -143,6 +145,11 @@ class ProduceService:
             finished=partial(self._budget.give, size),
             begun_at=begun_at,
         )
+        await self._room(batches, size, deadline)
+        self._start(batches, size, answer_by=deadline.at)
+        return answered
+
+    async def _room(self, batches: list[ProducedBatch], size: int, deadline: Deadline) -> None:
         while (full := self._full_budget(batches, size)) is not None:
             try:
                 async with asyncio.timeout_at(deadline.at):
@@ -151,8 +158,6 @@ class ProduceService:
                 self._counters.throttled_requests += 1
                 text = "this node holds as many unanswered bytes as it may"
                 raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS) from None
-        self._start(batches, size, answer_by=deadline.at)
-        return answered
 
     async def produce_stream(
         self,
