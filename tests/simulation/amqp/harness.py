@@ -70,13 +70,15 @@ class AmqpCluster(SimCluster):
         return await (await self.connect(node_id, **options)).channel()
 
 
-def simulate(scenario, *, seed=1, security=None, **options):
+def simulate(scenario, *, seed=1, security=None, produce=None, **options):
     """Runs `await scenario(cluster)` on a started AmqpCluster."""
 
     async def run(random):
         cluster = AmqpCluster(random, **options)
         if security is not None:
             cluster.service_options = replace(cluster.service_options, security=security)
+        if produce is not None:
+            cluster.service_options = replace(cluster.service_options, produce=produce)
         try:
             await cluster.start()
             return await scenario(cluster)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.auth.options import AuthMode, SecurityOptions
+from node.produce.service import ProduceLimits
 from node.protocols.amqp import budget
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.method_codec import method_frame
@@ -117,6 +118,20 @@ def test_a_transaction_without_messages_commits_at_the_storage_quota(at_quota):
         assert await channel.call(m.TxCommit()) == m.TxCommitOk()
 
     at_quota(scenario)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_fan_out_that_exceeds_the_memory_for_batches_waits_instead_of_failing(nodes):
+    async def scenario(cluster):
+        channel = await confirming(cluster)
+        for number in range(5):
+            await channel.declare(f"q{number}")
+            await channel.call(m.QueueBind(exchange="amq.fanout"))
+        channel.publish("", bytes(100_000), exchange="amq.fanout")
+        assert await confirmed(channel, 1) == [True]
+        assert [await channel.count(f"q{number}") for number in range(5)] == [1] * 5
+
+    simulate(scenario, nodes=nodes, produce=ProduceLimits(node_bytes_max=250_000))
 
 
 def test_a_publisher_hears_that_its_node_cannot_route():
