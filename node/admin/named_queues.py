@@ -7,7 +7,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from node.admin.queue_declarations import QueueChange, QueueDeclarations, QueueSpec
 from node.admin.queue_directory import NamedQueue
 from node.admin.queue_views import BrokerCall, QueueViews
-from node.consume.queue.config import config_of, refuse_other_config, subscription_config_of
+from node.consume.queue.config import (
+    config_of,
+    refuse_lifetime,
+    refuse_other_config,
+    subscription_config_of,
+)
 from node.metadata.model import namespace_of
 from node.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.metadata.subscription_settings import bad_config
@@ -73,9 +78,8 @@ class NamedQueues:
         subscription = subscription_config_of(request.config, request.policy)
         topic = self._router.catalog.topic_by_name(key)
         if topic is not None and topic.partitions > 1:
-            for field, _ in (*request.config.ListFields(), *request.policy.ListFields()):
-                if field.name in ("auto_delete", "idle_expiry_ms"):
-                    raise bad_config(f"config.{field.name}", "needs a topic with one partition")
+            refuse_lifetime(request.config, "config")
+            refuse_lifetime(request.policy, "policy")
         spec = QueueSpec(
             subscription_config=subscription,
             topic_config=TopicConfig(
@@ -193,6 +197,8 @@ def _policy_change(
             raise RequestRefused("OPERATION_CONFLICT", "the queue was replaced", retriable=True)
         if not queue.subscription_config.HasField("declared"):
             raise bad_config("policy", "needs a queue that DeclareQueue has created")
+        if queue.partitions > 1:
+            refuse_lifetime(policy, "policy")
         return QueueChange(
             subscription_config=subscription_config_of(queue.subscription_config.declared, policy),
             subscription_fields=("policy", "failed_attempts_max"),

@@ -92,10 +92,12 @@ class QueueViews:
         with suppress(TimeoutError):
             async with asyncio.timeout(_CATCH_UP_S):
                 await leader.catch_up()
+        if not leader.is_abandoned() and leader.lifetime.is_unused:
+            await _route_dead_letters(leader)
         _, leader = self._leading.queue_leader(local.group_id, subscription_id)
         if leader.is_abandoned():
             # The caller may want to declare the queue again, so it must be gone first.
-            await self._delete(leader)
+            await self._delete(local, leader)
             if self._router.catalog.subscription_by_id(subscription_id) is not None:
                 raise NotLeader("leadership was lost before the queue was deleted")
             raise abandoned()
@@ -114,9 +116,12 @@ class QueueViews:
         )
 
     async def _finish(self, local: LocalReplica, request: pb.GetQueueRequest) -> pb.QueueInfo:
-        """Counts a queue that is about to be deleted."""
-        await _route_dead_letters(await self._leader(local, request.name))
-        return await self._count(local, request)
+        """Counts a queue that is about to be deleted. Its delayed messages count as ready."""
+        leader = await self._leader(local, request.name)
+        await _route_dead_letters(leader)
+        info = await self._count(local, request)
+        info.ready_messages += leader.queue.delayed_records
+        return info
 
     async def _purge(
         self, local: LocalReplica, request: pb.PurgeQueueRequest
@@ -131,13 +136,13 @@ class QueueViews:
         leader.purged(spared_below)
         return pb.PurgeQueueResponse(purged_messages=reply.passed_records)
 
-    def _delete_soon(self, leader: QueueLeader) -> None:
+    def _delete_soon(self, local: LocalReplica, leader: QueueLeader) -> None:
         subscription_id = leader.queue.subscription_id
 
         async def delete() -> None:
             try:
-                await self._delete(leader)
-            except RequestRefused as refused:  # The next tick tries again.
+                await self._delete(local, leader)
+            except (RequestRefused, NotLeader) as refused:  # The next tick tries again.
                 logger.info("the unused queue %s stays for now: %s", subscription_id, refused)
             finally:
                 self._deleting.remove(subscription_id)
@@ -146,8 +151,9 @@ class QueueViews:
             self._deleting.add(subscription_id)
             self._tasks.start(delete(), name=f"delete queue {subscription_id}")
 
-    async def _delete(self, leader: QueueLeader) -> None:
+    async def _delete(self, local: LocalReplica, leader: QueueLeader) -> None:
         await _route_dead_letters(leader)
+        await local.group.read_index()  # The queue may be in use under a newer leader.
         queue = self._declarations.directory.of_subscription(leader.queue.subscription_id)
         if queue is not None and not leader.has_ended:
             await self._declarations.delete(queue, BrokerCall())

@@ -10,12 +10,14 @@ from cluster.controller import commands as c
 from cluster.controller.model import MemberState, OperationKind
 from cluster.controller.plan import assign_groups
 from node.admin.rows import topic_config, topic_info
+from node.consume.queue.config import refuse_lifetime
 from node.growth.driver import GrowthDriver
 from node.metadata import commands as t
 from node.metadata.apply_growth import grown
 from node.metadata.catalog_access import CatalogAccess, full_limit
 from node.metadata.model import REPLICATION_FACTOR, Topic, TopicGrowth, is_short_name
 from node.metadata.partition_router import PartitionRouter, full_name
+from node.metadata.subscription_settings import effective_config
 from node.metadata.topic_settings import feature_level_of, violations, with_defaults
 from node.partition.commands import COMPACTION_VERSION
 from node.rpc.call import HOLD_S, Call, Deadline
@@ -208,6 +210,10 @@ class AdminTopics:
         if new.feature_level < level:
             wrong.append(("config.feature_level", f"may only rise, from {level}"))
         _refuse_violations(wrong)
+        if new.partitions > topic.partitions:
+            for row in self._access.catalog.subscriptions_of(topic.number):
+                subscription = pb.SubscriptionConfig.FromString(row.settings)
+                refuse_lifetime(effective_config(subscription), "config.partitions")
         factor = self._replication_factor(new)
         members = self._access.catalog.members()
         active = sum(member.state == MemberState.ACTIVE for member in members)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from functools import lru_cache
 
+from node.metadata.model import SUBSCRIPTIONS_MAX
 from node.metadata.partition_router import full_name
 from node.metadata.record_filter import FILTER_BYTES_MAX, FilterError, record_filter, stored_form
 from node.records.ingest import HEADER_NAME_BYTES_MAX, SUBJECT_BYTES_MAX
@@ -257,7 +258,7 @@ def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
     return config
 
 
-@lru_cache(maxsize=1_024)
+@lru_cache(maxsize=SUBSCRIPTIONS_MAX)  # Leaders ask on every tick.
 def queue_settings(settings: bytes) -> QueueSettings:
     """Of a subscription of kind QUEUE, as the catalog stores them."""
     config = with_defaults(pb.SUBSCRIPTION_KIND_QUEUE, settings)

@@ -777,6 +777,8 @@ class Queue:
         have to open new sessions."""
         for number in list(self.sessions):
             self._close_session(number, is_lost=False)
+        if self.had_consumer:  # They have not left, so an auto-delete queue must stay.
+            self.had_consumer, self.sessions_changed = False, True
         self.next_id += count
         self.has_changed = True
 
@@ -845,6 +847,7 @@ class Queue:
         for table in (self.sessions, self.session_numbers, self.leases_of, self.held_by):
             table.clear()
         self.presence.clear()
+        self.had_consumer = False  # as in `skip_ids`
         for row_id, row in list(self.dead_letters.items()):
             if again := row.bits ^ below(row, position):
                 self._drop_dead_letters(row_id, row, again)
@@ -864,6 +867,7 @@ class Queue:
             self.settled.add_run(self.cursor, position)
             self.cursor = position
             self._forget_cancelled(position)
+            self._leave_gap()
 
     def trim(self, first_offset: int) -> None:
         """Records below it are gone, whatever became of them here. None of them is a dead letter on

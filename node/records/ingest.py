@@ -91,7 +91,7 @@ _ONCE_A_RECORD = (
     *(name for name, _, _ in _SCHEDULE),
 )
 _HEADER_TYPE_MAX = 6
-_RESERVED = "quorumq-"
+RESERVED_PREFIX = "quorumq-"
 # A header takes five bytes at least: tag and length around it, tag, length and a byte of name.
 _HEADER_BYTES_MIN = 5
 
@@ -411,9 +411,9 @@ def _check_headers(content: wire.MergedRecords, opaque: Opaque, text: bytes | me
     _check_text(names, HEADER_NAME_BYTES_MAX, "header name")
     if max(merged.type, default=0) > _HEADER_TYPE_MAX:
         raise _not_enabled(f"header_type_{max(merged.type)}", "a header's type is not known")
-    if _RESERVED.encode() in bytes(text):
+    if RESERVED_PREFIX.encode() in bytes(text):
         for name in names:
-            if name.startswith(_RESERVED):
+            if name.startswith(RESERVED_PREFIX):
                 raise _malformed(
                     f"header {name[:HEADER_NAME_BYTES_MAX]} is reserved for the broker"
                 )

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.records.deaths import add_death, cycle_queues
+from node.records.ingest import RESERVED_PREFIX
 from node.routing.origin import exchange_of
 from node.rpc.errors import RequestRefused
 from quorumq.v1.queues_pb2 import Death, DeathReason
@@ -18,6 +19,8 @@ logger = logging.getLogger(__name__)
 PENDING_BYTES_MAX = 32 << 20
 _RECORD_OVERHEAD_BYTES = 512
 _RECORDS_AT_ONCE = 1_000
+# The queue is full, or can never store the record. An operator can remove any other obstacle.
+_FINAL = frozenset({"QUOTA", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH"})
 
 # A record whose subject is its routing key, and the names of the queues that must not receive it.
 Outgoing = tuple[Record, set[str]]
@@ -26,7 +29,7 @@ Republish = Callable[[str, str, Sequence[Outgoing]], Awaitable[list[RequestRefus
 
 
 def dead_letter(
-    record: Record, queue: str, reason: DeathReason.ValueType, at_ms: int, routing_key: str | None
+    record: Record, queue: str, reason: DeathReason, at_ms: int, routing_key: str | None
 ) -> Outgoing:
     """Turns the record into the message that the dead-letter exchange routes."""
     death = Death(
@@ -37,6 +40,9 @@ def dead_letter(
         routing_keys=[record.subject],
     )
     history = add_death(record, death)
+    for place in reversed(range(len(record.headers))):
+        if record.headers[place].name.startswith(RESERVED_PREFIX):  # from a dead-letter topic
+            del record.headers[place]
     if routing_key is not None:
         record.subject = routing_key
     record.dedup_id = ""  # The next queue would take a returning message for a repeat.
@@ -68,11 +74,11 @@ class DeadLetterRouter:
     async def route(self, namespace: str, exchange: str, letters: Sequence[Outgoing]) -> None:
         """Raises RequestRefused if the call should be repeated, with the same dedup ids.
 
-        A letter is dropped if it has no route, or if a queue refuses it for good.
+        A letter is dropped if it has no route, or if a queue is full or refuses its content.
         """
         refusals = [one for one in await self._republish(namespace, exchange, letters) if one]
         for refused in refusals:
-            if refused.error.retriable or not refused.error.outcome_known:
+            if refused.error.retriable or refused.reason not in _FINAL:
                 raise refused
         if unexpected := [refused for refused in refusals if refused.reason != "QUOTA"]:
             text = "exchange %r of namespace %s dropped %d dead letters: %s"
@@ -83,7 +89,7 @@ class DeadLetterRouter:
         namespace: str,
         queue: str,
         records: Sequence[Record],
-        reason: DeathReason.ValueType,
+        reason: DeathReason,
         *,
         exchange: str,
         routing_key: str | None,

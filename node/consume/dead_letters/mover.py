@@ -154,6 +154,10 @@ class DeadLetterMover:
         if source is None or names is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
         namespace, name = names
+        for other in self._router.catalog.topics_in(namespace) if source.restored_by else ():
+            # A restore reveals its topics one by one, and a hidden queue is on no route.
+            if other.is_hidden and _restore_of(other) == _restore_of(source):
+                raise RequestRefused("OPERATION_CONFLICT", f"{other.name} is not restored yet")
         origin = f"{numbered_by(self._router, local, source)}/{local.partition}/{subscription_id}"
         number = next(iter(leader.queue.dead_letters.values())).first_number
         letters, size = [], 0
@@ -200,7 +204,12 @@ class DeadLetterMover:
         )
 
 
-def _death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathReason.ValueType:
+def _restore_of(topic: Topic) -> str:
+    """Returns the topic's restore mark without its last word, which is its original id."""
+    return topic.restored_by.rpartition(" ")[0]
+
+
+def _death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.DeathReason:
     if row.reason == EXPIRED:
         return queues_pb2.DEATH_REASON_EXPIRED
     if row.reason == MAXLEN:

@@ -40,6 +40,13 @@ def check_config(config: pb.QueueConfig, policy: pb.QueueConfig | None = None) -
         raise bad_config("config.dead_letter_routing_key", "needs a dead_letter_exchange")
 
 
+def refuse_lifetime(config: pb.QueueConfig, field: str) -> None:
+    """Raises RequestRefused BAD_CONFIG, for `field`, unless several partitions are possible."""
+    for setting, _ in config.ListFields():
+        if setting.name in ("auto_delete", "idle_expiry_ms"):
+            raise bad_config(field, f"a queue with {setting.name} needs a topic with one partition")
+
+
 def refuse_other_config(name: str, *, asked: pb.QueueConfig, current: pb.QueueConfig) -> None:
     """Raises RequestRefused ALREADY_EXISTS, with a violation for the first field that differs."""
     if asked == current:

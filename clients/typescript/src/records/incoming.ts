@@ -30,7 +30,7 @@ export interface ReceivedRecord {
   readonly appendTimeMs: number;
   /** The subject, if the record has one. */
   readonly subject: string | undefined;
-  /** The priority, from 0 to 9. */
+  /** The priority, from 0 to 9, or up to 255 if it was published through AMQP. */
   readonly priority: number;
   /** The deduplication id, if the record has one. */
   readonly dedupId: string | undefined;

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from node.partition.presence import SessionPresence
 from node.partition.queue import Queue
@@ -14,10 +14,14 @@ class ConsumerCensus:
     A native streaming session is one consumer and a pull is none. A shared session reports its
     `SessionPresence`, which takes effect at once and is recorded by a later turn. A new leader
     therefore knows the consumers of sessions that have not attached to it yet.
+    `opening` returns the ids of the streaming sessions that are attached and not recorded yet.
     """
 
-    def __init__(self, queue: Queue, is_attached: Callable[[str], bool]) -> None:
-        self.had_consumer = queue.had_consumer
+    def __init__(
+        self, queue: Queue, is_attached: Callable[[str], bool], opening: Callable[[], Iterable[str]]
+    ) -> None:
+        self._consumed_at = queue.seeks if queue.had_consumer else None
+        self._opening = opening
         self._queue = queue
         self._is_attached = is_attached
         self._shared = {
@@ -25,6 +29,14 @@ class ConsumerCensus:
             for number, presence in queue.presence.items()
         }
         self._unrecorded: dict[str, None] = {}
+
+    @property
+    def had_consumer(self) -> bool:
+        """Consumers before the last seek do not count, because it has ended their sessions."""
+        return self._consumed_at == self._queue.seeks
+
+    def note_consumer(self) -> None:
+        self._consumed_at = self._queue.seeks
 
     @property
     def consumers(self) -> int:
@@ -52,10 +64,10 @@ class ConsumerCensus:
     def report(self, session_id: str, presence: SessionPresence) -> bool:
         """Takes a shared session's presence, and returns False if it is not admitted."""
         is_admitted = self.admits(session_id, presence)
-        if is_admitted:
-            self.had_consumer |= presence.consumers > 0
-        else:
+        if not is_admitted:
             presence = self._shared.get(session_id, SessionPresence(0, is_exclusive=False))
+        elif presence.consumers:
+            self.note_consumer()
         self._shared[session_id] = presence
         self._unrecorded[session_id] = None
         return is_admitted
@@ -81,6 +93,9 @@ class ConsumerCensus:
         for session in self._queue.sessions.values():
             if session.timeout_ms and session.session_id not in shared:
                 yield session.session_id != without
+        for session_id in self._opening():
+            if session_id not in shared and session_id not in self._queue.session_numbers:
+                yield session_id != without
 
     def _prune(self) -> None:
         numbers = self._queue.session_numbers

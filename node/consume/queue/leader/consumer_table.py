@@ -42,7 +42,7 @@ class ConsumerTable:
         self._pulls: dict[str, dict[str, None]] = {}  # session ids by caller; some have ended
         self._pulls_added = 0
         self._volunteers: dict[AttachedConsumer, None] = {}
-        self.census = ConsumerCensus(queue, self._by_id.__contains__)
+        self.census = ConsumerCensus(queue, self._by_id.__contains__, self._opening_streams)
         self._index_pulls()
 
     def __len__(self) -> int:
@@ -53,6 +53,9 @@ class ConsumerTable:
 
     def get(self, session_id: str) -> AttachedConsumer | None:
         return self._by_id.get(session_id)
+
+    def _opening_streams(self) -> Iterator[str]:
+        return (one.session.session_id for one in self.opening if one.session.session_timeout_ms)
 
     @property
     def has_pooled(self) -> bool:

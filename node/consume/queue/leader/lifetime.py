@@ -2,35 +2,62 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from node.consume.queue.leader.census import ConsumerCensus
 from node.metadata.subscription_settings import QueueRules
+from node.replica.store import PartitionStore
+
+# TTLs are rounded up, so a message could otherwise outlast a slightly longer idle expiry.
+_DEAD_LETTER_GRACE_MS = 500
 
 
 class QueueLifetime:
     """Measures idleness in the time that this leader has run, so a new leader starts at zero.
 
+    An unused queue stays usable while `has_dead_letters` holds for the offset at which it ended
+    when it became unused. Later messages do not count, or a busy exchange would keep it for ever.
     Once the queue `is_abandoned`, the leader admits no consumer until the queue is deleted.
     """
 
-    def __init__(self, census: ConsumerCensus) -> None:
+    def __init__(
+        self, census: ConsumerCensus, store: PartitionStore, has_dead_letters: Callable[[int], bool]
+    ) -> None:
         self.is_abandoned = False
         self._census = census
+        self._store = store
+        self._has_dead_letters = has_dead_letters
         self._pull_count = 0
         self._idle_ms: int | None = None  # None until the first tick after a use
+        self._unused_at: int | None = None  # an offset
+
+    @property
+    def is_unused(self) -> bool:
+        return self._unused_at is not None
 
     def renew(self) -> None:
         self._idle_ms = None
 
     def review(self, rules: QueueRules, elapsed_ms: int, pull_count: int) -> None:
-        if not rules.auto_delete and rules.idle_expiry_ms is None:
+        if not self._is_due(rules, elapsed_ms, pull_count):
+            self._unused_at = None
             return
+        if self._unused_at is None:
+            self._unused_at = self._store.machine.next_offset
+        self.is_abandoned |= not self._has_dead_letters(self._unused_at)
+
+    def _is_due(self, rules: QueueRules, elapsed_ms: int, pull_count: int) -> bool:
+        if not rules.auto_delete and rules.idle_expiry_ms is None:
+            return False
         if pull_count != self._pull_count:
             self._pull_count = pull_count
             self.renew()
         if self._census.has_consumers:
             self.renew()
-            return
+            return False
         if elapsed_ms:
             self._idle_ms = 0 if self._idle_ms is None else self._idle_ms + elapsed_ms
-        self.is_abandoned |= rules.auto_delete and self._census.had_consumer
-        self.is_abandoned |= 0 < (rules.idle_expiry_ms or 0) <= (self._idle_ms or 0)
+        if rules.auto_delete and self._census.had_consumer:
+            return True
+        grace_ms = 0 if rules.dead_letter_exchange is None else _DEAD_LETTER_GRACE_MS
+        return 0 < (rules.idle_expiry_ms or 0) <= (self._idle_ms or 0) - grace_ms

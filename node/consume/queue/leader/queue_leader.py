@@ -85,7 +85,7 @@ class QueueLeader:
         self._damage: StorageError | None = None  # what the last turn came upon
         self._consumers = ConsumerTable(queue)
         self.census = self._consumers.census
-        self.lifetime = QueueLifetime(self.census)
+        self.lifetime = QueueLifetime(self.census, self._store, self._has_dead_letters)
         self._purged_below = 0  # the ids of the leases that a purge has spared
         self._is_removing = False  # the last plan expires or evicts records
         self._isolation = SuspectIsolation(queue, self._consumers)
@@ -179,7 +179,8 @@ class QueueLeader:
         elif consumer.session.session_timeout_ms:
             if not self.census.admits(consumer.session.session_id, _ONE_CONSUMER):
                 return RequestRefused("OPERATION_CONFLICT", "the queue has an exclusive consumer")
-            self.census.had_consumer |= self.settings().rules is not None
+            if self.settings().rules is not None:
+                self.census.note_consumer()
         return None
 
     def report_presence(self, consumer: AttachedConsumer, presence: SessionPresence) -> bool:
@@ -191,7 +192,10 @@ class QueueLeader:
             return True  # Its node learns the reason from that.
         self.lifetime.renew()
         self.wake()
-        return self.census.report(consumer.session.session_id, presence)
+        if is_admitted := self.census.report(consumer.session.session_id, presence):
+            consumer.weight = max(1, presence.consumers)
+            self._consumers.selector.update(consumer)
+        return is_admitted
 
     def is_abandoned(self, elapsed_ms: int = 0) -> bool:
         """Returns whether the queue is to be deleted, after this much more time has passed."""
@@ -200,6 +204,13 @@ class QueueLeader:
         if rules is not None and self._is_only_partition:
             self.lifetime.review(rules, elapsed_ms, self.pull_count)
         return self.lifetime.is_abandoned
+
+    def _has_dead_letters(self, below: int) -> bool:
+        """Returns whether records below the offset may be on their way to another queue."""
+        if self.queue.settled.floor >= below:
+            return False
+        is_removing = self._is_removing or self.backlog.expiry.has_expired_rows
+        return bool(self.queue.dead_letters) or (is_removing and self.settings().gives_up_expired)
 
     def detach(self, consumer: AttachedConsumer) -> None:
         """Its session goes on, and keeps what it holds."""

@@ -61,7 +61,7 @@ class DispatcherRegistry:
         self._random = random
         self._tasks = tasks
         self._gave_up = gave_up
-        self.on_abandoned: Callable[[QueueLeader], None] = lambda _leader: None
+        self.on_abandoned: Callable[[LocalReplica, QueueLeader], None] = lambda *_: None
         self.growth_order = GrowthOrder(router, tasks)
         self._budget = WorkBudget()
         self._batches = BatchCache()
@@ -155,7 +155,7 @@ class DispatcherRegistry:
                     dispatcher = self._dispatcher(local)
                     dispatcher.pass_time(elapsed_ms)
                     for leader in dispatcher.abandoned(elapsed_ms):
-                        self.on_abandoned(leader)
+                        self.on_abandoned(local, leader)
             for group_id in [g for g, known in self._dispatchers.items() if known.has_ended]:
                 del self._dispatchers[group_id]
 

@@ -53,6 +53,8 @@ class AttachedConsumer:
         self.number = 0
         self.is_opening = False
         self.is_standby = False  # another session is the single active consumer
+        self.weight = 1  # the consumers that share its session
+        self.turn_shares = 0  # granted since it last yielded to another consumer
         self.has_spare_credit = False  # in any partition
         self.unsent: deque[int] = deque()  # lease ids
         self.skipped: deque[int] = deque()  # offsets of records too large for it

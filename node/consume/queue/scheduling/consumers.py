@@ -27,7 +27,7 @@ class ConsumerSelector:
 
     The scheduler offers records to `current`, then calls `charge` or `skip`. Length and iteration
     cover the consumers that may receive records now. The leader calls `update` whenever a
-    consumer's credit has changed.
+    consumer's credit or weight has changed. A consumer's turn lasts for `weight` shares.
     """
 
     def __init__(self) -> None:
@@ -39,6 +39,7 @@ class ConsumerSelector:
         # By priority: consumers without credit here that can fetch some from another partition.
         self._expected: dict[int, set[AttachedConsumer]] = {}
         self._without_zstd: set[AttachedConsumer] = set()
+        self._weighted: set[AttachedConsumer] = set()
         self._skipped = 0
 
     def __bool__(self) -> bool:
@@ -71,6 +72,11 @@ class ConsumerSelector:
         return sum(consumer.records_left for consumer in self)
 
     @property
+    def weight(self) -> int:
+        """The sum of the consumers' weights."""
+        return sum(consumer.weight for consumer in self) if self._weighted else len(self)
+
+    @property
     def all_accept_zstd(self) -> bool:
         return not self._without_zstd
 
@@ -84,12 +90,17 @@ class ConsumerSelector:
         """Moves on to the next consumer, of any priority, until the next grant."""
         self._skipped += 1
 
-    def charge(self, consumer: AttachedConsumer, index: int, records: int, size: int) -> None:
+    def charge(
+        self, consumer: AttachedConsumer, index: int, records: int, size: int, shares: int = 1
+    ) -> None:
         """Charges a consumer for a grant in the entry at `index`."""
         self._skipped = 0
         self.granted_records += records
         self.in_flight[consumer] = None
-        self._ranks[consumer.priority].move_to_end(consumer)
+        consumer.turn_shares += shares
+        if consumer.turn_shares >= consumer.weight:
+            consumer.turn_shares = 0
+            self._ranks[consumer.priority].move_to_end(consumer)
         consumer.propose(index, records, size)
         self.update(consumer)
 
@@ -106,6 +117,8 @@ class ConsumerSelector:
             self._ranks[priority][consumer] = None
             if not consumer.taken.accepts_zstd:
                 self._without_zstd.add(consumer)
+            if consumer.weight > 1:
+                self._weighted.add(consumer)
         else:
             self.remove(consumer)
             if consumer.has_spare_credit and not consumer.is_congested:
@@ -114,6 +127,7 @@ class ConsumerSelector:
     def remove(self, consumer: AttachedConsumer) -> None:
         self._stop_expecting(consumer)
         self._without_zstd.discard(consumer)
+        self._weighted.discard(consumer)
         if (rank := self._ranks.get(consumer.priority)) is not None:
             rank.pop(consumer, None)
             if not rank:

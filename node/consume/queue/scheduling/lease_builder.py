@@ -17,7 +17,8 @@ class LeaseBuilder:
     """Collects the `granted` and `selected` columns of a QueueTurn for the entry at `index`.
 
     A lease goes to the selector's current consumer and lies within one stored batch. It has at most
-    an equal share of the `available` records. `capacity` is how many more the queue may lease.
+    that consumer's share, by weight, of the `available` records. `capacity` is how many more the
+    queue may lease.
     """
 
     def __init__(
@@ -38,7 +39,7 @@ class LeaseBuilder:
         self._sizes = sizes
         self._index = index
         self._lease_ms = lease_ms
-        self._share = max(1, -(-available // max(1, len(consumers))))
+        self._share = max(1, -(-available // max(1, consumers.weight)))
 
     @property
     def is_full(self) -> bool:
@@ -52,7 +53,7 @@ class LeaseBuilder:
     def records_max(self, consumer: AttachedConsumer, batch_bytes: int, batch_records: int) -> int:
         """Returns how many records of such a batch the consumer may receive."""
         by_bytes = max(1, consumer.bytes_left * batch_records // max(1, batch_bytes))
-        return min(consumer.records_left, self.capacity, self._share, by_bytes)
+        return min(consumer.records_left, self.capacity, self._share * consumer.weight, by_bytes)
 
     def lease_range(self, first: int, count: int, size_bytes: int) -> None:
         """Leases records at the cursor that are known to fit."""
@@ -116,7 +117,8 @@ class LeaseBuilder:
 
     def _charge(self, consumer: AttachedConsumer, records: int, size_bytes: int) -> tuple[int, int]:
         """Returns the session number and the lease time of the consumer that was charged."""
-        self.consumers.charge(consumer, self._index, records, size_bytes)
+        shares = -(-records // self._share)
+        self.consumers.charge(consumer, self._index, records, size_bytes, shares)
         self.capacity -= records
         self.count += 1
         session = consumer.session

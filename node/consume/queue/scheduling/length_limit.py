@@ -14,7 +14,7 @@ from node.consume.queue.scheduling.ready_bytes import ReadyBytes
 from node.consume.queue.scheduling.ready_rows import ReadyRows
 from node.metadata.subscription_settings import QueueRules
 from node.partition.commands import Append, Appended
-from node.partition.offset_bits import lowest, offsets_of
+from node.partition.offset_bits import lowest
 from node.partition.queue import Queue
 from node.partition.queue_turn import Eviction
 from node.produce.overflow import Overflow, records_in
@@ -22,7 +22,7 @@ from node.replica.store import PartitionStore
 
 
 class _Admitted(NamedTuple):
-    index: int
+    entry: int
     identity: object  # the same for a repeat of the append
     records: int
     body_bytes: int
@@ -49,7 +49,7 @@ class LengthLimit:
         for gone in leaving:
             records -= gone.bits.bit_count()
             if rules.length_bytes_max is not None:
-                size -= sum(self._bytes.size_at(gone.source, n) for n in offsets_of(0, gone.bits))
+                size -= sum(self._bytes.sizes(gone.source, gone.bits))
         evictions: list[Eviction] = []
         has_time = self._reader.budget.time_slice()
         while ready and (records > 0 or size > 0) and records_max > 0 and has_time():
@@ -57,8 +57,8 @@ class LengthLimit:
             row_id, bits, _ = ready.next()
             count = min(records, bits.bit_count())
             if size > 0:
-                for count, place in enumerate(offsets_of(0, bits), start=1):
-                    size -= self._bytes.size_at(row_id, place)
+                for count, body_bytes in enumerate(self._bytes.sizes(row_id, bits), start=1):
+                    size -= body_bytes
                     if size <= 0 and count >= records:
                         break
             bits = lowest(bits, count)
@@ -72,9 +72,9 @@ class LengthLimit:
     ) -> Overflow | None:
         """Returns None if all records of an Append, to be proposed at `index`, fit."""
         admitted, store = self._admitted, self._reader.store
-        while admitted and admitted[0].index <= store.machine.applied_index:
+        while admitted and admitted[0].entry <= store.machine.applied_index:
             admitted.popleft()
-        while admitted and admitted[-1].index >= index:
+        while admitted and admitted[-1].entry >= index:
             admitted.pop()
         identity = append.dedup_id or append.producer
         if identity and (

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from array import array
 from collections import deque
+from collections.abc import Iterator
 from itertools import accumulate
 
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import RECORD_US
-from node.partition.offset_bits import offsets_of
+from node.partition.offset_bits import run_bits, runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting
 
@@ -24,7 +25,7 @@ class ReadyBytes:
         self._reader = reader
         self._seeks = queue.seeks
         self._synced_index = 0
-        self._rows: dict[int, tuple[Waiting, array[int]]] = {}  # each with the sizes by bit
+        self._rows: dict[int, tuple[Waiting, array[int]]] = {}  # with their records' sizes
         self._rows_bytes = 0
         # The batches from the cursor on: base offset, and the running sums of their sizes.
         self._ahead: deque[tuple[int, array[int]]] = deque()
@@ -38,8 +39,12 @@ class ReadyBytes:
         base, sums = self._ahead[0]
         return self._rows_bytes + self._ahead_bytes - sums[max(0, self._queue.cursor - base)]
 
-    def size_at(self, row_id: int, place: int) -> int:
-        return self._rows[row_id][1][place]
+    def sizes(self, row_id: int, bits: int) -> Iterator[int]:
+        """Yields the sizes of these records of a row, in order."""
+        row, sizes = self._rows[row_id]
+        for first, last in runs(0, bits):
+            at = _rank(row.bits, first)
+            yield from sizes[at : at + last - first + 1]
 
     def sync_from_state(self) -> bool:
         """Works for a time slice, and returns whether it is done. Raises as BatchReader does."""
@@ -82,15 +87,22 @@ class ReadyBytes:
     def _measure(self, row_id: int, row: Waiting) -> None:
         known = self._rows.get(row_id)
         before, sizes = (known[0].bits, known[1][:]) if known else (0, array("I"))
-        sizes.extend([0] * (row.bits.bit_length() - len(sizes)))
         change = 0
-        for place in offsets_of(0, before & ~row.bits):
-            change, sizes[place] = change - sizes[place], 0
+        for first, last in reversed(list(runs(0, before & ~row.bits))):
+            at = _rank(before, first)
+            change -= sum(sizes[at : at + last - first + 1])
+            del sizes[at : at + last - first + 1]
         for stored, share in self._reader.split(row.base_offset, row.bits & ~before):
             records, shift = self._reader.records(stored), row.base_offset - stored.base_offset
-            for place in offsets_of(0, share):
-                sizes[place] = len(records[place + shift].value)
-                change += sizes[place]
+            for first, last in runs(0, share):
+                added = array("I", (len(records[n + shift].value) for n in range(first, last + 1)))
+                at = _rank(row.bits, first)
+                sizes[at:at] = added
+                change += sum(added)
         self._reader.budget.spend(RECORD_US * (before ^ row.bits).bit_count())
         self._rows[row_id] = row, sizes
         self._rows_bytes += change
+
+
+def _rank(bits: int, place: int) -> int:
+    return (bits & run_bits(0, place)).bit_count()

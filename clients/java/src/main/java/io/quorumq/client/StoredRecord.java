@@ -148,7 +148,7 @@ public sealed class StoredRecord permits LeasedRecord {
     return record.getSubject();
   }
 
-  /** Returns the priority, from 0 to 9. */
+  /** Returns the priority, from 0 to 9, or up to 255 if it was published through AMQP. */
   public int priority() {
     return record.getPriority();
   }
