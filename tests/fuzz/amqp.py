@@ -112,7 +112,7 @@ class _CommandLog(asyncio.Transport):
         self.commands.append(repr(command))
         return asyncio.sleep(0.001) if len(self.commands) % 3 == 0 else None
 
-    def _ignore(self, *_: object) -> None:
+    def _ignore(self, *_: Any, **__: Any) -> None:
         pass
 
     publish = ack = nack = handle = _log
