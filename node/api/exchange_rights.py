@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from node.auth.permissions import Action, Permission
+from node.metadata.object_model import QUEUE_KIND
 from node.metadata.routing_model import DEFAULT_EXCHANGE
+from node.metadata.tables import TopicTables
 from node.routing.router import RoutedQueue, resource_of
+from quorumq.v1.queues_pb2 import QueueConfig
 
 # The name under which RabbitMQ's tools show the default exchange.
 _DEFAULT_RESOURCE = "amq.default"
@@ -23,6 +28,24 @@ def forwarding_right(namespace: str, exchange: str) -> Permission:
     if exchange == DEFAULT_EXCHANGE:
         return Permission(Action.PRODUCE, f"{namespace}/*")
     return exchange_right(Action.PRODUCE, namespace, exchange)
+
+
+def dead_letter_rights(
+    catalog: TopicTables, namespace: str, config: QueueConfig
+) -> Iterator[Permission]:
+    """Yields what a caller needs for a queue's dead-letter exchange, if it has one.
+
+    With a fixed routing key, the default exchange leads to one queue only.
+    """
+    if not config.HasField("dead_letter_exchange"):
+        return
+    if config.dead_letter_exchange != DEFAULT_EXCHANGE or not config.dead_letter_routing_key:
+        yield forwarding_right(namespace, config.dead_letter_exchange)
+        return
+    key = resource_of(namespace, config.dead_letter_routing_key)
+    queue = catalog.object_by_name(QUEUE_KIND, key)
+    topic = None if queue is None else catalog.topic_by_id(queue.topic_id)
+    yield Permission(Action.PRODUCE, key if topic is None else topic.name)
 
 
 def describe_right(queue: RoutedQueue) -> Permission:

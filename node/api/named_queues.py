@@ -9,7 +9,7 @@ from node.admin.queue_directory import SUBSCRIPTION, NamedQueue
 from node.api.admission import Admission
 from node.api.changes import require
 from node.api.context import RequestContext
-from node.api.exchange_rights import forwarding_right
+from node.api.exchange_rights import dead_letter_rights
 from node.auth.permissions import Action, Permission
 from node.consume.queue.config import check_config
 from node.metadata.model import is_short_name, namespace_of
@@ -43,6 +43,7 @@ class NamedQueueApi:
         self._exclusive = exclusive
         self._declarations = service.declarations
         self._spread = spread
+        self._catalog = admission.catalog
         self.declare_queue = admission.change("DeclareQueue", self._declare, self._declare_rule)
         self.get_queue = admission.query("GetQueue", self._get, self._rule(Action.DESCRIBE))
         self.list_queues = admission.query("ListQueues", self._list, lambda *_: ())
@@ -142,10 +143,12 @@ class NamedQueueApi:
         self, request: pb.DeclareQueueRequest, context: RequestContext
     ) -> Iterator[Permission]:
         yield from self._rule(Action.ADMIN)(request, context)
-        for config in (request.config, request.policy):
-            if config.HasField("dead_letter_exchange"):
-                namespace = _namespace(request.namespace, context)
-                yield forwarding_right(namespace, config.dead_letter_exchange)
+        # A policy can replace the exchange or the routing key alone, and can be removed later.
+        effective = pb.QueueConfig()
+        for part in (request.config, request.policy):
+            effective.MergeFrom(part)
+            namespace = _namespace(request.namespace, context)
+            yield from dead_letter_rights(self._catalog, namespace, effective)
 
 
 def _namespace(name: str, context: RequestContext) -> str:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.changes import admitted_change
 from node.api.context import RequestContext
-from node.api.exchange_rights import forwarding_right
+from node.api.exchange_rights import dead_letter_rights
 from node.auth.permissions import Action, Permission
 from node.consume.queue.config import check_config, refuse_other_config
 from node.metadata.names import escape
@@ -70,8 +70,7 @@ class TransientApi:
         key = f"{context.namespace}/{escape(name)}"
         check_config(config)
         needs = [Permission(Action.ADMIN, key)]
-        if config.HasField("dead_letter_exchange"):
-            needs.append(forwarding_right(context.namespace, config.dead_letter_exchange))
+        needs += dead_letter_rights(self._admission.catalog, context.namespace, config)
         queue, is_new = await admitted_change(
             self._admission,
             "DeclareExclusiveQueue",

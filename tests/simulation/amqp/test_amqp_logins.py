@@ -8,7 +8,9 @@ from node.auth.failed_logins import USER_FAILURES_BURST
 from node.auth.options import AuthMode, SecurityOptions
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.tables import encode_fields
+from node.rpc.errors import RequestRefused
 from quorumq.v1 import security_pb2 as pb
+from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.api.secured import ROOT_TOKEN, Secured, root
@@ -92,6 +94,28 @@ def test_rights_and_the_connection_quota_apply(run):
             await cluster.connect(**login)
         await client.close()
         await cluster.connect(**login)
+
+    run(scenario)
+
+
+def test_dead_letters_through_the_default_exchange_need_a_right_on_their_queue(run):
+    async def scenario(cluster, setup):
+        await setup.user("bob", "admin default/bob-*")
+        client = await cluster.connect(password=setup.tokens["bob"].secret)
+        anywhere = {"x-dead-letter-exchange": ""}
+        own, other = ({**anywhere, "x-dead-letter-routing-key": key} for key in ("bob-in", "eve"))
+        for name, is_exclusive in (("bob-retry", False), ("bob-private", True)):
+            for arguments in (anywhere, other):
+                with closes("channel", 403, "produce"):
+                    await (await client.channel()).declare(name, arguments, exclusive=is_exclusive)
+            await (await client.channel()).declare(name, own, exclusive=is_exclusive)
+        redirected = DeclareQueueRequest(
+            name="bob-retry",
+            config={"dead_letter_exchange": "", "dead_letter_routing_key": "bob-in"},
+            policy={"dead_letter_routing_key": "eve"},
+        )
+        with pytest.raises(RequestRefused, match=r"produce.*default/eve"):
+            await setup.manage.queues.declare_queue(redirected, client.socket.connection.context)
 
     run(scenario)
 
