@@ -29,6 +29,7 @@ from node.config_values import (
     parse_duration_ms,
     parse_endpoint,
     parse_host_patterns,
+    parse_names,
     parse_number,
     parse_path,
     parse_peers,
@@ -253,6 +254,12 @@ class NodeConfig:
         4_096,
         "Maximum AMQP connections. At the limit, a new one replaces the oldest that has not logged"
         " in, or is refused.",
+    )
+    amqp_virtual_hosts: tuple[str, ...] = _setting(
+        (),
+        parse_names,
+        "Virtual hosts that AMQP clients may open, such as `/,shop`. Others are refused.",
+        shown="any",
     )
 
     # --- TLS

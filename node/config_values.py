@@ -142,6 +142,12 @@ def parse_host_patterns(value: object) -> tuple[str, ...]:
     return patterns
 
 
+def parse_names(value: object) -> tuple[str, ...]:
+    """Parses names that are separated by commas, or an array of them."""
+    items = value if isinstance(value, list | tuple) else parse_text(value).split(",")
+    return tuple(name for item in items if (name := parse_text(item).strip()))
+
+
 def port_of(endpoint: str) -> int:
     return int(endpoint.rpartition(":")[2])
 

@@ -132,6 +132,7 @@ def _amqp(parts: ListenerParts, connections_max: int) -> ListenerAdapter:
         cluster_id=parts.cluster_id,
         wall_ms=parts.wall_ms,
         random_bytes=secrets.token_bytes,
+        virtual_hosts=parts.config.amqp_virtual_hosts,
     )
     return AmqpAdapter(
         AmqpServer(parts.api, options, counters=parts.counters, on_failure=parts.on_failure),

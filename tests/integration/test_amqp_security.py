@@ -16,11 +16,11 @@ from quorumq import connect
 PASSWORD = "correct horse"
 
 
-def use_queue(node, context, credentials, queue="ada"):
+def use_queue(node, context, credentials, queue="ada", vhost="/"):
     host, _, port = node.amqp_endpoint.rpartition(":")
     tls = None if context is None else pika.SSLOptions(context, host)
     parameters = pika.ConnectionParameters(
-        host, int(port), credentials=credentials, ssl_options=tls, stack_timeout=60
+        host, int(port), vhost, credentials=credentials, ssl_options=tls, stack_timeout=60
     )
     with pika.BlockingConnection(parameters) as connection:
         channel = connection.channel()
@@ -30,7 +30,8 @@ def use_queue(node, context, credentials, queue="ada"):
 
 
 async def test_each_kind_of_credentials_has_the_rights_of_its_user():
-    async with LocalCluster(1, amqp=True, secure=True) as cluster:
+    settings = {"amqp_virtual_hosts": "/, shop"}
+    async with LocalCluster(1, amqp=True, secure=True, settings=settings) as cluster:
         async with connect(cluster.servers, **cluster.client_options) as root:
             await root.security.create_user("ada", password=PASSWORD)
             await root.security.grant("ada", "admin", topic="ada")
@@ -47,6 +48,8 @@ async def test_each_kind_of_credentials_has_the_rights_of_its_user():
         assert await use(certified, ExternalCredentials()) == 300_000
         with pytest.raises(ChannelClosedByBroker, match="403"):
             await use(certified, ExternalCredentials(), "other")
+        with pytest.raises(AMQPConnectionError, match="vhost shpo not found"):
+            await use(plain, password, "ada", "shpo")
         with pytest.raises(ProbableAuthenticationError, match="403"):
             await use(plain, PlainCredentials("guest", "guest"))
         with pytest.raises(AMQPConnectionError):

@@ -314,8 +314,9 @@ class AmqpConnection(asyncio.Protocol):
     def _open(self, vhost: str) -> None:
         if self._shared.is_stopping:
             raise AmqpError(ReplyCode.CONNECTION_FORCED, SHUTDOWN)
-        if not vhost:
-            raise not_allowed("vhost  not found")
+        listed = self.parts.options.virtual_hosts
+        if not vhost or (listed and vhost not in listed):
+            raise not_allowed(f"vhost {vhost} not found")
         self.context.namespace = namespace_of(vhost)
         self._phase = _ConnectionPhase.RUNNING
         self._timer.cancel()

@@ -22,3 +22,5 @@ class AmqpOptions:
     wall_ms: Callable[[], int]
     # This returns unpredictable bytes for generated names. The simulator seeds it.
     random_bytes: Callable[[int], bytes]
+    # If this is empty, clients may open any virtual host.
+    virtual_hosts: tuple[str, ...] = ()
