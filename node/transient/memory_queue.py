@@ -240,7 +240,8 @@ class InMemoryQueue:
             self._drop(message, pb.DEATH_REASON_MAXLEN)
         else:
             self._forget(message)
-        return RequestRefused("QUOTA", f"queue {self.name} has reached its maximum length")
+        text = f"queue {self.name} has reached its maximum length"
+        return RequestRefused("QUOTA", text, limit=("queue_refused_records", 1))
 
     def _lease(self, message: HeldMessage, *, is_auto_ack: bool) -> SourcedMessage:
         self._host.counters.transient_delivered_messages += 1

@@ -234,5 +234,5 @@ class ChannelPublishing:
 
 
 def _is_overflow(refused: RequestRefused) -> bool:
-    """Returns whether a queue refused the message because it is full, as it was declared to."""
-    return refused.reason == "QUOTA" and refused.error.limit.name != "stored_bytes_per_namespace"
+    """Returns whether a queue refused the message because it is full."""
+    return refused.error.limit.name.startswith(("queue_", "transient_"))
