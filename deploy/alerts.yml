@@ -107,14 +107,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses requests: more is asked of it than it can do."
       - alert: QuorumqNobodyConsumes
-        expr: sum by (job, topic, subscription) (quorumq_subscription_backlog_records) > 0 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0
+        # A delay queue needs no consumer.
+        expr: sum by (job, topic, subscription) (quorumq_subscription_backlog_records) > 0 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0 unless max by (job, topic, subscription) (quorumq_subscription_delay_seconds)
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value | humanize }} records of {{ $labels.topic }} wait for subscription {{ $labels.subscription }}, which has no consumer."
       - alert: QuorumqConsumersBehind
         # Where work takes longer, or records are delayed on purpose, it needs another limit.
-        expr: max by (job, topic, subscription) (quorumq_subscription_oldest_unsettled_seconds) > 1800
+        expr: max by (job, topic, subscription) (quorumq_subscription_oldest_unsettled_seconds) > 1800 unless (max by (job, topic, subscription) (quorumq_subscription_oldest_unsettled_seconds) < max by (job, topic, subscription) (quorumq_subscription_delay_seconds) + 60 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0)
         for: 5m
         labels: {severity: ticket}
         annotations:
@@ -126,20 +127,26 @@ groups:
         annotations:
           summary: "More than a tenth of what consumers get fails. `quorumq lag` shows where it waits to be tried again."
       - alert: QuorumqDeadLetters
-        expr: round(sum by (job) (increase(quorumq_dead_letters_total[1h]))) > 0
+        # Here and in QuorumqRecordsExpire, the second metric is for nodes of earlier releases.
+        expr: round(sum by (job) (increase(quorumq_plain_dead_letters_total[1h]) or increase(quorumq_dead_letters_total[1h]))) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "Subscriptions gave up {{ $value | humanize }} records within an hour: `quorumq dlq list` shows why, `quorumq dlq redrive` gives them back."
+          summary: "Subscriptions gave up {{ $value | humanize }} records within an hour: `quorumq dlq list` shows why, `quorumq dlq redrive` gives them back. A queue without a dead-letter topic has discarded them."
+      - alert: QuorumqDeadLettersLost
+        expr: round(sum by (job) (increase(quorumq_lost_dead_letters_total[1h]))) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value | humanize }} dead letters were lost within an hour. Check that each dead-letter exchange exists and routes to a queue that has room."
       - alert: QuorumqRetentionDropsRecords
         expr: round(sum by (job) (increase(quorumq_retention_dropped_records_total[1h]))) > 0
         labels: {severity: page}
         annotations:
           summary: "{{ $value | humanize }} unsettled records were removed by retention within an hour. `quorumq lag` shows the subscription."
       - alert: QuorumqRecordsExpire
-        expr: round(sum by (job) (increase(quorumq_ttl_dropped_records_total[1h]))) > 0
+        expr: round(sum by (job) (increase(quorumq_ttl_discarded_records_total[1h]) or increase(quorumq_ttl_dropped_records_total[1h]))) > 0
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} records expired before they were processed within an hour. `quorumq lag` shows the subscription."
+          summary: "{{ $value | humanize }} unprocessed records expired and were discarded within an hour. `quorumq lag` shows the subscription."
       - alert: QuorumqAttemptLimitReached
         expr: round(sum by (job) (increase(quorumq_attempt_limit_dropped_records_total[1h]))) > 0
         labels: {severity: ticket}
@@ -150,7 +157,7 @@ groups:
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: "{{ $value | humanize }} dead letters of {{ $labels.topic }} can not be stored: the dead-letter topic of subscription {{ $labels.subscription }} is missing or full."
+          summary: "{{ $value | humanize }} dead letters of {{ $labels.topic }} can not be stored: the dead-letter topic of subscription {{ $labels.subscription }} is missing or full, or a queue behind its dead-letter exchange is unavailable."
       - alert: QuorumqDamagedFrames
         expr: increase(quorumq_damaged_frames_total[1h]) > 0
         labels: {severity: ticket}

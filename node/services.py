@@ -162,6 +162,7 @@ class Services:
             declarations.directory.names_of,
             tasks,
             cluster.platform.clock.wall_ms,
+            counters,
         )
         transient.dead_letters = self._consuming.dead_letters.exchanges = dead_letters
         views = QueueViews(router, self._consuming.leading, declarations, dead_letters, tasks)

@@ -124,8 +124,12 @@ def _subscription(
             setattr(merged, descriptor.name, total)
     if row.kind is SubscriptionKind.STREAM:
         merged.consumers = len({owner for _, part in parts for owner in part.owners})
-    elif target := queue_settings(row.settings).dead_letter_topic:
-        merged.dead_letter_topic = full_name(target)
+        return merged
+    settings = queue_settings(row.settings)
+    if settings.dead_letter_topic:
+        merged.dead_letter_topic = full_name(settings.dead_letter_topic)
+    if settings.delay_ms is not None and not merged.consumers:
+        merged.delayed_records = merged.backlog_records  # They wait for their time to expire.
     return merged
 
 

@@ -76,7 +76,7 @@ class ConsumeService:
         self._counters = counters
         self._random = platform.random
         self._clock = platform.clock
-        self.dead_letters = DeadLetterMover(router, tasks, disk)
+        self.dead_letters = DeadLetterMover(router, tasks, disk, counters)
         self.leading = DispatcherRegistry(
             router=router,
             settings_of=self._settings_of,

@@ -134,6 +134,13 @@ class QueueSettings:
         has_exchange = self.rules is not None and self.rules.dead_letter_exchange is not None
         return self.dead_letter_expired or has_exchange
 
+    @property
+    def delay_ms(self) -> int | None:
+        """The TTL of a delay queue, which passes expired records to an exchange, or else None."""
+        if self.rules is None or self.rules.dead_letter_exchange is None:
+            return None
+        return self.rules.message_ttl_ms
+
     def retry_after_ms(self, failed_attempts: int) -> int:
         """How long a record waits that failed so often before, without jitter: twice as long each
         time."""

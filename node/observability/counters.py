@@ -112,11 +112,20 @@ class NodeCounters:
         "Records that were to be tried again, whose lease expired or whose consumer was lost."
     )
     dead_letters: int = _counter("Records that subscriptions gave up, where their leader is here.")
+    plain_dead_letters: int = _counter(
+        "Dead letters that queues led here stored in a topic or discarded, without an exchange."
+    )
+    lost_dead_letters: int = _counter(
+        "Dead letters for an exchange that this node dropped, for lack of a route or of room."
+    )
     retention_dropped_records: int = _counter(
         "Unsettled records that retention removed from queues led by this node."
     )
     ttl_dropped_records: int = _counter(
         "Records whose TTL passed in queues led by this node, including dead letters."
+    )
+    ttl_discarded_records: int = _counter(
+        "Records whose TTL passed in queues led by this node, excluding dead letters."
     )
     attempt_limit_dropped_records: int = _counter(
         "Records that reached the attempt limit in queues led by this node, including dead letters."

@@ -15,6 +15,8 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from cluster.interfaces import CorruptRow
 from node.metadata.catalog import TopicCatalog
 from node.metadata.group_records import group_members
+from node.metadata.model import SubscriptionKind
+from node.metadata.subscription_settings import queue_settings
 from node.partition.machine import PartitionMachine
 from node.replica.local import LocalReplica
 from node.replica.progress import progress_of
@@ -61,6 +63,7 @@ _CONSUMERS = (
 )
 
 _OLDEST = "Age of the oldest record that is not settled, in partitions led by this node."
+_DELAY = "Message TTL of a queue that has a dead-letter exchange and is led by this node."
 
 Names = tuple[str, str]  # of the topic and the subscription
 
@@ -73,6 +76,7 @@ class SubscriptionSums:
         self._sums: dict[Names, list[int]] = {}
         self._consumers: dict[Names, int] = {}
         self._oldest_ms: dict[Names, int] = {}
+        self._delay_ms: dict[Names, int] = {}
         self._places = 0
 
     def add(self, local: LocalReplica) -> int:
@@ -91,6 +95,10 @@ class SubscriptionSums:
             names = (topic.name, row.name)
             if names not in self._sums and len(self._sums) >= SUBSCRIPTIONS_SHOWN_MAX:
                 names = (OTHERS, OTHERS)
+            elif row.kind is SubscriptionKind.QUEUE:
+                delay_ms = queue_settings(row.settings).delay_ms
+                if delay_ms is not None:
+                    self._delay_ms[names] = delay_ms
             known = self._sums.setdefault(names, [0] * len(_SUMS))
             for i, (name, _) in enumerate(_SUMS):
                 known[i] += getattr(told, name)
@@ -108,6 +116,7 @@ class SubscriptionSums:
             self._sums.clear()
             self._consumers.clear()
             self._oldest_ms.clear()
+            self._delay_ms.clear()
         labels = ["topic", "subscription"]
         for i, (name, meaning) in enumerate(_SUMS):
             family = GaugeMetricFamily(f"quorumq_subscription_{name}", meaning, labels=labels)
@@ -118,6 +127,10 @@ class SubscriptionSums:
         family = GaugeMetricFamily(name, _OLDEST, labels=labels)
         for names, oldest_ms in self._oldest_ms.items():
             family.add_metric(names, oldest_ms / 1000)
+        yield family
+        family = GaugeMetricFamily("quorumq_subscription_delay_seconds", _DELAY, labels=labels)
+        for names, delay_ms in self._delay_ms.items():
+            family.add_metric(names, delay_ms / 1000)
         yield family
         family = GaugeMetricFamily("quorumq_subscription_consumers", _CONSUMERS, labels=labels)
         for names, count in self._consumers.items():

@@ -421,6 +421,7 @@ class Queue:
         if reason:
             self._give_up(row, row.bits, reason, b"", has_failed=False)
         else:
+            self._counts.ttl_discarded_records += row.bits.bit_count()
             self.settled.add(row.base_offset, row.bits)
 
     def _evict(self, turn: QueueTurn) -> None:

@@ -194,6 +194,7 @@ class QueueCounts:
     lost_sessions: int = 0
     retention_dropped_records: int = 0
     ttl_dropped_records: int = 0
+    ttl_discarded_records: int = 0
     attempt_limit_dropped_records: int = 0
     length_limit_dropped_records: int = 0
 

@@ -38,6 +38,7 @@ class RoutingCore:
         self.barrier = barrier
         self.topology = RoutingTopology(partitions, access, queues, transient.directory, barrier)
         self.router = ExchangeRouter(catalog, queues, transient.directory)
+        self._counters = counters
         self.copies = CopySender(catalog, publisher, transient, counters)
 
     async def republish(
@@ -57,6 +58,8 @@ class RoutingCore:
                 data = record.SerializeToString()
                 messages[place] = RoutedMessage(route, data, bool(record.dedup_id))
         failures = await self.copies.store(list(messages.values()), deadline)
+        routed = sum(message.route.is_routed for message in messages.values())
+        self._counters.lost_dead_letters += len(letters) - routed
         by_place = dict(zip(messages, failures, strict=True))
         return [by_place.get(place) for place in range(len(letters))]
 

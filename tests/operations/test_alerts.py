@@ -149,6 +149,7 @@ CASES = {
         JOB,
     ),
     "QuorumqDeadLetters": hourly_total("quorumq_dead_letters_total"),
+    "QuorumqDeadLettersLost": hourly_total("quorumq_lost_dead_letters_total"),
     "QuorumqRetentionDropsRecords": hourly_total("quorumq_retention_dropped_records_total"),
     "QuorumqRecordsExpire": hourly_total("quorumq_ttl_dropped_records_total"),
     "QuorumqAttemptLimitReached": hourly_total("quorumq_attempt_limit_dropped_records_total"),
@@ -170,6 +171,56 @@ CASES = {
     "QuorumqCertificateAboutToExpire": expiry(1, 3),
     "QuorumqTlsReloadFailed": gauge("quorumq_tls_reload_failed", 5, 1, 0),
 }
+
+
+def of_queue(metric, firing, quiet):
+    return f"quorumq_subscription_{metric}", {**SUBSCRIPTION, **NODE}, firing, quiet
+
+
+def beside_a_delay_queue(metric, total):
+    """The `total` rises in both scenarios, because it includes what a delay queue passes on."""
+    series = [(metric, NODE, "0x70 7x100", "0x170"), (total, NODE, "0+50x170", "0+50x170")]
+    return AlertCase(71, series, JOB, "7")
+
+
+def waiting_for_hours(delay, consumers):
+    """In the quiet scenario, the queue has a delay of a day and no consumer."""
+    series = [
+        of_queue("oldest_unsettled_seconds", "7200x200", "7200x200"),
+        of_queue("delay_seconds", f"{delay}x200", f"{DAY_S}x200"),
+        of_queue("consumers", f"{consumers}x200", "0x200"),
+    ]
+    return AlertCase(5, series, SUBSCRIPTION, "2h 0m 0s")
+
+
+# A healthy delay queue is the quiet scenario of each case.
+DELAY_CASES = [
+    (
+        "QuorumqNobodyConsumes",
+        AlertCase(
+            10,
+            [
+                of_queue("backlog_records", "9x200", "9x200"),
+                of_queue("consumers", "0x200", "0x200"),
+                of_queue("delay_seconds", "_", "60x200"),
+            ],
+            SUBSCRIPTION,
+            "9",
+        ),
+    ),
+    ("QuorumqConsumersBehind", waiting_for_hours(delay=60, consumers=0)),
+    ("QuorumqConsumersBehind", waiting_for_hours(delay=DAY_S, consumers=1)),
+    (
+        "QuorumqDeadLetters",
+        beside_a_delay_queue("quorumq_plain_dead_letters_total", "quorumq_dead_letters_total"),
+    ),
+    (
+        "QuorumqRecordsExpire",
+        beside_a_delay_queue(
+            "quorumq_ttl_discarded_records_total", "quorumq_ttl_dropped_records_total"
+        ),
+    ),
+]
 
 
 @pytest.fixture(scope="module")
@@ -220,9 +271,9 @@ async def test_every_alert_has_a_case():
     assert CASES.keys() == RULES.keys()
 
 
-@pytest.mark.parametrize("name", CASES)
-async def test_an_alert_fires_on_time_and_only_when_it_should(promtool, tmp_path, name):
-    groups = [scenario(name, CASES[name], fires=fires) for fires in (True, False)]
+@pytest.mark.parametrize(("name", "case"), [*CASES.items(), *DELAY_CASES])
+async def test_an_alert_fires_on_time_and_only_when_it_should(promtool, tmp_path, name, case):
+    groups = [scenario(name, case, fires=fires) for fires in (True, False)]
     # promtool would evaluate every rule of the file in every scenario.
     rules = {"groups": [{"name": "quorumq", "rules": [RULES[name]]}]}
     (tmp_path / "rules.yml").write_text(json.dumps(rules))

@@ -12,7 +12,7 @@ from node.consume.queue.leader.queue_leader import QueueLeader
 from node.metadata.catalog import TopicCatalog
 from node.metadata.group_records import group_owner
 from node.metadata.model import Subscription, SubscriptionKind
-from node.metadata.subscription_settings import queue_settings
+from node.metadata.subscription_settings import QueueRules, queue_settings
 from node.metadata.topic_settings import settings_of
 from node.partition.lease_deadlines import deadline_of
 from node.partition.queue import Queue
@@ -217,9 +217,7 @@ class Inspection:
             return
         delivery.state = pb.TRACE_STATE_SETTLED
         inspected.may_be_given_up, inspected.was_moved = queue.next_dead_letter > 1, queue.seeks > 0
-        causes = ["acknowledged", "cancelled"]
-        if stored.record.expires_at_ms or stored.record.ttl_ms:
-            causes.append("dropped on expiry")
+        causes = ["acknowledged", "cancelled", *_removals(settings.rules, stored.record)]
         if queue.seeks:
             causes.append("skipped by a seek or purge")
         may_precede = is_restored or stored.row.entry_index < queue.number
@@ -227,7 +225,10 @@ class Inspection:
             causes.append("stored before the subscription's start")
         if was_altered:
             causes.append("excluded by the filter" if excluded else "excluded by an earlier filter")
-        if inspected.may_be_given_up and (was_altered or not settings.dead_letter_topic):
+        has_exchange = settings.rules and settings.rules.dead_letter_exchange is not None
+        if inspected.may_be_given_up and has_exchange:
+            causes.append("given up and passed to the dead-letter exchange")
+        elif inspected.may_be_given_up and (was_altered or not settings.dead_letter_topic):
             how = "under earlier settings" if settings.dead_letter_topic else "and dropped"
             causes.append(f"given up {how}")
         delivery.notes.append(
@@ -292,6 +293,17 @@ async def _find_row(queue: Queue, offset: int) -> tuple[int, Row]:
                 if number % _ROWS_PER_TURN == 0:
                     await asyncio.sleep(0)
     return 0, Waiting(offset, 1, History(), 0)
+
+
+def _removals(rules: QueueRules | None, record: records_pb2.Record) -> list[str]:
+    """Returns the ways in which a TTL or a length limit may have removed a record."""
+    removals = []
+    verb = "dropped" if rules is None or rules.dead_letter_exchange is None else "dead-lettered"
+    if record.expires_at_ms or record.ttl_ms or (rules and rules.message_ttl_ms is not None):
+        removals.append(f"{verb} on expiry")
+    if rules is not None and rules.drops_head:
+        removals.append(f"{verb} at the length limit")
+    return removals
 
 
 def _starts_earliest(row: Subscription) -> bool:

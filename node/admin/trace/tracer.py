@@ -252,7 +252,10 @@ class Tracer:
     ) -> None:
         name = delivery.dead_letter.topic = _dead_letter_topic(row)
         target = self._catalog.topic_by_name(name)
-        if not name:
+        rules = queue_settings(row.settings).rules
+        if rules is not None and rules.dead_letter_exchange is not None:
+            delivery.notes.append("It is on its way through the queue's dead-letter exchange.")
+        elif not name:
             delivery.notes.append("The subscription has no dead-letter topic and will drop it.")
         elif target is None or self._router.lacks_leader(
             target, partition % target.initial_partitions

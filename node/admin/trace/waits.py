@@ -42,13 +42,13 @@ def queue_waits(
     subject: Subject, queue: Queue, settings: QueueSettings, leader: QueueLeader | None
 ) -> list[pb.TraceWait]:
     """Returns every obstacle that is known. Without `leader`, only replicated state is used."""
-    waits = [*_time_waits(subject)]
+    waits = [*_time_waits(subject, settings)]
     if leader is not None:
         waits += _policy_waits(subject, leader)
     if queue.is_backpressured:
         text = (
             f"Leasing is paused until {queue.dead_letter_records} pending dead letters have"
-            " reached the dead-letter topic."
+            " reached the dead-letter topic or exchange."
         )
         waits.append(pb.TraceWait(reason=pb.WAIT_REASON_PAUSED_BY_DEAD_LETTERS, message=text))
     if queue.leased_records >= settings.leased_records_max:
@@ -59,9 +59,14 @@ def queue_waits(
     return waits
 
 
-def _time_waits(subject: Subject) -> Iterator[pb.TraceWait]:
+def _time_waits(subject: Subject, settings: QueueSettings) -> Iterator[pb.TraceWait]:
     record, history, stored_ms = subject.record, subject.row.history, subject.append_time_ms
     expires_at_ms = record.expires_at_ms or (record.ttl_ms and stored_ms + record.ttl_ms)
+    if settings.rules is not None and subject.row_id:
+        expires_at_ms = history.expires_at_ms  # This includes the queue's TTL.
+    elif settings.rules is not None and settings.rules.message_ttl_ms is not None:
+        by_queue_ms = stored_ms + settings.rules.message_ttl_ms
+        expires_at_ms = min(expires_at_ms or by_queue_ms, by_queue_ms)
     if 0 < expires_at_ms <= subject.now_ms:
         text = "Its time to live has passed, so it will be dropped or dead-lettered."
         yield pb.TraceWait(reason=pb.WAIT_REASON_EXPIRED, message=text)
@@ -109,6 +114,8 @@ def _consumer_waits(
         text = "No consumer is connected or pulling."
         if sessions := len(leader.queue.sessions):
             text += f" Sessions of earlier pulls or of disconnected consumers: {sessions}."
+        if settings.delay_ms is not None:
+            text += f" It goes to the dead-letter exchange once it is {settings.delay_ms} ms old."
         yield pb.TraceWait(reason=pb.WAIT_REASON_NO_CONSUMER, message=text)
     elif is_ready and not any(one.is_active and one.records_left > 0 for one in consumers):
         who = "The active consumer has" if settings.single_active_consumer else "The consumers have"

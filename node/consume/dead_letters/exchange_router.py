@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.observability.counters import NodeCounters
 from node.records.deaths import add_death, cycle_queues
 from node.records.ingest import RESERVED_PREFIX
 from node.routing.origin import exchange_of
@@ -61,7 +62,9 @@ class DeadLetterRouter:
         names_of: Callable[[str], tuple[str, str] | None],
         tasks: TaskGroup,
         wall_ms: Callable[[], int],
+        counters: NodeCounters,
     ) -> None:
+        self._counters = counters
         self.names_of = names_of
         self._republish = republish
         self._tasks = tasks
@@ -80,6 +83,7 @@ class DeadLetterRouter:
         for refused in refusals:
             if refused.error.retriable or refused.reason not in _FINAL:
                 raise refused
+        self._counters.lost_dead_letters += len(refusals)
         if unexpected := [refused for refused in refusals if refused.reason != "QUOTA"]:
             text = "exchange %r of namespace %s dropped %d dead letters: %s"
             logger.warning(text, exchange, namespace, len(unexpected), unexpected[0])
@@ -105,13 +109,14 @@ class DeadLetterRouter:
                 return
             pending = self._pending[namespace, exchange] = deque()
         now_ms = self._wall_ms()
-        for record in records:
+        for place, record in enumerate(records):
             data = record.SerializeToString()
             size = len(data) + _RECORD_OVERHEAD_BYTES
             if self._pending_bytes + size > PENDING_BYTES_MAX:
                 if not self._is_full:
                     logger.warning("dead letters of queue %r are dropped: too many wait", queue)
                 self._is_full = True
+                self._counters.lost_dead_letters += len(records) - place
                 return
             self._pending_bytes += size
             letter = dead_letter(Record.FromString(data), queue, reason, now_ms, routing_key)
@@ -124,6 +129,7 @@ class DeadLetterRouter:
             try:
                 await self.route(namespace, exchange, [letter for letter, _ in taken])
             except RequestRefused as refused:
+                self._counters.lost_dead_letters += len(taken)
                 logger.warning("dead letters for exchange %r may be lost: %s", exchange, refused)
             self._pending_bytes -= sum(size for _, size in taken)
         del self._pending[namespace, exchange]

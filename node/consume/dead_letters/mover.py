@@ -34,6 +34,7 @@ from node.consume.queue.leader.queue_leader import EXPIRED, MAXLEN, QueueLeader
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.subscription_settings import QueueSettings
+from node.observability.counters import NodeCounters
 from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
@@ -65,7 +66,10 @@ class DeadLetterMover:
 
     exchanges: DeadLetterRouter  # The composition root sets this.
 
-    def __init__(self, router: PartitionRouter, tasks: TaskGroup, disk: DiskRoom) -> None:
+    def __init__(
+        self, router: PartitionRouter, tasks: TaskGroup, disk: DiskRoom, counters: NodeCounters
+    ) -> None:
+        self._counters = counters
         self._router = router
         self._disk = disk
         self._tasks = tasks
@@ -123,9 +127,9 @@ class DeadLetterMover:
         if row is None:
             return 0
         if target is None:
-            return min(
-                leader.queue.next_dead_letter, row.first_number + DEAD_LETTERS_MAX
-            )  # discard
+            below = min(leader.queue.next_dead_letter, row.first_number + DEAD_LETTERS_MAX)
+            self._counters.plain_dead_letters += below - row.first_number
+            return below  # discard
         source = self._router.catalog.topic(local.topic)
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the topic of the dead letters was deleted")
@@ -140,7 +144,9 @@ class DeadLetterMover:
         )
         # A repeat is recognized only by the same partition, so added ones are not used.
         group_id = target.group_ids[local.partition % target.initial_partitions]
-        return (await self._router.ask(group_id, self._operation, request, deadline)).next_number
+        below = (await self._router.ask(group_id, self._operation, request, deadline)).next_number
+        self._counters.plain_dead_letters += max(0, below - request.first_number)
+        return below
 
     async def _routed(
         self, local: LocalReplica, leader: QueueLeader, settings: QueueSettings

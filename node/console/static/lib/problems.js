@@ -147,7 +147,9 @@ export function* subscriptionProblems(it, samples) {
     yield to("View settings", "settings")(
       "warning",
       `${plural(it.dead_lettering_records, "dead letter")} of ${name} not stored yet`,
-      `Check that the topic ${shortName(it.dead_letter_topic)} exists and accepts records.`,
+      it.dead_letter_topic
+        ? `Check that the topic ${shortName(it.dead_letter_topic)} exists and accepts records.`
+        : "Check that the queues behind its dead-letter exchange accept messages.",
     );
   }
   const backlog = history((old) => old.backlog_records - old.delayed_records);
