@@ -131,9 +131,8 @@ class ChannelPublishing:
         await self._room(self._publisher)
         address = envelope.exchange, envelope.routing_keys, envelope.headers
         try:
-            route = self._publisher.route(*address) or await wait_as_blocked(
-                connection, self._publisher.resolve(*address)
-            )
+            if (route := self._publisher.route(*address)) is None:
+                route = await wait_as_blocked(connection, self._publisher.resolve(*address))
         except RequestRefused as refused:
             if refused.reason != "EXCHANGE_NOT_FOUND":
                 raise
