@@ -22,7 +22,7 @@ from node.metadata.routing_model import DEFAULT_EXCHANGE
 from node.records.batches import batch_of
 from node.records.ingest import BatchRefused
 from node.routing.copies import COPY_BYTES, Failures, RoutedMessage, answered
-from node.routing.origin import EXCHANGE_HEADER, exchange_of
+from node.routing.origin import EXCHANGE_HEADER
 from node.routing.router import KEYS_MAX, Headers, Route, resource_of
 from node.routing.service import RoutingCore
 from node.routing.topology import no_exchange
@@ -33,7 +33,7 @@ from node.storage.disk_watch import DiskRoom
 from node.transient.directory import reply_target
 from node.v1 import wire_pb2 as wire
 
-__all__ = ["EXCHANGE_HEADER", "ExchangePublisher", "Route", "RoutedMessage", "exchange_of"]
+__all__ = ["EXCHANGE_HEADER", "ExchangePublisher", "Route", "RoutedMessage"]
 
 # How long a caller without a deadline waits for a leader. An election must not fail a message.
 PATIENCE_S = 60.0

@@ -17,12 +17,10 @@ from node.records.ingest import HEADERS_PER_BATCH_MAX as HEADERS_PER_BATCH_MAX
 from node.records.ingest import NUMBER_MAX as NUMBER_MAX
 from node.records.ingest import PRIORITY_MAX as PRIORITY_MAX
 from node.records.ingest import RECORDS_MAX as RECORDS_MAX
+from node.records.ingest import RESERVED_PREFIX
+from node.records.ingest import TTL_MS_MAX as TTL_MS_MAX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2 as pb
-
-# Producers may not use header names that begin like this.
-RESERVED_HEADER_PREFIX = "quorumq-"
-TTL_MS_MAX = 31_536_000_000
 
 
 class DeliveredRecord(NamedTuple):
@@ -42,6 +40,11 @@ class WireProtocol(Enum):
     SQS = b"\x01"
     KAFKA = b"\x02"
     AMQP = b"\x03"
+
+
+def is_ordinary_name(name: str) -> bool:
+    """Returns whether the broker accepts a header of this name from a producer."""
+    return 0 < len(name.encode()) <= HEADER_NAME_BYTES_MAX and not name.startswith(RESERVED_PREFIX)
 
 
 def protocol_data(protocol: WireProtocol, payload: bytes) -> bytes:

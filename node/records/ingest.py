@@ -77,14 +77,14 @@ CODEC_ZSTD = 1
 _WINDOW_BYTES_MAX = 1 << 24
 
 PRIORITY_MAX, ADAPTED_PRIORITY_MAX = 9, 255
-_YEAR_MS = 31_536_000_000
+TTL_MS_MAX = _YEAR_MS = 31_536_000_000
 # When a record is to be delivered: column, feature, greatest value.
 _SCHEDULE = (
     ("priority", "priority", PRIORITY_MAX),
     ("deliver_at_ms", "delay", NUMBER_MAX),
     ("delay_ms", "delay", _YEAR_MS),
     ("expires_at_ms", "ttl", NUMBER_MAX),
-    ("ttl_ms", "ttl", _YEAR_MS),
+    ("ttl_ms", "ttl", TTL_MS_MAX),
 )
 _ONCE_A_RECORD = (
     *("timestamp_ms", "subject", "dedup_id", "protocol_data"),

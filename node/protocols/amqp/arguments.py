@@ -25,7 +25,7 @@ _OVERFLOWS = {
     "reject-publish": pb.QUEUE_OVERFLOW_REJECT_PUBLISH,
     "reject-publish-dlx": pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX,
 }
-_TEN_YEARS_MS = 315_360_000_000
+TEN_YEARS_MS = 315_360_000_000
 _LENGTH_MAX = 2**53 - 1
 _DELIVERY_LIMIT_MAX = 9_999
 _NAME_BYTES_MAX = 255
@@ -89,8 +89,8 @@ def _keyword(value: object, *, known: tuple[str, ...]) -> str:
 # An argument without a field is checked, but has no effect.
 _QUEUE_ARGUMENTS: dict[str, tuple[str, Callable[[object], object]]] = {
     "x-queue-type": ("", partial(_keyword, known=("classic", "quorum"))),
-    "x-expires": ("idle_expiry_ms", partial(_number, least=1, most=_TEN_YEARS_MS)),
-    "x-message-ttl": ("message_ttl_ms", partial(_number, most=_TEN_YEARS_MS)),
+    "x-expires": ("idle_expiry_ms", partial(_number, least=1, most=TEN_YEARS_MS)),
+    "x-message-ttl": ("message_ttl_ms", partial(_number, most=TEN_YEARS_MS)),
     "x-dead-letter-exchange": ("dead_letter_exchange", _name),
     "x-dead-letter-routing-key": ("dead_letter_routing_key", _name),
     "x-dead-letter-strategy": ("", partial(_keyword, known=("at-most-once", "at-least-once"))),

@@ -9,14 +9,14 @@ from typing import NamedTuple
 from node.api.exchange_publishing import EXCHANGE_HEADER
 from node.api.records import (
     DEATHS_HEADER,
-    HEADER_NAME_BYTES_MAX,
     HEADERS_MAX,
     NUMBER_MAX,
-    RESERVED_HEADER_PREFIX,
     TTL_MS_MAX,
     WireProtocol,
+    is_ordinary_name,
     protocol_data,
 )
+from node.protocols.amqp.arguments import TEN_YEARS_MS
 from node.protocols.amqp.errors import frame_error, not_implemented, precondition_failed
 from node.protocols.amqp.properties import (
     BasicProperty,
@@ -37,7 +37,6 @@ from quorumq.v1 import records_pb2 as pb
 
 _DIRECT_REPLY_TO = b"amq.rabbitmq.reply-to"
 _EXPIRATION = re.compile(rb"[+-]?[0-9]+")
-_EXPIRATION_MS_MAX = 315_360_000_000  # RabbitMQ accepts ten years.
 # The broker appends headers of its own, and the properties add some.
 _TABLE_HEADERS_MAX = HEADERS_MAX - 100
 _MANDATORY, _IMMEDIATE = 1, 2
@@ -146,12 +145,7 @@ def _record_of(values: PropertyValues, table: FieldTable) -> pb.Record:
 
 
 def _is_ordinary(name: str) -> bool:
-    return (
-        is_text(name)
-        and 0 < len(name.encode()) <= HEADER_NAME_BYTES_MAX
-        and not name.startswith(RESERVED_HEADER_PREFIX)
-        and name not in (DEATHS_HEADER, EXCHANGE_HEADER)
-    )
+    return is_text(name) and is_ordinary_name(name) and name not in (DEATHS_HEADER, EXCHANGE_HEADER)
 
 
 def _ttl_ms(expiration: bytes) -> int:
@@ -160,7 +154,7 @@ def _ttl_ms(expiration: bytes) -> int:
         problem = "no_integer"
     elif (ttl_ms := int(expiration)) < 0:
         problem = f"{{value_negative,{ttl_ms}}}"
-    elif ttl_ms > _EXPIRATION_MS_MAX:
+    elif ttl_ms > TEN_YEARS_MS:
         problem = f"{{value_too_large,{ttl_ms}}}"
     else:
         return min(max(1, ttl_ms), TTL_MS_MAX)

@@ -20,6 +20,7 @@ from node.api.records import (
     HEADERS_PER_BATCH_MAX,
     NUMBER_MAX,
     RECORDS_MAX,
+    is_ordinary_name,
 )
 from node.protocols.kafka import batch_format
 from node.protocols.kafka.batch_format import HEADER_BYTES, NO_TIMESTAMP, KafkaBatchHeader, invalid
@@ -29,7 +30,6 @@ from node.protocols.kafka.record_details import (
     KAFKA_HEADERS_MAX,
     KafkaHeader,
     detailed_record,
-    is_ordinary_name,
     with_batch_codec,
 )
 from node.v1.wire_pb2 import OpaqueRecordBatch, OpaqueRecordList

@@ -8,11 +8,10 @@ from collections.abc import Sequence
 from google.protobuf.message import DecodeError
 
 from node.api.records import (
-    HEADER_NAME_BYTES_MAX,
     HEADERS_MAX,
     NUMBER_MAX,
-    RESERVED_HEADER_PREFIX,
     WireProtocol,
+    is_ordinary_name,
     payload_of,
     protocol_data,
 )
@@ -28,12 +27,6 @@ _NUMBERS = {
     pb.HEADER_TYPE_DOUBLE: struct.Struct(">d"),
 }
 _BOOLEANS = {b"\x00": b"false", b"\x01": b"true"}
-
-
-def is_ordinary_name(name: str) -> bool:
-    """Returns whether the broker accepts a header of this name from a producer."""
-    is_reserved = name.startswith(RESERVED_HEADER_PREFIX)
-    return 0 < len(name.encode()) <= HEADER_NAME_BYTES_MAX and not is_reserved
 
 
 def detailed_record(timestamp_ms: int, headers: Sequence[KafkaHeader]) -> pb.Record:

@@ -2,7 +2,8 @@
 
 import asyncio
 
-from node.api.exchange_publishing import RoutedMessage, exchange_of
+from node.api.exchange_publishing import RoutedMessage
+from node.routing.origin import exchange_of
 from quorumq.v1 import queues_pb2
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.records_pb2 import Header, Record
