@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -32,6 +33,12 @@ _FINAL_LOCAL_CODES = (
     KafkaError._UNKNOWN_TOPIC,
     KafkaError._UNKNOWN_PARTITION,
 )
+_COORDINATOR_CODES = (
+    KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
+    KafkaError.COORDINATOR_NOT_AVAILABLE,
+    KafkaError.NOT_COORDINATOR,
+)
+_OFFSET_FETCH = re.compile(r"Failed to fetch committed offsets for (\d+) partition")
 
 
 class KafkaRejected(OutcomeUnknown):
@@ -40,8 +47,17 @@ class KafkaRejected(OutcomeUnknown):
 
 def failure_of(error: KafkaError) -> OutcomeUnknown:
     """librdkafka retries what it can, so a broker's error that reaches the application is final."""
+    if _is_fetched_again(error):
+        return OutcomeUnknown(str(error))
     is_final = error.code() > 0 or error.code() in _FINAL_LOCAL_CODES
     return (KafkaRejected if is_final else OutcomeUnknown)(str(error))
+
+
+def _is_fetched_again(error: KafkaError) -> bool:
+    """librdkafka reports a failed OffsetFetch if the assignment changed meanwhile. It asks again
+    only for the partitions that the response listed."""
+    listed = _OFFSET_FETCH.match(error.str())
+    return error.code() in _COORDINATOR_CODES and listed is not None and int(listed[1]) > 0
 
 
 def client_settings(bootstrap: str) -> dict[str, Any]:

@@ -117,7 +117,7 @@ class GroupCommits:
                 if answer != CommittedOffset():
                     offsets[name] = answer
             elif answer.reason != "TOPIC_NOT_FOUND":
-                # Every client retries this error, and none takes it for a missing offset.
+                # Clients expect no error about a partition's leader here.
                 raise GroupRefused(GroupError.NOT_COORDINATOR, str(answer))
         # A deposed coordinator may not know a subscription, and would report no offsets.
         await term.confirm(deadline)

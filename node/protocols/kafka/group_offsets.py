@@ -24,6 +24,11 @@ from node.rpc.errors import RequestRefused
 
 _NO_TOPIC = "invalid/"  # No topic has this name, so the broker treats it as unknown.
 _NO_OFFSET = CommittedOffset()
+_RETRIABLE = (
+    KafkaCode.COORDINATOR_LOAD_IN_PROGRESS,
+    KafkaCode.COORDINATOR_NOT_AVAILABLE,
+    KafkaCode.NOT_COORDINATOR,
+)
 
 
 class KafkaGroupOffsets(KafkaModule):
@@ -78,14 +83,15 @@ class KafkaGroupOffsets(KafkaModule):
         for topic in request.topics or ():
             asked.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
         names = [(_full_name(name), n) for name, partitions in asked.items() for n in partitions]
+        code = KafkaCode.NONE
         try:
             offsets, failures = await self._groups.fetch_offsets(
                 request.group_id, None if request.topics is None else names, call.context
             )
+            codes = {name: group_code(call, why) for name, why in failures.items()}
         except FAILURES as why:
-            if call.version >= 2:
-                return OffsetFetchResponse(error_code=group_code(call, why), topics=[])
-            offsets, failures = {}, dict.fromkeys(names, why)
+            code = group_code(call, why)
+            offsets, codes = {}, dict.fromkeys(names, _partition_code(code, call.version))
         if request.topics is None:
             for full_name, partition in offsets:
                 if (name := kafka_name(full_name)) is not None:
@@ -99,14 +105,30 @@ class KafkaGroupOffsets(KafkaModule):
                 committed_offset=committed.offset,
                 committed_leader_epoch=-1,
                 metadata=committed.metadata,
-                error_code=group_code(call, failures.get(name)),
+                error_code=codes.get(name, KafkaCode.NONE),
             )
 
         topics = [
             entry(name=name, partitions=[result((_full_name(name), n)) for n in partitions])
             for name, partitions in asked.items()
         ]
-        return OffsetFetchResponse(error_code=KafkaCode.NONE, topics=topics)
+        return OffsetFetchResponse(error_code=code, topics=topics)
+
+
+def _partition_code(code: KafkaCode, version: int) -> KafkaCode:
+    """Returns the code for each partition of an OffsetFetch that failed as a whole.
+
+    Kafka lists no partitions then. aiokafka takes that for missing offsets and resets its position,
+    and librdkafka never asks again, so that its consumer stalls. Clients that handle the group's
+    code ignore the partitions.
+    """
+    if code not in _RETRIABLE:
+        return code
+    if version >= 7:
+        # librdkafka finds the coordinator because of the group's code, and retries because of this.
+        return KafkaCode.UNSTABLE_OFFSET_COMMIT
+    # aiokafka does not retry COORDINATOR_NOT_AVAILABLE here.
+    return KafkaCode.NOT_COORDINATOR if code is KafkaCode.COORDINATOR_NOT_AVAILABLE else code
 
 
 def _full_name(name: str) -> str:

@@ -2,6 +2,7 @@
 
 import struct
 
+import pytest
 from kafka.protocol.admin.groups import (
     DeleteGroupsRequest,
     DescribeGroupsRequest,
@@ -155,5 +156,28 @@ def test_other_nodes_and_other_coordinators_are_refused():
         for key_type, code in ((1, 53), (2, 42)):
             find = FindCoordinatorRequest(key_type=key_type, coordinator_keys=["x"])
             assert (await client.call(find, 6)).coordinators[0].error_code == code
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("version", "code"),
+    [
+        (1, KafkaCode.NOT_COORDINATOR),
+        (3, KafkaCode.NOT_COORDINATOR),
+        (7, KafkaCode.UNSTABLE_OFFSET_COMMIT),
+    ],
+)
+def test_an_offset_of_a_leaderless_partition_is_never_reported_as_missing(version, code):
+    async def scenario(cluster):
+        client = cluster.connect(node_id := coordinator_of(cluster))
+        await client.create_topic("orders", 3, replication_factor=1)
+        await commit_and_fetch(client, (await enter(client, 5))[1], 5)
+        await cluster.nodes[node_id % 3 + 1].crash()
+        named = api.OffsetFetchRequest.OffsetFetchRequestTopic
+        topics = [named(name="orders", partition_indexes=[0, 1, 2])]
+        response = await client.call(api.OffsetFetchRequest(group_id="g", topics=topics), version)
+        assert [one.error_code for one in response.topics[0].partitions] == [code] * 3
+        assert version < 2 or response.error_code == KafkaCode.NOT_COORDINATOR
 
     simulate(scenario)

@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import KafkaError
 
 from jepsen.checkers.judge import judge
-from jepsen.clients.kafka import failure_of
+from jepsen.clients.kafka import KafkaRejected, failure_of
 from jepsen.history import NEMESIS
 from jepsen.recorder import Recorder
 from jepsen.verdict import check
@@ -54,6 +54,19 @@ def test_an_error_that_the_client_does_not_retry_is_an_anomaly(code: int, is_ano
         history.tell(1, kind, "poll", [["poll"]])
     history.events[-1]["error"] = f"{type(error).__name__}: {error}"
     assert ("rejected" in judge(history.events, "log").counts) == is_anomaly
+
+
+@pytest.mark.parametrize(
+    ("code", "listed", "is_final"),
+    [
+        (KafkaError.NOT_COORDINATOR, 0, True),
+        (KafkaError.NOT_COORDINATOR, 2, False),
+        (KafkaError.GROUP_AUTHORIZATION_FAILED, 2, True),
+    ],
+)
+def test_a_failed_offset_fetch_is_final_unless_the_client_asks_again(code, listed, is_final):
+    error = KafkaError(code, f"Failed to fetch committed offsets for {listed} partition(s)")
+    assert isinstance(failure_of(error), KafkaRejected) == is_final
 
 
 @pytest.mark.parametrize(("stored", "expected"), [([(0, 7), (1, 8)], {}), ([(0, 7)], {"lost": 1})])
