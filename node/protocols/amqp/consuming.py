@@ -10,6 +10,7 @@ from node.api.consuming import ConsumerConflict, Disposition, MessageSource
 from node.api.transient import MemoryQueue
 from node.protocols.amqp import errors
 from node.protocols.amqp import methods as m
+from node.protocols.amqp.declarations import REPLY_QUEUE
 from node.protocols.amqp.deliveries import (
     UNACKNOWLEDGED_MAX,
     ChannelConsumer,
@@ -22,7 +23,6 @@ from node.protocols.amqp.queue_lookup import find_queue, owner_of
 from node.rpc.errors import RequestRefused
 
 CONSUMERS_MAX = 1_000  # per connection
-REPLY_QUEUE = "amq.rabbitmq.reply-to"
 # See `_favour_next`.
 _HEAD_START_S, _HEAD_START_EVERY_S = 0.05, 0.5
 

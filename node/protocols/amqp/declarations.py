@@ -10,6 +10,7 @@ from node.protocols.amqp.errors import not_found, precondition_failed, resource
 from node.rpc.errors import RequestRefused
 
 RESERVED_PREFIX = "amq."
+REPLY_QUEUE = "amq.rabbitmq.reply-to"
 _ARGUMENTS = {**ARGUMENT_OF_FIELD, "alternate_exchange": ALTERNATE_EXCHANGE}
 _CONDITIONS = {"if_unused": "in use", "if_empty": "not empty"}
 _MISSING = {"queue": "SUBSCRIPTION_NOT_FOUND", "exchange": "EXCHANGE_NOT_FOUND"}

@@ -17,6 +17,7 @@ from node.api.records import (
     protocol_data,
 )
 from node.protocols.amqp.arguments import TEN_YEARS_MS
+from node.protocols.amqp.declarations import REPLY_QUEUE
 from node.protocols.amqp.errors import frame_error, not_implemented, precondition_failed
 from node.protocols.amqp.properties import (
     BasicProperty,
@@ -35,7 +36,7 @@ from node.protocols.amqp.record_headers import (
 from node.protocols.amqp.tables import FieldTable, MalformedTable, decode_table, raw_fields
 from quorumq.v1 import records_pb2 as pb
 
-_DIRECT_REPLY_TO = b"amq.rabbitmq.reply-to"
+_DIRECT_REPLY_TO = REPLY_QUEUE.encode()
 _EXPIRATION = re.compile(rb"[+-]?[0-9]+")
 # The broker appends headers of its own, and the properties add some.
 _TABLE_HEADERS_MAX = HEADERS_MAX - 100

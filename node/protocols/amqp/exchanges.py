@@ -5,6 +5,7 @@ from __future__ import annotations
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import EXCHANGE_TYPES, alternate_exchange
 from node.protocols.amqp.declarations import (
+    REPLY_QUEUE,
     RESERVED_PREFIX,
     rabbitmq_texts,
     reserved_text,
@@ -13,7 +14,6 @@ from node.protocols.amqp.declarations import (
 from node.protocols.amqp.errors import access_refused, not_found, precondition_failed, resource
 from node.protocols.amqp.parts import AmqpParts, ChannelLink
 from node.protocols.amqp.queue_lookup import find_exclusive
-from node.protocols.amqp.queues import REPLY_QUEUE
 from node.protocols.amqp.record_headers import headers_of
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import routing_pb2 as pb

@@ -6,6 +6,7 @@ from node.api.transient import MemoryQueue, QueueLocked
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import queue_config
 from node.protocols.amqp.declarations import (
+    REPLY_QUEUE,
     RESERVED_PREFIX,
     rabbitmq_texts,
     reserved_text,
@@ -24,7 +25,6 @@ from node.protocols.amqp.parts import AmqpParts, ChannelLink, ConnectionLink
 from node.protocols.amqp.queue_lookup import find_exclusive, find_queue, owner_of
 from quorumq.v1 import queues_pb2 as pb
 
-REPLY_QUEUE = "amq.rabbitmq.reply-to"
 _COUNT_MAX = 2**32 - 1
 
 _Counts = tuple[int, int]  # ready messages and consumers
