@@ -22,8 +22,9 @@ from node.metadata.routing_model import DEFAULT_EXCHANGE
 from node.records.batches import batch_of
 from node.records.ingest import BatchRefused
 from node.routing.copies import COPY_BYTES, Failures, RoutedMessage, answered
+from node.routing.matching import TooManySteps
 from node.routing.origin import EXCHANGE_HEADER
-from node.routing.router import KEYS_MAX, Headers, Route, resource_of
+from node.routing.router import KEYS_MAX, STEPS_MAX, Headers, Route, resource_of
 from node.routing.service import RoutingCore
 from node.routing.topology import no_exchange
 from node.rpc.call import Deadline
@@ -40,6 +41,8 @@ PATIENCE_S = 60.0
 # A caller waits while it has sent this much to queues in the memory of nodes, without an answer.
 TRANSIENT_BYTES_MAX = 4 << 20
 _MISSING_MAX = 32
+# A caller routes many messages in one turn of the event loop. A costlier one gets its own turn.
+_QUICK_STEPS_MAX = 500
 # A paused caller checks this often whether its quotas or the disk allow it to continue.
 _PAUSE_STEP_S = 0.25
 
@@ -90,7 +93,10 @@ class ExchangePublisher:
                     return None
             except RequestRefused:
                 return None
-        route = self._router.route(self._namespace, exchange, keys, headers)
+        try:
+            route = self._router.route(self._namespace, exchange, keys, headers, _QUICK_STEPS_MAX)
+        except TooManySteps:
+            return None
         if route is None or route.exchange.is_internal:
             return None
         return route if route.is_routed or exchange or hash(keys) in self._missing else None
@@ -99,6 +105,7 @@ class ExchangePublisher:
         """Does the same after catching up with the controller. Raises RequestRefused."""
         if len(keys) > KEYS_MAX:
             raise bad_request("routing_keys", f"at most {KEYS_MAX} are allowed")
+        await asyncio.sleep(0)
         if self._ticket.revocation is not None:
             raise RequestRefused.from_error(self._ticket.revocation.error)
         with AS_REFUSALS:
@@ -114,7 +121,12 @@ class ExchangePublisher:
             await self._core.copies.link_room()
             # A queue that this node has only now learned of may belong to another topic.
             require(self._context, self._rights(exchange, keys))
-        if (route := self._router.route(self._namespace, exchange, keys, headers)) is None:
+        try:
+            route = self._router.route(self._namespace, exchange, keys, headers, STEPS_MAX)
+        except TooManySteps:
+            text = f"matching takes more than {STEPS_MAX} steps: use fewer keys or wildcards"
+            raise bad_request("routing_keys", text) from None
+        if route is None:
             raise no_exchange(self._namespace, exchange)
         if route.exchange.is_internal:
             raise denied(f"cannot publish to the internal exchange '{exchange}'")

@@ -5,6 +5,7 @@ Each matcher is a `BindingIndex`, which the catalog updates with every bind and 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
@@ -13,6 +14,24 @@ from node.routing.arguments import HeaderCondition, Pair, condition_of
 
 K = TypeVar("K", bound=Hashable)
 _Bindings = dict[int, StoredBinding]  # by number
+
+
+class TooManySteps(Exception):
+    """Matching a message has used up its budget."""
+
+
+class StepBudget:
+    """Bounds the work for one message. A step is a key, or a trie node that a word reaches."""
+
+    __slots__ = ("_left",)
+
+    def __init__(self, steps: float = math.inf) -> None:
+        self._left = steps
+
+    def spend(self, steps: int) -> None:
+        self._left -= steps
+        if self._left < 0:
+            raise TooManySteps
 
 
 class DirectMatcher:
@@ -25,7 +44,8 @@ class DirectMatcher:
     def remove(self, binding: StoredBinding) -> None:
         _remove(self._by_key, binding.routing_key, binding)
 
-    def match(self, keys: Sequence[str]) -> list[StoredBinding]:
+    def match(self, keys: Sequence[str], budget: StepBudget) -> list[StoredBinding]:
+        budget.spend(len(keys))
         by_key = self._by_key
         return [row for key in keys if key in by_key for row in by_key[key].values()]
 
@@ -65,11 +85,12 @@ class TopicMatcher:
             path.pop()
             del path[-1].children[words.pop()]
 
-    def match(self, keys: Sequence[str]) -> list[StoredBinding]:
-        ends = {node: None for key in keys for node in self._ends(key)}
+    def match(self, keys: Sequence[str], budget: StepBudget) -> list[StoredBinding]:
+        budget.spend(len(keys))
+        ends = {node: None for key in keys for node in self._ends(key, budget)}
         return [row for node in ends for row in node.bindings.values()]
 
-    def _ends(self, key: str) -> Iterable[_TrieNode]:
+    def _ends(self, key: str, budget: StepBudget) -> Iterable[_TrieNode]:
         nodes: dict[_TrieNode, None] = {}
         _enter(nodes, self._root)
         for word in _words(key):
@@ -83,6 +104,7 @@ class TopicMatcher:
                     _enter(nodes, child)
             if not nodes:
                 break
+            budget.spend(len(nodes))
         return nodes
 
 

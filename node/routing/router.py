@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -15,18 +16,20 @@ from node.metadata.routing_model import (
     StoredExchange,
 )
 from node.routing.arguments import Pair, pairs_of
-from node.routing.matching import DirectMatcher, HeadersMatcher, TopicMatcher
+from node.routing.matching import DirectMatcher, HeadersMatcher, StepBudget, TopicMatcher
 from node.routing.origin import exchange_field
 from node.rpc.errors import RequestRefused
 from node.transient.directory import TransientDirectory, TransientTarget, reply_target
 from quorumq.v1.records_pb2 import Header
 
 KEYS_MAX = 1_000  # of one message
+STEPS_MAX = 250_000  # of one published message; see StepBudget
 # Counts the keys and the queues of the cached routes.
 CACHED_ITEMS_MAX = 50_000
 
 Headers = Callable[[], Iterable[Header]]
 
+_Pairs = Callable[[], dict[Pair, None]]
 _Matcher = DirectMatcher | TopicMatcher | HeadersMatcher
 _MATCHERS: dict[ExchangeKind, Callable[[], _Matcher]] = {
     ExchangeKind.DIRECT: DirectMatcher,
@@ -94,9 +97,17 @@ class ExchangeRouter:
         return self._routes.get((namespace, exchange, keys))
 
     def route(
-        self, namespace: str, exchange: str, keys: tuple[str, ...], headers: Headers
+        self,
+        namespace: str,
+        exchange: str,
+        keys: tuple[str, ...],
+        headers: Headers,
+        steps_max: float = math.inf,
     ) -> Route | None:
-        """Returns None if the exchange is missing. Only a headers exchange calls `headers`."""
+        """Returns None if the exchange is missing. Only a headers exchange calls `headers`.
+
+        Raises TooManySteps.
+        """
         if (route := self.cached(namespace, exchange, keys)) is not None:
             return route
         if (first := self._catalog.exchange(namespace, exchange)) is None:
@@ -109,7 +120,8 @@ class ExchangeRouter:
                 pairs = pairs_of(headers())
             return pairs
 
-        route = Route(first, self._walk(first, tuple(dict.fromkeys(keys)), header_pairs))
+        distinct = tuple(dict.fromkeys(keys))
+        route = Route(first, self._walk(first, distinct, header_pairs, StepBudget(steps_max)))
         # A reply address may never be used again.
         if pairs is None and not any(target.is_mailbox for target in route.targets):
             items = len(keys) + len(route.destinations)
@@ -132,7 +144,7 @@ class ExchangeRouter:
         self._routes.clear()
 
     def _walk(
-        self, first: StoredExchange, keys: Sequence[str], pairs: Callable[[], dict[Pair, None]]
+        self, first: StoredExchange, keys: Sequence[str], pairs: _Pairs, budget: StepBudget
     ) -> list[RoutedQueue]:
         """Visits each exchange once, which ends cycles, and lists each queue once."""
         namespace, found = first.namespace, dict[str, RoutedQueue | None]()
@@ -141,7 +153,7 @@ class ExchangeRouter:
             if exchange.name == DEFAULT_EXCHANGE:
                 found.update(self._named(namespace, key) for key in keys)
                 continue
-            bindings = self._matching(exchange, keys, pairs)
+            bindings = self._matching(exchange, keys, pairs, budget)
             following = [] if bindings else [*(exchange.alternate or exchange.default_alternate)]
             for binding in bindings:
                 if not binding.queue_key:
@@ -164,7 +176,7 @@ class ExchangeRouter:
         return key, self.queue(key)
 
     def _matching(
-        self, exchange: StoredExchange, keys: Sequence[str], pairs: Callable[[], dict[Pair, None]]
+        self, exchange: StoredExchange, keys: Sequence[str], pairs: _Pairs, budget: StepBudget
     ) -> Sequence[StoredBinding]:
         source = exchange.namespace, exchange.name
         bindings = self._catalog.bindings_from(*source)
@@ -178,7 +190,7 @@ class ExchangeRouter:
         if isinstance(matcher, HeadersMatcher):
             return matcher.match(pairs())
         assert isinstance(matcher, DirectMatcher | TopicMatcher)
-        return matcher.match(keys)
+        return matcher.match(keys, budget)
 
 
 def resource_of(namespace: str, name: str) -> str:

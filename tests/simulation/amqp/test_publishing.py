@@ -199,3 +199,22 @@ def test_a_publisher_above_its_quota_is_blocked_and_loses_nothing(tmp_path):
 
     security = SecurityOptions(mode=AuthMode.REQUIRED, root_token_file=tmp_path / "root.token")
     simulate(scenario, security=security)
+
+
+def test_messages_that_are_costly_to_route_keep_their_order_and_have_a_limit(monkeypatch):
+    async def scenario(cluster):
+        channel = await confirming(cluster)
+        await channel.declare("q")
+        for pattern in ("#", "#.a." * 20 + "#"):
+            await channel.call(m.QueueBind(queue="q", exchange="amq.topic", routing_key=pattern))
+        sent = [b"%d" % n for n in range(20)]
+        for n, body in enumerate(sent):
+            channel.publish("a." * (n % 2 * 50) + str(n), body, exchange="amq.topic")
+        assert await confirmed(channel, 20) == [True] * 20
+        channel.publish("a." * 120, exchange="amq.topic")
+        with closes("channel", 406, "steps"):
+            await channel.failure()
+        assert await bodies(cluster, "q") == sent
+
+    monkeypatch.setattr("node.api.exchange_publishing.STEPS_MAX", 3_000)
+    simulate(scenario)

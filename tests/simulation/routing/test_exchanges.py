@@ -170,3 +170,19 @@ def test_nothing_is_routed_while_an_older_node_is_a_member():
                 await call
 
     simulate(scenario, prepare=prepare)
+
+
+@simulated
+async def test_costly_keys_get_their_own_turn_and_too_many_are_refused(cluster):
+    caller, stem = RoutingCaller(cluster), "a." * 120
+    await caller.queues("a")
+    await caller.bind("amq.topic", "a", "#.a." * 60 + "#")
+    publisher = await api_of(cluster, 1).routing.open_publisher(ANYONE)
+    await publisher.resolve("amq.topic", ("",), list)
+    assert publisher.route("amq.topic", ("a.b",), list).names == []
+    assert publisher.route("amq.topic", (stem,), list) is None
+    publisher.close()
+    assert await caller.reached("amq.topic", stem, value=b"1") == ["a"]
+    with refused("BAD_REQUEST", "steps"):
+        await caller.reached("amq.topic", *(f"{stem}{n}" for n in range(1_000)))
+    assert [record.value for record in await Declared(cluster, "a").drain()] == [b"1"]

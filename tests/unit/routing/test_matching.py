@@ -8,7 +8,7 @@ import pytest
 
 from node.metadata.routing_model import StoredBinding
 from node.routing.arguments import check_match_mode, pairs_of, stored_arguments
-from node.routing.matching import HeadersMatcher, TopicMatcher
+from node.routing.matching import HeadersMatcher, StepBudget, TopicMatcher
 from node.rpc.errors import RequestRefused
 from quorumq.v1.records_pb2 import Header
 
@@ -71,7 +71,7 @@ def test_topic_patterns_match_as_defined():
             for row in bound
             if any(words_match(words(row.routing_key), words(key)) for key in keys)
         ]
-        assert sorted(row.number for row in matcher.match(keys)) == expected
+        assert sorted(row.number for row in matcher.match(keys, StepBudget())) == expected
     for row in bound:
         matcher.remove(row)
     assert not matcher._root.children
@@ -80,8 +80,8 @@ def test_topic_patterns_match_as_defined():
 def test_a_pattern_full_of_hashes_needs_no_backtracking():
     matcher, row = TopicMatcher(), binding("#.a." * 60 + "b")
     matcher.add(row)
-    assert matcher.match(["a." * 126 + "c"]) == []
-    assert matcher.match(["a." * 126 + "b"]) == [row]
+    assert matcher.match(["a." * 126 + "c"], StepBudget(15_000)) == []
+    assert matcher.match(["a." * 126 + "b"], StepBudget(15_000)) == [row]
 
 
 @pytest.mark.parametrize(
