@@ -151,7 +151,11 @@ class ExchangePublisher:
         ):
             self._transient_bytes += held
             done = partial(self._release, held, done)
-        self._last_topics = self._core.copies.send(messages, failures, self._deadline().at, done)
+        # A caller without a deadline may never retry, so it is blocked instead of refused.
+        waits = self._context.deadline is None
+        self._last_topics = self._core.copies.send(
+            messages, failures, self._deadline().at, done, waits_for_disk=waits
+        )
 
     async def store(self, messages: Sequence[RoutedMessage]) -> Failures:
         """Does the same for any number of copies, and returns the results."""

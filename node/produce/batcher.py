@@ -37,6 +37,7 @@ _BAD_CONTENT = frozenset(
 )
 # A batch's own refusal says more than a caller's timeout, so it must come first.
 _ANSWER_MARGIN_S = 0.01
+_DISK_RETRY_S = 0.5
 
 
 class PartitionBatcher:
@@ -75,6 +76,7 @@ class PartitionBatcher:
         self._producer_id = 0  # 0 means that the next batch needs a new one
         self._sequence = 0
         self._records_max = RECORDS_MAX  # of the next batch
+        self._is_waiting_for_disk = False
 
     def add(self, record: PendingRecord) -> None:
         if not self._is_running:
@@ -104,8 +106,17 @@ class PartitionBatcher:
                         await self._store(topic, records)
                     finally:
                         self._sending_budget.give(size)
+                    if self._is_waiting_for_disk:
+                        await asyncio.sleep(_DISK_RETRY_S)
         finally:
+            self._set_waiting_for_disk(False)
             self._is_running = False
+
+    def _set_waiting_for_disk(self, is_waiting: bool) -> None:
+        """Occupies the whole budget meanwhile, so that callers wait for room."""
+        if is_waiting != self._is_waiting_for_disk:
+            self._is_waiting_for_disk = is_waiting
+            (self.budget.take if is_waiting else self.budget.give)(self.budget.bytes_max)
 
     def _take(self, limits: BatchLimits) -> list[PendingRecord]:
         """Removes the records of the next batch, and drops those that nobody waits for."""
@@ -135,6 +146,10 @@ class PartitionBatcher:
         try:
             response = await self._send(topic, records, batch)
         except RequestRefused as failure:
+            is_full = failure.reason == "DISK_FULL" and failure.error.outcome_known
+            self._set_waiting_for_disk(is_full and self._keep_for_disk(records, failure))
+            if is_full:
+                return
             if failure.reason in _BAD_CONTENT:  # The leader may know of newer settings.
                 self._isolate(records, failure, limits)
             elif (overflow := overflow_of(failure.error)) and not records[0].has_dedup_id:
@@ -145,6 +160,7 @@ class PartitionBatcher:
             self._fail(records, RequestRefused("OUTCOME_UNKNOWN", "the node is shutting down"))
             raise
         else:
+            self._set_waiting_for_disk(False)
             for record, outcome in zip(records, _outcomes(response, records), strict=True):
                 self._finish(record, outcome)
 
@@ -220,6 +236,19 @@ class PartitionBatcher:
         for record in reversed(records[overflow.refused :]):
             record.publication.in_flight.discard(record.place)
             self._waiting.appendleft(record)
+
+    def _keep_for_disk(self, records: list[PendingRecord], why: RequestRefused) -> bool:
+        """Fails the records that cannot wait, and returns whether any are sent again."""
+        # The margin lets a record fail with this reason instead of its caller's timeout.
+        retry_at = asyncio.get_running_loop().time() + 2 * _DISK_RETRY_S
+        refused, waiting = RequestRefused.from_error(why.error), len(self._waiting)
+        for record in reversed(records):
+            if record.publication.waits_for_disk and record.publication.answer_by > retry_at:
+                record.publication.in_flight.discard(record.place)
+                self._waiting.appendleft(record)
+            else:
+                self._finish(record, refused)
+        return len(self._waiting) > waiting
 
     def _fail(self, records: Sequence[PendingRecord], why: RequestRefused) -> None:
         for record in records:

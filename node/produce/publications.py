@@ -35,9 +35,18 @@ class Publication:
         "in_flight",
         "partition_epoch",
         "record_count",
+        "waits_for_disk",
     )
 
-    def __init__(self, record_count: int, answer_by: float, partition_epoch: int) -> None:
+    def __init__(
+        self,
+        record_count: int,
+        answer_by: float,
+        partition_epoch: int,
+        *,
+        waits_for_disk: bool = False,
+    ) -> None:
+        self.waits_for_disk = waits_for_disk
         self.partition_epoch = partition_epoch  # of the slot map that routed the records
         self.record_count = record_count
         self.answer_by = answer_by

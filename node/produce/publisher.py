@@ -93,12 +93,14 @@ class Publisher:
         done: Callable[[list[Outcome]], None],
         *,
         has_dedup_ids: bool = False,
+        waits_for_disk: bool = False,
     ) -> None:
         """Queues serialized records behind those of earlier calls, and passes their outcomes to
         `done` in a later turn of the event loop, by `answer_by` in the loop's time.
 
         It never refuses for lack of room, so the caller must wait for `room` first. The cluster
-        must have PROTOCOLS_VERSION. `has_dedup_ids` applies to all records or to none.
+        must have PROTOCOLS_VERSION. `has_dedup_ids` applies to all records or to none. With
+        `waits_for_disk`, DISK_FULL is retried, and the partition has no room meanwhile.
         """
         if self._is_stopping or not encoded:
             refusals: list[Outcome] = [draining()] * len(encoded)
@@ -108,7 +110,9 @@ class Publisher:
             batchers = [self._batcher(topic, 0)] * len(encoded)
         else:
             batchers = self._batchers_of(topic, list(map(Record.FromString, encoded)))
-        publication = Publication(len(encoded), answer_by, topic.partition_epoch)
+        publication = Publication(
+            len(encoded), answer_by, topic.partition_epoch, waits_for_disk=waits_for_disk
+        )
         for place, data in enumerate(encoded):
             batchers[place].add(PendingRecord(publication, place, data, has_dedup_id=has_dedup_ids))
 

@@ -84,6 +84,8 @@ class CopySender:
         failures: Failures,
         answer_by: float,
         done: Callable[[Failures], None],
+        *,
+        waits_for_disk: bool = False,
     ) -> list[Topic]:
         """Sends the messages that have no entry in `failures`, and returns the topics they go to.
 
@@ -111,7 +113,14 @@ class CopySender:
                 completion.unanswered += 1
                 stored = partial(self._stored, completion, topic, places)
                 records = [encoded[place] for place in places]
-                self._publisher.submit(topic, records, answer_by, stored, has_dedup_ids=has_ids)
+                self._publisher.submit(
+                    topic,
+                    records,
+                    answer_by,
+                    stored,
+                    has_dedup_ids=has_ids,
+                    waits_for_disk=waits_for_disk,
+                )
         if topics:
             completion.answer()
         else:

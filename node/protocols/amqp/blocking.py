@@ -10,7 +10,7 @@ from node.protocols.amqp.parts import ConnectionLink
 
 # Shorter waits are ordinary flow control, about which clients need not hear.
 BLOCKED_AFTER_S = 1.0
-_REASON = "the node cannot accept messages now, or a quota is exhausted"
+_REASON = "waiting for a leader, disk space or a quota"
 _BLOCKED_CHANNELS = object()
 
 T = TypeVar("T")
