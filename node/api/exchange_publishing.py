@@ -105,7 +105,7 @@ class ExchangePublisher:
         """Does the same after catching up with the controller. Raises RequestRefused."""
         if len(keys) > KEYS_MAX:
             raise bad_request("routing_keys", f"at most {KEYS_MAX} are allowed")
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # Nothing below need wait, and matching may be costly.
         if self._ticket.revocation is not None:
             raise RequestRefused.from_error(self._ticket.revocation.error)
         with AS_REFUSALS:

@@ -146,10 +146,10 @@ class PartitionBatcher:
         try:
             response = await self._send(topic, records, batch)
         except RequestRefused as failure:
-            is_full = failure.reason == "DISK_FULL" and failure.error.outcome_known
-            self._set_waiting_for_disk(is_full and self._keep_for_disk(records, failure))
-            if is_full:
+            if failure.reason == "DISK_FULL" and failure.error.outcome_known:
+                self._keep_for_disk(records, failure)
                 return
+            self._set_waiting_for_disk(False)
             if failure.reason in _BAD_CONTENT:  # The leader may know of newer settings.
                 self._isolate(records, failure, limits)
             elif (overflow := overflow_of(failure.error)) and not records[0].has_dedup_id:
@@ -226,29 +226,31 @@ class PartitionBatcher:
                 self._finish(record, refusal)
             else:
                 record.is_alone = not has_culprit
-                record.publication.in_flight.discard(record.place)
-                self._waiting.appendleft(record)
+                self._put_back(record)
 
     def _split(self, records: list[PendingRecord], overflow: Overflow, why: RequestRefused) -> None:
         """Fails only the records that a full queue has refused, and sends the others again."""
         self._fail(records[: overflow.refused], RequestRefused.from_error(why.error))
         self._records_max = overflow.fitting or RECORDS_MAX
         for record in reversed(records[overflow.refused :]):
-            record.publication.in_flight.discard(record.place)
-            self._waiting.appendleft(record)
+            self._put_back(record)
 
-    def _keep_for_disk(self, records: list[PendingRecord], why: RequestRefused) -> bool:
-        """Fails the records that cannot wait, and returns whether any are sent again."""
+    def _keep_for_disk(self, records: list[PendingRecord], why: RequestRefused) -> None:
+        """Fails the records that cannot wait, and sends the others again after a pause."""
         # The margin lets a record fail with this reason instead of its caller's timeout.
         retry_at = asyncio.get_running_loop().time() + 2 * _DISK_RETRY_S
         refused, waiting = RequestRefused.from_error(why.error), len(self._waiting)
         for record in reversed(records):
             if record.publication.waits_for_disk and record.publication.answer_by > retry_at:
-                record.publication.in_flight.discard(record.place)
-                self._waiting.appendleft(record)
+                self._put_back(record)
             else:
                 self._finish(record, refused)
-        return len(self._waiting) > waiting
+        self._set_waiting_for_disk(len(self._waiting) > waiting)
+
+    def _put_back(self, record: PendingRecord) -> None:
+        """Returns a record that was not stored to the front of the batcher."""
+        record.publication.in_flight.discard(record.place)
+        self._waiting.appendleft(record)
 
     def _fail(self, records: Sequence[PendingRecord], why: RequestRefused) -> None:
         for record in records:

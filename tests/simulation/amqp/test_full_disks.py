@@ -53,7 +53,8 @@ def test_a_message_that_has_waited_a_minute_is_refused_and_not_stored():
         await set_full(cluster, True)
         channel.publish("q", b"late")
         plain.publish("other", b"late")
-        await asyncio.sleep(59)
+        await asyncio.sleep(58)
+        assert outcomes(channel) == {}
         assert await confirmed(channel, 1) == [False]
         with closes("connection", 541, "disk room"):
             await plain.failure()
