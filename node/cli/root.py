@@ -15,7 +15,7 @@ from typing import Any
 
 import click
 
-from node.cli import failures, standard_streams
+from node.cli import failures, signals, standard_streams
 from node.cli.global_options import add_global_options, global_options
 from node.cli.groups import CommandGroup
 
@@ -140,6 +140,7 @@ def _usage_error(error: click.ClickException) -> str:
 
 
 def main() -> None:
+    signals.terminate_on_sigterm()
     standard_streams.prepare()
     code = run()
     # What an error left in the buffer. Its exit code says more than that this is lost too.

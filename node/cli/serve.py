@@ -14,7 +14,7 @@ import click
 import uvloop
 
 from node import config, startup
-from node.cli import failures
+from node.cli import failures, signals
 from node.observability import logs
 
 # Set by node/local_cluster.py to its own process id: the node then dies with it.
@@ -73,6 +73,8 @@ def command(config_file: Path | None, **flags: str | None) -> int:
         settings = config.load(flags, os.environ, config_file)
     except config.ConfigError as error:
         raise failures.CommandFailed("CONFIG", str(error), exit_code=startup.EXIT_CONFIG) from None
+    # Nothing is open until `run` has installed the handlers that stop the node gracefully.
+    signals.succeed_on_signal()
     _die_with_launcher()
     logs.configure(
         node_id=settings.node_id, log_format=settings.log_format, log_level=settings.log_level

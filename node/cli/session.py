@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import click
 import uvloop
 
-from node.cli import failures
+from node.cli import failures, signals
 from node.cli.global_options import GlobalOptions
 from node.cli.target import ClusterTarget, resolve, with_flags
 from quorumq import Client
@@ -84,14 +84,14 @@ def _ended_by_sigterm() -> Iterator[None]:
     assert task is not None
 
     def end(*_: object) -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signals.terminate_on_sigterm()
         task.cancel()
 
     signal.signal(signal.SIGTERM, end)
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signals.terminate_on_sigterm()
 
 
 def failed(error: QuorumqError, *, changes: bool) -> failures.CommandFailed:

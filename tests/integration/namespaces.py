@@ -11,9 +11,20 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
-def python_in_namespace(*arguments: str) -> subprocess.CompletedProcess[str]:
+def python_in_namespace(
+    *arguments: str, as_process_1: bool = False
+) -> subprocess.CompletedProcess[str]:
     """Runs Python with private mounts and a network that has only loopback."""
-    unshare = ["unshare", "-rnm", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    own_processes = ["--pid", "--kill-child"] if as_process_1 else []
+    unshare = [
+        "unshare",
+        "-rnm",
+        *own_processes,
+        "sh",
+        "-c",
+        'ip link set lo up && exec "$@"',
+        "sh",
+    ]
     if subprocess.run([*unshare, "true"], check=False).returncode:
         pytest.skip("user namespaces are not available")
     command = [*unshare, sys.executable, *arguments]
