@@ -8,6 +8,7 @@ import json
 import os
 import re
 import secrets
+import signal
 import ssl
 import subprocess
 from collections.abc import Callable
@@ -26,6 +27,7 @@ VERSION = "1.34.3"
 NAMESPACE = "broker"
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
+CLAIMS = f"{CORE}/persistentvolumeclaims"
 APPS = f"/apis/apps/v1/namespaces/{NAMESPACE}"
 
 
@@ -150,6 +152,7 @@ class ControlPlane:
 class RunningPod:
     manifest: dict[str, Any]
     container: Container
+    has_started: bool = False
     is_ready: bool = False
 
     @property
@@ -194,17 +197,32 @@ class Kubelet:
         wanted = {pod["metadata"]["name"]: pod for pod in self._plane.api(f"{CORE}/pods")["items"]}
         for name, pod in list(self.pods.items()):
             if name not in wanted or wanted[name]["metadata"]["uid"] != pod.uid:
-                grace_s = pod.manifest["spec"]["terminationGracePeriodSeconds"]
-                assert self.pods.pop(name).container.stop(grace_s) in (0, 11), name
+                self._stop(name)
         for name in wanted.keys() - self.pods.keys():
-            self.pods[name] = self._start(wanted[name])
+            if self._has_claims(wanted[name]):
+                self.pods[name] = self._start(wanted[name])
         for name, pod in self.pods.items():
             assert pod.container.process.poll() in (None, 11), f"{name} crashed"
-            is_ready = self.passes(pod, "startupProbe") and self.passes(pod, "readinessProbe")
+            pod.has_started = pod.has_started or self.passes(pod, "startupProbe")
+            is_ready = pod.has_started and self.passes(pod, "readinessProbe")
             if is_ready != pod.is_ready:
                 pod.is_ready = is_ready
                 self._report(name, pod)
         self._publish_names()
+
+    def _stop(self, name: str) -> None:
+        pod = self.pods.pop(name)
+        code = pod.container.stop(pod.manifest["spec"]["terminationGracePeriodSeconds"])
+        # The controller can delete a pod that it has just created, before Python has loaded.
+        expected = (0, 11) if pod.has_started else (0, 11, -signal.SIGTERM)
+        assert code in expected, f"{name} ended with code {code}"
+
+    def _has_claims(self, manifest: Any) -> bool:
+        """A pod is not scheduled while one of its claims is missing or being deleted."""
+        claims = [one["metadata"] for one in self._plane.api(CLAIMS)["items"]]
+        usable = {claim["name"] for claim in claims if "deletionTimestamp" not in claim}
+        wanted = [volume.get("persistentVolumeClaim") for volume in manifest["spec"]["volumes"]]
+        return all(claim["claimName"] in usable for claim in wanted if claim)
 
     def _report(self, name: str, pod: RunningPod) -> None:
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
@@ -257,7 +275,7 @@ class Kubelet:
         """Returns a directory that belongs to root and to the pod's fsGroup."""
         group, owner = manifest["spec"]["securityContext"]["fsGroup"], manifest
         if claim := volume.get("persistentVolumeClaim"):
-            owner = self._plane.api(f"{CORE}/persistentvolumeclaims/{claim['claimName']}")
+            owner = self._plane.api(f"{CLAIMS}/{claim['claimName']}")
         path = self._network.folder / f"{owner['metadata']['uid']}-{volume['name']}"
         (path / "lost+found" if claim else path).mkdir(0o700, parents=True, exist_ok=True)
         os.chown(path, 0, group)

@@ -25,7 +25,7 @@ from tests.operations.containers import (
     wait_until,
 )
 from tests.operations.kubernetes import (
-    CORE,
+    CLAIMS,
     DOMAIN,
     NAMESPACE,
     ControlPlane,
@@ -341,4 +341,4 @@ async def test_the_secured_chart_survives_a_rolling_update(image, network):
     assert before.isdisjoint(pod.container.address for pod in kubelet.pods.values())
     wait_until_healthy(kubelet)
     assert round_trip(kubelet.pods["quorumq-3"].container)[0] == 60
-    assert len(plane.api(f"{CORE}/persistentvolumeclaims")["items"]) == 3
+    assert len(plane.api(CLAIMS)["items"]) == 3
