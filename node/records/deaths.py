@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
+from node.records.headers import remove_headers
 from quorumq.v1.queues_pb2 import DEATH_REASON_REJECTED, Death, DeathHistory
 from quorumq.v1.records_pb2 import HEADER_TYPE_BYTES, Record
 
@@ -41,9 +42,7 @@ def add_death(record: Record, death: Death) -> DeathHistory:
         elif len(history.deaths) < DEATHS_MAX:
             history.deaths.append(earlier)
     latest.count = min(latest.count + 1, 2**53 - 1)
-    for place in reversed(range(len(record.headers))):
-        if record.headers[place].name == DEATHS_HEADER:
-            del record.headers[place]
+    remove_headers(record, lambda name: name == DEATHS_HEADER)
     value = history.SerializeToString(deterministic=True)
     record.headers.add(name=DEATHS_HEADER, value=value, type=HEADER_TYPE_BYTES)
     record.ClearField("due")

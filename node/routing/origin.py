@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from node.records.headers import remove_headers
 from quorumq.v1.records_pb2 import HEADER_TYPE_STRING, Header, Record
 
 # A record without this header came through the default exchange, or through none.
@@ -16,9 +17,7 @@ def exchange_of(record: Record) -> str:
 
 
 def remove_exchange(record: Record) -> None:
-    for place in reversed(range(len(record.headers))):
-        if record.headers[place].name == EXCHANGE_HEADER:
-            del record.headers[place]
+    remove_headers(record, lambda name: name == EXCHANGE_HEADER)
 
 
 def exchange_field(exchange: str) -> bytes:

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.observability.counters import NodeCounters
 from node.records.deaths import add_death, cycle_queues
+from node.records.headers import remove_headers
 from node.records.ingest import RESERVED_PREFIX
 from node.routing.origin import exchange_of
 from node.rpc.errors import RequestRefused
@@ -41,9 +42,8 @@ def dead_letter(
         routing_keys=[record.subject],
     )
     history = add_death(record, death)
-    for place in reversed(range(len(record.headers))):
-        if record.headers[place].name.startswith(RESERVED_PREFIX):  # from a dead-letter topic
-            del record.headers[place]
+    # A record from a dead-letter topic has such headers.
+    remove_headers(record, lambda name: name.startswith(RESERVED_PREFIX))
     if routing_key is not None:
         record.subject = routing_key
     record.dedup_id = ""  # The next queue would take a returning message for a repeat.
