@@ -185,7 +185,7 @@ async def test_a_port_in_use_leaves_the_directory_reusable(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_restart_keeps_the_kafka_port(tmp_path: Path) -> None:
+async def test_a_restart_keeps_the_kafka_port(tmp_path: Path) -> None:
     save_layout(tmp_path, resolve_layout(tmp_path, None, None, secure=False, kafka=True, amqp=True))
     saved = resolve_layout(tmp_path, None, None, secure=False, kafka=False, amqp=False)
     assert saved.kafka

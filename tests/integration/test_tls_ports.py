@@ -123,7 +123,13 @@ async def test_silent_connections_count_against_the_limit(secured: LocalCluster)
         last.sendall(b"\x16")
         with suppress(ConnectionResetError):
             assert last.recv(1) == b""
-        assert await whoami(secured, None) == "UNAVAILABLE"
+
+        # A connection of an earlier test may close only now, which frees its place.
+        async def is_admitted() -> bool:
+            stack.enter_context(socket.create_connection(address, WITHIN_S))
+            return await whoami(secured, None) != "UNAVAILABLE"
+
+        await until_none(is_admitted)
 
     async def is_refused() -> bool:
         return await whoami(secured, None) == "UNAVAILABLE"
