@@ -154,27 +154,36 @@ async def test_a_record_with_an_id_is_resent_after_its_own_error(intercepted, in
 async def test_a_delivery_timeout_says_whether_the_record_may_be_stored(intercepted, interceptor):
     await intercepted.create_topic()
     producer = await intercepted.open("producer", delivery_timeout_ms=700)
-    reject(interceptor, THROTTLED, lambda _: True)
-    (refused,) = await send(producer, numbered(1))
-    assert_error(refused["error"], "DeliveryTimeout", "DELIVERY_TIMEOUT")
+    next_numbers, acknowledged = count(), {}
+
+    async def send_next():
+        (result,) = await send(producer, numbered(1, first=(number := next(next_numbers))))
+        if "error" not in result:
+            acknowledged[result["offset"]] = number
+        return result.get("error")
+
+    async def recover():
+        """A record that timed out in flight is still retried, and its backoff delays later ones."""
+        interceptor.reset()
+        while error := await send_next():
+            assert_error(error, "DeliveryTimeout")
 
     def lose_reply(data):
         return rejection(ProduceStreamResponse.FromString(data).produced.request_id, UNKNOWN)
 
-    interceptor.reset()
-    interceptor.on_response["ProduceStream"] = lose_reply
-    (doubtful,) = await send(producer, numbered(1, first=1))
-    assert_error(doubtful["error"], "DeliveryTimeout", "DELIVERY_TIMEOUT", outcome_known=False)
+    reject(interceptor, THROTTLED, lambda _: True)
+    refused = await send_next()
+    assert_error(refused, "DeliveryTimeout", "DELIVERY_TIMEOUT")
+    await recover()
 
-    interceptor.reset()
-    acknowledged = 2
-    while "error" in (result := (await send(producer, numbered(1, first=acknowledged)))[0]):
-        assert_error(result["error"], "DeliveryTimeout")  # The producer may still be backing off.
-        acknowledged += 1
+    interceptor.on_response["ProduceStream"] = lose_reply
+    assert_error(await send_next(), "DeliveryTimeout", "DELIVERY_TIMEOUT", outcome_known=False)
+    await recover()
+
     stored = numbers(await intercepted.read_all())
     assert stored == sorted(set(stored))
-    assert stored[result["offset"]] == acknowledged
-    assert not (refused["error"]["outcome_known"] and 0 in stored)
+    assert {offset: stored[offset] for offset in acknowledged} == acknowledged
+    assert not (refused["outcome_known"] and 0 in stored)
 
 
 async def test_a_partition_that_rejects_everything_does_not_block_the_others(
