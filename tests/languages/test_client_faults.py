@@ -5,6 +5,8 @@ import signal
 import socket
 from contextlib import AsyncExitStack
 
+import pytest
+
 from clients.conformance.driver import running_adapter
 from node.config_values import port_of
 from node.local_cluster import LocalCluster
@@ -166,6 +168,7 @@ async def test_a_new_client_passes_over_a_paused_node(libraries, cluster, observ
     await in_parallel(libraries, scenario)
 
 
+@pytest.mark.timeout(300)  # Tracing allocations slows the Python adapter, more so on a busy CPU.
 async def test_an_outage_fills_the_buffer_and_loses_nothing(languages):
     """The records are tiny, because their bookkeeping is what a library may forget to count."""
     buffer_bytes, producers, accepted = 8 * MIB, {}, {}
