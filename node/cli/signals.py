@@ -13,7 +13,9 @@ from node.cli import failures
 
 
 def terminate_on_sigterm() -> None:
-    """Makes SIGTERM end the process at once, even if it is process 1."""
+    """Makes SIGTERM end the process at once, even if it is process 1, unless it is ignored."""
+    if signal.getsignal(signal.SIGTERM) == signal.SIG_IGN:
+        return
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(128 + number))
     else:

@@ -34,6 +34,12 @@ async def test_a_node_that_is_loading_stops_with_code_0(number, tmp_path):
     assert not data.exists()
 
 
+async def test_a_sigterm_that_the_caller_ignores_stays_ignored():
+    program = ["-c", SIGNALLED_AT_IMPORT, "uvloop", str(signal.SIGTERM.value), "serve", "--help"]
+    command = ["sh", "-c", 'trap "" TERM && exec "$@"', "sh", sys.executable, *program]
+    assert subprocess.run(command, capture_output=True, timeout=60).returncode == 0
+
+
 @pytest.mark.longer
 @pytest.mark.parametrize(
     ("module", "command", "code"),
