@@ -123,13 +123,12 @@ async def test_silent_connections_count_against_the_limit(secured: LocalCluster)
         last.sendall(b"\x16")
         with suppress(ConnectionResetError):
             assert last.recv(1) == b""
-
-        # A connection of an earlier test may close only now, which frees its place.
-        async def is_admitted() -> bool:
+        # The connections of the preceding test may close only now, which frees their places.
+        for _ in range(3):
+            if (outcome := await whoami(secured, None)) == "UNAVAILABLE":
+                break
             stack.enter_context(socket.create_connection(address, WITHIN_S))
-            return await whoami(secured, None) != "UNAVAILABLE"
-
-        await until_none(is_admitted)
+        assert outcome == "UNAVAILABLE"
 
     async def is_refused() -> bool:
         return await whoami(secured, None) == "UNAVAILABLE"
