@@ -14,7 +14,7 @@ from enum import IntEnum
 CONTROLLER_GROUP_ID = 1
 # Versions of the rules by which all logs are applied, the catalog's and the partitions': the newest
 # and the oldest that this code knows.
-MACHINE_VERSION = 9
+MACHINE_VERSION = 10
 MACHINE_VERSION_MIN = 1
 
 # Limits. They decide what a command is refused for, so every replica must have the same ones: they

@@ -19,7 +19,7 @@ from node.partition.queue_turn import QueueTurn
 # 5 added suspects, per-record lease deadlines, final dead-lettering and counts of dropped records.
 # 6 added the commands that restore a backup, 7 the lease operations of protocol adapters.
 # 8 added key compaction, 9 the evictions and consumer counts of declared queues.
-MACHINE_VERSION = 9
+MACHINE_VERSION = 10
 MACHINE_VERSION_MIN = 1
 LEASE_OPTIONS_VERSION = 7
 COMPACTION_VERSION = 8
