@@ -86,7 +86,8 @@ class SendQueue:
         self._is_held = False  # for want of a leader
         self._retry: asyncio.Handle | None = None  # nothing is sent until it rings
         self._settle: asyncio.TimerHandle | None = None
-        self._expiry: asyncio.TimerHandle | None = None
+        self._expiry: asyncio.Handle | None = None
+        self._expiry_at = 0.0  # uvloop's handle of an imminent timer has no `when`.
         self._loop = asyncio.get_running_loop()
 
     @property
@@ -99,7 +100,7 @@ class SendQueue:
         self._queued[batch] = None
         if self._is_held:
             self._counters.held_requests += 1
-        if self._expiry is None or batch.answer_by < self._expiry.when():
+        if self._expiry is None or batch.answer_by < self._expiry_at:
             self._expire_at(batch.answer_by)
         self.pump()
 
@@ -413,7 +414,7 @@ class SendQueue:
         """One timer for the whole queue: mostly it finds that all is answered."""
         if self._expiry is not None:
             self._expiry.cancel()
-        self._expiry = self._loop.call_at(when, self._expire)
+        self._expiry, self._expiry_at = self._loop.call_at(when, self._expire), when
 
     def _expire(self) -> None:
         self._expiry = None

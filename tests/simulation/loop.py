@@ -43,6 +43,15 @@ class TimeLimit(SimulationError):
     """Virtual time passed `until_s` before the main coroutine ended."""
 
 
+class _Timer(asyncio.TimerHandle):
+    """Lacks `when`, like the handle that uvloop returns for a delay below half a millisecond."""
+
+    __slots__ = ()
+
+    def when(self) -> float:
+        raise SimulationError("a timer's `when` is not always available on uvloop")
+
+
 class VirtualTimeLoop(asyncio.BaseEventLoop):
     """`time()` starts at 0.0 and is in virtual seconds. No IO and no executor: asking for them
     raises. `call_soon_threadsafe` works from the loop's own thread only."""
@@ -83,7 +92,7 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         *args: Any,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
-        timer = asyncio.TimerHandle(when, callback, args, self, context)
+        timer = _Timer(when, callback, args, self, context)
         self._timer_count += 1
         heapq.heappush(self._timers, (when, self._timer_count, timer))
         timer._scheduled = True  # type: ignore[attr-defined]

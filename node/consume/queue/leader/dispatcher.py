@@ -78,7 +78,8 @@ class Dispatcher:
         self._pending: OrderedDict[int, None] = OrderedDict()  # queues that asked for a turn
         self._lingering: dict[int, None] = {}  # queues that join the next command
         self._is_woken = self._has_store_changed = False
-        self._timers: dict[int, asyncio.TimerHandle] = {}  # by queue
+        # By queue, with their times, because uvloop's handle of an imminent timer has no `when`.
+        self._timers: dict[int, tuple[float, asyncio.Handle]] = {}
         self._linger_timer: asyncio.TimerHandle | None = None  # settlements wait for it
         self._retry: asyncio.TimerHandle | None = None  # no turn until it rings
         self._loop = asyncio.get_running_loop()
@@ -174,7 +175,8 @@ class Dispatcher:
         self.has_ended = True
         self.local.store.listeners.remove(self._store_changed)
         self.local.store.granters.remove(self.grant_appended)
-        for timer in (*self._timers.values(), self._linger_timer, self._retry):
+        timers = [timer for _, timer in self._timers.values()]
+        for timer in (*timers, self._linger_timer, self._retry):
             if timer is not None:
                 timer.cancel()
         for leader in self._queues.values():
@@ -351,11 +353,12 @@ class Dispatcher:
             return
         number = leader.queue.number
         at = self._loop.time() + min(max(due_ms, 1) / 1000, _TIMER_S_MAX)
-        if (timer := self._timers.get(number)) is not None:
-            if timer.when() <= at:
+        if number in self._timers:
+            earlier_at, timer = self._timers[number]
+            if earlier_at <= at:
                 return
             timer.cancel()
-        self._timers[number] = self._loop.call_at(at, self._timer_fired, number)
+        self._timers[number] = at, self._loop.call_at(at, self._timer_fired, number)
 
     def _timer_fired(self, number: int) -> None:
         del self._timers[number]
