@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from node.admin.queue_directory import NamedQueue
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
 from node.api.ticket import Ticket
@@ -21,6 +20,7 @@ from node.consume.push.source import (
     SourcedMessage,
 )
 from node.consume.push.sources import ReplicatedSources
+from node.queues.replicated.directory import NamedQueue
 from node.rpc.call import HOLD_S
 from node.rpc.errors import RequestRefused
 

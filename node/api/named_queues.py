@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from node.admin.named_queues import NamedQueues, info_of
-from node.admin.queue_directory import SUBSCRIPTION, NamedQueue
 from node.api.admission import Admission
 from node.api.changes import require
 from node.api.context import RequestContext
@@ -14,11 +12,13 @@ from node.auth.permissions import Action, Permission
 from node.consume.queue.config import check_config
 from node.metadata.model import is_short_name, namespace_of
 from node.metadata.names import escape
+from node.queues.replicated.directory import SUBSCRIPTION, NamedQueue
+from node.queues.service import NamedQueues, info_of
+from node.queues.transient.directory import TransientTarget
+from node.queues.transient.inspection import TransientInspector
+from node.queues.transient.owner import QueueLocked
 from node.rpc.errors import RequestRefused
 from node.rpc.paging import page
-from node.transient.directory import TransientTarget
-from node.transient.inspection import TransientInspector
-from node.transient.owner import QueueLocked
 from quorumq.v1 import queues_pb2 as pb
 
 _Named = pb.DeclareQueueRequest | pb.GetQueueRequest | pb.DeleteQueueRequest | pb.PurgeQueueRequest

@@ -5,10 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 
-from node.admin.named_queues import NamedQueues
-from node.admin.queue_declarations import QueueChange, QueueSpec
-from node.admin.queue_directory import SUBSCRIPTION
-from node.admin.queue_directory import NamedQueue as Queue
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.changes import admitted_change, require
 from node.api.context import RequestContext
@@ -16,8 +12,12 @@ from node.api.named_queues import NamedQueueApi
 from node.auth.permissions import Action, Permission
 from node.metadata.names import escape
 from node.metadata.subscription_settings import effective_config
+from node.queues.replicated.declarations import QueueChange, QueueSpec
+from node.queues.replicated.directory import SUBSCRIPTION
+from node.queues.replicated.directory import NamedQueue as Queue
+from node.queues.service import NamedQueues
+from node.queues.transient.inspection import TransientInspector
 from node.rpc.errors import RequestRefused
-from node.transient.inspection import TransientInspector
 from node.v1.objects_pb2 import AuditedQueue
 from quorumq.v1.admin_pb2 import SubscriptionConfig
 

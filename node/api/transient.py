@@ -12,11 +12,11 @@ from node.api.exchange_rights import dead_letter_rights
 from node.auth.permissions import Action, Permission
 from node.consume.queue.config import check_config, refuse_other_config
 from node.metadata.names import escape
+from node.queues.transient.directory import REPLY_PREFIX
+from node.queues.transient.memory_queue import InMemoryQueue as MemoryQueue
+from node.queues.transient.owner import QueueLocked, QueueOwner
+from node.queues.transient.service import TransientQueues
 from node.rpc.call import Deadline
-from node.transient.directory import REPLY_PREFIX
-from node.transient.memory_queue import InMemoryQueue as MemoryQueue
-from node.transient.owner import QueueLocked, QueueOwner
-from node.transient.service import TransientQueues
 from quorumq.v1 import queues_pb2 as pb
 
 __all__ = ["REPLY_PREFIX", "MemoryQueue", "QueueLocked", "QueueOwner", "TransientApi"]

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from node.protocols.amqp import methods as m
+from node.queues.transient import forwarding
 from node.routing import copies
-from node.transient import forwarding
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.amqp.test_publishing import confirmed, confirming
 from tests.simulation.routing.exchanges import RoutingCaller

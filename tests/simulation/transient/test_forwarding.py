@@ -3,8 +3,8 @@
 import asyncio
 
 from node.consume.push.source import Disposition
+from node.queues.transient.forwarding import LINK_BYTES_MAX, ForwardingReceiver
 from node.records.deaths import deaths_of
-from node.transient.forwarding import LINK_BYTES_MAX, ForwardingReceiver
 from node.v1.transient_pb2 import TransientForwardRequest
 from quorumq.v1 import queues_pb2 as pb
 from tests.simulation.api.adapters import api_of, simulated

@@ -8,9 +8,9 @@ import pytest
 from node.api.queues import QueueSpec
 from node.api.transient import QueueLocked
 from node.metadata.object_commands import PutObject
+from node.queues.transient import service
+from node.queues.transient.directory import TRANSIENT_QUEUES_VERSION
 from node.rpc.errors import RequestRefused
-from node.transient import service
-from node.transient.directory import TRANSIENT_QUEUES_VERSION
 from node.v1.transient_pb2 import TransientQueueDefinition
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
 from tests.simulation.api.secured import refused, secured

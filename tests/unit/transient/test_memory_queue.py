@@ -7,9 +7,14 @@ import pytest
 
 from node.consume.push.source import ConsumerConflict, Disposition
 from node.observability.counters import NodeCounters
-from node.transient.budget import TransientBudget
-from node.transient.directory import TransientTarget, new_reply_target, new_token, reply_target
-from node.transient.memory_queue import InMemoryQueue
+from node.queues.transient.budget import TransientBudget
+from node.queues.transient.directory import (
+    TransientTarget,
+    new_reply_target,
+    new_token,
+    reply_target,
+)
+from node.queues.transient.memory_queue import InMemoryQueue
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.loop import run_simulation

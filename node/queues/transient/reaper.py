@@ -12,7 +12,7 @@ from cluster.api import Cluster, ControllerUnavailable
 from cluster.tasks import TaskGroup
 from node.metadata.object_commands import DeleteObject
 from node.metadata.object_model import QUEUE_KIND
-from node.transient.directory import TransientDirectory, TransientTarget
+from node.queues.transient.directory import TransientDirectory, TransientTarget
 
 logger = logging.getLogger(__name__)
 

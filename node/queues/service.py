@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
-from node.admin.queue_declarations import QueueChange, QueueDeclarations, QueueSpec
-from node.admin.queue_directory import NamedQueue
-from node.admin.queue_views import BrokerCall, QueueViews
 from node.consume.queue.config import (
     config_of,
     refuse_lifetime,
@@ -17,6 +14,9 @@ from node.metadata.model import namespace_of
 from node.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.metadata.subscription_settings import bad_config
 from node.partition.commands import DECLARED_QUEUES_VERSION
+from node.queues.replicated.declarations import QueueChange, QueueDeclarations, QueueSpec
+from node.queues.replicated.directory import NamedQueue
+from node.queues.replicated.views import BrokerCall, QueueViews
 from node.records.ingest import BYTES_LIMIT
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from node.queues.transient.memory_queue import InMemoryQueue
 from node.rpc.errors import RequestRefused
-from node.transient.memory_queue import InMemoryQueue
 
 
 class QueueLocked(RequestRefused):

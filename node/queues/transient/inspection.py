@@ -7,9 +7,9 @@ from contextlib import suppress
 
 from cluster.api import Cluster, PeerError, peer_method
 from node.metadata.model import namespace_of
+from node.queues.transient.directory import TransientTarget
+from node.queues.transient.service import TransientQueues
 from node.rpc.fan_out import ask_all
-from node.transient.directory import TransientTarget
-from node.transient.service import TransientQueues
 from node.v1 import transient_pb2 as pb
 from quorumq.v1.queues_pb2 import QueueInfo
 

@@ -8,13 +8,13 @@ from contextlib import suppress
 
 from cluster.api import NotLeader
 from cluster.tasks import TaskGroup
-from node.admin.queue_declarations import QueueDeclarations
 from node.consume.dead_letters.exchange_router import DeadLetterRouter
 from node.consume.queue.leader.queue_leader import QueueLeader, abandoned
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition import commands
 from node.produce.overflow import records_in
+from node.queues.replicated.declarations import QueueDeclarations
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import queues_pb2 as pb

@@ -16,15 +16,15 @@ from node.metadata.object_model import QUEUE_KIND, StoredObject
 from node.metadata.objects import ObjectStore
 from node.metadata.partition_router import PartitionRouter
 from node.observability.counters import NodeCounters
+from node.queues.transient import directory
+from node.queues.transient.budget import TransientBudget
+from node.queues.transient.directory import TransientDirectory, TransientTarget
+from node.queues.transient.forwarding import FORWARD, Completion, ForwardingReceiver, TransientLink
+from node.queues.transient.memory_queue import InMemoryQueue
+from node.queues.transient.owner import QueueLocked, QueueOwner
+from node.queues.transient.reaper import TransientReaper
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
-from node.transient import directory
-from node.transient.budget import TransientBudget
-from node.transient.directory import TransientDirectory, TransientTarget
-from node.transient.forwarding import FORWARD, Completion, ForwardingReceiver, TransientLink
-from node.transient.memory_queue import InMemoryQueue
-from node.transient.owner import QueueLocked, QueueOwner
-from node.transient.reaper import TransientReaper
 from node.v1 import transient_pb2 as pb
 from quorumq.v1.queues_pb2 import DeathReason, QueueConfig
 from quorumq.v1.records_pb2 import Record

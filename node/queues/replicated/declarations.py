@@ -9,7 +9,6 @@ from functools import partial
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from node.admin.queue_directory import SUBSCRIPTION, NamedQueue, QueueDirectory
 from node.admin.subscriptions import AdminSubscriptions
 from node.admin.topics import AdminTopics
 from node.metadata import commands as t
@@ -20,6 +19,7 @@ from node.metadata.object_model import QUEUE_KIND, StoredObject
 from node.metadata.objects import ObjectStore, not_known
 from node.metadata.partition_router import full_name
 from node.metadata.topic_settings import feature_level_of, violations
+from node.queues.replicated.directory import SUBSCRIPTION, NamedQueue, QueueDirectory
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from node.v1.objects_pb2 import QueueDefinition

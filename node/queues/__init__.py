@@ -1,0 +1,1 @@
+"""Implements named queues, which are replicated or held by one node, for every protocol."""

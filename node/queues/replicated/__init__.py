@@ -1,0 +1,1 @@
+"""Implements the named queues that are a subscription of a replicated topic."""

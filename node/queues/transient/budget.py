@@ -1,0 +1,47 @@
+"""Bounds the memory that transient queues use."""
+
+from __future__ import annotations
+
+from node.observability.counters import NodeCounters
+from node.rpc.errors import RequestRefused
+
+NODE_BYTES_MAX = 128 << 20
+QUEUE_BYTES_MAX = 32 << 20
+# This approximates the Python objects that hold one message.
+MESSAGE_OVERHEAD_BYTES = 256
+
+_SMALL_QUEUE_BYTES = 64 << 10
+
+
+class TransientBudget:
+    """Counts the bytes of all transient queues of a node, unacknowledged messages included.
+
+    The last quarter is reserved for nearly empty queues, so that a few stalled consumers cannot
+    stop all others.
+    """
+
+    def __init__(
+        self,
+        counters: NodeCounters,
+        *,
+        node_bytes_max: int = NODE_BYTES_MAX,
+        queue_bytes_max: int = QUEUE_BYTES_MAX,
+    ) -> None:
+        self._counters = counters
+        self._node_bytes_max = node_bytes_max
+        self._queue_bytes_max = queue_bytes_max
+
+    def take(self, size: int, queue_bytes: int) -> RequestRefused | None:
+        """Charges `size` for a queue that holds `queue_bytes`, or returns why it does not fit."""
+        if queue_bytes + size > self._queue_bytes_max:
+            limit = "transient_queue_bytes", self._queue_bytes_max
+            return RequestRefused("QUOTA", "the queue's memory is full", limit=limit)
+        reserve = 0 if queue_bytes < _SMALL_QUEUE_BYTES else self._node_bytes_max // 4
+        if self._counters.transient_bytes_now + size + reserve > self._node_bytes_max:
+            limit = "transient_node_bytes", self._node_bytes_max
+            return RequestRefused("QUOTA", "the node's memory for queues is full", limit=limit)
+        self._counters.transient_bytes_now += size
+        return None
+
+    def release(self, size: int) -> None:
+        self._counters.transient_bytes_now -= size
