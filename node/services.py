@@ -11,9 +11,6 @@ from typing import Any
 from cluster.api import Cluster
 from cluster.tasks import TaskGroup
 from node.admin.limits import LIMITS
-from node.admin.named_queues import NamedQueues
-from node.admin.queue_declarations import QueueDeclarations
-from node.admin.queue_views import QueueViews
 from node.admin.service import AdminService
 from node.api.admission import Admission
 from node.api.backup import BackupApi
@@ -51,6 +48,11 @@ from node.produce.producers import ProducerService
 from node.produce.publisher import Publisher
 from node.produce.service import ProduceLimits, ProduceService
 from node.protocols.grpc.handlers import direct_origin, grpc_handlers
+from node.queues.replicated.declarations import QueueDeclarations
+from node.queues.replicated.views import QueueViews
+from node.queues.service import NamedQueues
+from node.queues.transient.inspection import TransientInspector
+from node.queues.transient.service import TransientQueues
 from node.read.fetch import FetchService
 from node.read.newest import NewestRecords
 from node.read.offsets import Offsets
@@ -61,8 +63,6 @@ from node.rpc import methods as own
 from node.rpc.call import Deadline, Handler
 from node.rpc.peer_channel import NodeChannels, SharedChannels
 from node.storage.disk_watch import DiskRoom
-from node.transient.inspection import TransientInspector
-from node.transient.service import TransientQueues
 from quorumq.channel import Method
 
 

@@ -19,6 +19,7 @@ from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
 from node.metadata.model import Topic
 from node.metadata.routing_model import DEFAULT_EXCHANGE
+from node.queues.transient.directory import reply_target
 from node.records.batches import batch_of
 from node.records.ingest import BatchRefused
 from node.routing.copies import COPY_BYTES, Failures, RoutedMessage, answered
@@ -31,7 +32,6 @@ from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request, refused_of
 from node.rpc.produce_request import ReceivedProduce
 from node.storage.disk_watch import DiskRoom
-from node.transient.directory import reply_target
 from node.v1 import wire_pb2 as wire
 
 __all__ = ["EXCHANGE_HEADER", "ExchangePublisher", "Route", "RoutedMessage"]

@@ -13,10 +13,10 @@ from node.metadata.tables import TopicTables
 from node.observability.counters import NodeCounters
 from node.produce.publications import Outcome
 from node.produce.publisher import Publisher
+from node.queues.transient.service import TransientQueues
 from node.routing.router import Route
 from node.rpc.call import Deadline
 from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
-from node.transient.service import TransientQueues
 
 # For each message, why one of its copies was refused.
 Failures = list[RequestRefused | None]

@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from node.admin.queue_directory import NamedQueue, QueueDirectory
 from node.metadata.catalog import TopicCatalog
 from node.metadata.names import escape
 from node.metadata.routing_model import (
@@ -15,11 +14,12 @@ from node.metadata.routing_model import (
     StoredBinding,
     StoredExchange,
 )
+from node.queues.replicated.directory import NamedQueue, QueueDirectory
+from node.queues.transient.directory import TransientDirectory, TransientTarget, reply_target
 from node.routing.arguments import Pair, pairs_of
 from node.routing.matching import DirectMatcher, HeadersMatcher, StepBudget, TopicMatcher
 from node.routing.origin import exchange_field
 from node.rpc.errors import RequestRefused
-from node.transient.directory import TransientDirectory, TransientTarget, reply_target
 from quorumq.v1.records_pb2 import Header
 
 KEYS_MAX = 1_000  # of one message

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from cluster.api import Cluster
-from node.admin.queue_directory import QueueDirectory
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
 from node.observability.counters import NodeCounters
 from node.produce.publisher import Publisher
+from node.queues.replicated.directory import QueueDirectory
+from node.queues.transient.service import TransientQueues
 from node.routing.barrier import TopologyBarrier
 from node.routing.copies import CopySender, Failures, RoutedMessage
 from node.routing.origin import remove_exchange
 from node.routing.router import ExchangeRouter, Route
 from node.routing.topology import RoutingTopology
 from node.rpc.call import HOLD_S, Deadline
-from node.transient.service import TransientQueues
 from quorumq.v1.records_pb2 import Record
 
 

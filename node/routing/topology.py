@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from cluster.controller.commands import CatalogCommand
-from node.admin.queue_directory import QueueDirectory
 from node.metadata import routing_commands as r
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.object_model import QUEUE_KIND
@@ -19,11 +18,12 @@ from node.metadata.routing_model import (
     StoredBinding,
     StoredExchange,
 )
+from node.queues.replicated.directory import QueueDirectory
+from node.queues.transient.directory import TransientDirectory
 from node.routing.arguments import check_match_mode
 from node.routing.barrier import TopologyBarrier
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
-from node.transient.directory import TransientDirectory
 
 
 class _AlreadySo(Exception):
