@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from node.observability.counters import NodeCounters
-from node.rpc.errors import RequestRefused
 
 NODE_BYTES_MAX = 128 << 20
 QUEUE_BYTES_MAX = 32 << 20
@@ -17,7 +16,7 @@ class TransientBudget:
     """Counts the bytes of all transient queues of a node, unacknowledged messages included.
 
     The last quarter is reserved for nearly empty queues, so that a few stalled consumers cannot
-    stop all others.
+    make all others spill.
     """
 
     def __init__(
@@ -31,17 +30,16 @@ class TransientBudget:
         self._node_bytes_max = node_bytes_max
         self._queue_bytes_max = queue_bytes_max
 
-    def take(self, size: int, queue_bytes: int) -> RequestRefused | None:
-        """Charges `size` for a queue that holds `queue_bytes`, or returns why it does not fit."""
-        if queue_bytes + size > self._queue_bytes_max:
-            limit = "transient_queue_bytes", self._queue_bytes_max
-            return RequestRefused("QUOTA", "the queue's memory is full", limit=limit)
+    def take(self, size: int, queue_bytes: int) -> bool:
+        """Charges `size` for a queue that holds `queue_bytes`, and returns whether it fits."""
         reserve = 0 if queue_bytes < _SMALL_QUEUE_BYTES else self._node_bytes_max // 4
-        if self._counters.transient_bytes_now + size + reserve > self._node_bytes_max:
-            limit = "transient_node_bytes", self._node_bytes_max
-            return RequestRefused("QUOTA", "the node's memory for queues is full", limit=limit)
+        if (
+            queue_bytes + size > self._queue_bytes_max
+            or self._counters.transient_bytes_now + size + reserve > self._node_bytes_max
+        ):
+            return False
         self._counters.transient_bytes_now += size
-        return None
+        return True
 
     def release(self, size: int) -> None:
         self._counters.transient_bytes_now -= size

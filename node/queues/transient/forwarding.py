@@ -14,6 +14,7 @@ from node.queues.transient.budget import MESSAGE_OVERHEAD_BYTES
 from node.queues.transient.directory import TransientTarget, new_token
 from node.rpc.call import HOLD_S
 from node.rpc.errors import RequestRefused
+from node.queues.transient.spill import SpillStore
 from node.v1 import transient_pb2 as pb
 
 FORWARD = peer_method("transient.forward", pb.TransientForwardRequest, pb.TransientForwardResponse)
@@ -182,11 +183,18 @@ class TransientLink:
 class ForwardingReceiver:
     """Enqueues what other nodes forward. A repeated request gets its first answer again."""
 
-    def __init__(self, enqueue: Enqueue) -> None:
+    def __init__(self, enqueue: Enqueue, spill: SpillStore) -> None:
         self._enqueue = enqueue
+        self._spill = spill
         self._latest: dict[bytes, tuple[int, pb.TransientForwardResponse]] = {}  # by sender
 
     async def serve(self, request: pb.TransientForwardRequest) -> pb.TransientForwardResponse:
+        response = self._accept(request)
+        if self._spill.is_behind:  # The sender's publishers pause until it has the answer.
+            await self._spill.caught_up()
+        return response
+
+    def _accept(self, request: pb.TransientForwardRequest) -> pb.TransientForwardResponse:
         latest = self._latest.get(request.sender_token)
         # Nobody waits for the answer to an even older request, which would break the order.
         if latest is not None and request.sequence <= latest[0]:

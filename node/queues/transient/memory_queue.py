@@ -1,8 +1,9 @@
-"""Implements a queue in the memory of the node that serves its consumers."""
+"""Implements a queue in the memory of the node that serves its consumers, with overflow to disk."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Sequence
 from math import inf
 from typing import Protocol
@@ -10,23 +11,32 @@ from typing import Protocol
 from node.consume.push.rotation import ReceiverRotation
 from node.consume.push.source import ConsumerConflict, Disposition, PushReceiver, SourcedMessage
 from node.observability.counters import NodeCounters
-from node.queues.transient.backlog import HeldMessage, ReadyMessages
+from node.queues.transient.backlog import HeldMessage, ReadyMessages, SpilledRun
 from node.queues.transient.budget import MESSAGE_OVERHEAD_BYTES, TransientBudget
 from node.queues.transient.directory import TransientTarget
 from node.rpc.errors import RequestRefused
+from node.queues.transient.spill import SpillAccount, SpillPage, SpillStore
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 
 _REJECTING = (pb.QUEUE_OVERFLOW_REJECT_PUBLISH, pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX)
 # More are dropped in the next turn of the loop.
-_EXPIRED_PER_TURN = 2_000
+_DROPS_PER_TURN = 2_000
+# The head of a queue does not advance while this many of its dead letters wait.
+DEAD_LETTERS_MAX = 10_000
+_DEAD_LETTER_PAUSE_S = 0.02
 
 
 class InMemoryQueueHost(Protocol):
     """Describes what a queue needs from its node."""
 
     budget: TransientBudget
+    spill: SpillStore
     counters: NodeCounters
+
+    @property
+    def has_dead_letter_room(self) -> bool:
+        """Returns whether `dead_letter` can take a message of any size."""
 
     def dead_letter(self, queue: InMemoryQueue, record: Record, reason: pb.DeathReason) -> None:
         """Takes a message for the queue's dead-letter exchange, and calls no queue meanwhile."""
@@ -42,6 +52,8 @@ class InMemoryQueue:
     """Implements `MessageSource`, and delivers synchronously whenever a consumer has room.
 
     Messages expire only at the head of the queue, so the counts include expired ones behind it.
+    Messages beyond the queue's share of memory are spilled, and stay in their pages until they
+    are acknowledged. Whatever needs a page that is only on disk continues in `_resume`.
     """
 
     def __init__(
@@ -57,6 +69,10 @@ class InMemoryQueue:
         self._host = host
         self._loop = asyncio.get_running_loop()
         self._ready = ReadyMessages()
+        self._spilled = SpillAccount(target.name)
+        self._dead_letters: deque[tuple[HeldMessage, pb.DeathReason]] = deque()
+        self._resumed = asyncio.Event()
+        self._is_resume_due = False
         self._consumers = ReceiverRotation(is_single_active=config.single_active_consumer)
         self._has_exclusive_consumer = False
         self._ttl_ms = config.message_ttl_ms if config.HasField("message_ttl_ms") else inf
@@ -80,39 +96,48 @@ class InMemoryQueue:
     def consumer_count(self) -> int:
         return len(self._consumers)
 
+    @property
+    def is_spilling(self) -> bool:
+        return bool(self._spilled.pages)
+
     def put(self, data: bytes) -> RequestRefused | None:
         """Enqueues a serialized record, or returns why the queue refuses it."""
         now, record = self._loop.time(), Record.FromString(data)
+        body_bytes = 0 if self._bytes_max == inf else len(record.value)
+        receiver = None
+        # A message that goes straight to a consumer never counts towards the length.
+        is_over = self._rejects_overflow and self._is_over(1, body_bytes)
+        if is_over and (self._ready or (receiver := self._consumers.next()) is None):
+            return self._refuse_overflow(record)
         # A record cannot have a TTL of 0, so 1 stands for it.
         ttl_ms = 0 if record.ttl_ms == 1 else min(self._ttl_ms, record.ttl_ms or inf)
+        priority = min(record.priority, self.config.priority_max)
         message = HeldMessage(
-            data,
-            self._ready.next_place(min(record.priority, self.config.priority_max)),
-            0 if self._bytes_max == inf else len(record.value),
-            now + ttl_ms / 1000,
+            data, self._ready.next_place(priority), body_bytes, now + ttl_ms / 1000
         )
         size = len(data) + MESSAGE_OVERHEAD_BYTES
-        if (refused := self._host.budget.take(size, self.used_bytes)) is not None:
+        if self._host.budget.take(size, self.used_bytes):
+            self.used_bytes += size
+        elif (refused := self._spill(message, priority)) is not None:
             self._host.counters.transient_refused_messages += 1
             return refused
-        self.used_bytes += size
-        if self._rejects_overflow and self._is_over(1, message.body_bytes):
-            # A message that goes straight to a consumer never counts towards the length.
-            if self._ready or (receiver := self._consumers.next()) is None:
-                return self._refuse_overflow(message)
-            receiver.deliver(self._lease(message, is_auto_ack=receiver.is_auto_ack))
-        else:
-            self._ready.push(message)
-            self._advance(now)
         self._host.counters.transient_enqueued_messages += 1
+        if receiver is not None:
+            receiver.deliver(self._lease(message, data, is_auto_ack=receiver.is_auto_ack))
+            return None
+        if message.page is None:
+            self._ready.push(message)
+        else:
+            self._ready.push_spilled(message, message.page)
+        self._advance(now)
         return None
 
     def purge(self) -> int:
         """Discards the ready messages, and returns their number."""
-        messages = self._ready.clear()
-        for message in messages:
-            self._forget(message)
-        return len(messages)
+        count = len(self._ready)
+        for removed in self._ready.clear():
+            self._forget(removed)
+        return count
 
     def touch(self) -> None:
         """Restarts the time after which the queue is deleted if it has no consumer."""
@@ -131,8 +156,8 @@ class InMemoryQueue:
             if timer is not None:
                 timer.cancel()
         self._ready.clear()
-        self._host.budget.release(self.used_bytes)
-        self.used_bytes = self.unsettled_count = 0
+        self.unsettled_count = 0
+        self._resume()
         self._host.queue_closed(self)
         for receiver in self._consumers:
             self._consumers.remove(receiver)
@@ -164,17 +189,15 @@ class InMemoryQueue:
             self._advance(self._loop.time())
 
     async def take(self) -> tuple[SourcedMessage | None, int]:
-        if self.is_closed:
-            raise self._deleted()
         self.touch()
-        now = self._loop.time()
-        while (head := self._ready.head()) is not None and head.expires_at <= now:
-            self._drop(self._ready.pop(), pb.DEATH_REASON_EXPIRED)
-        if head is None:
-            return None, 0
-        message = self._lease(self._ready.pop(), is_auto_ack=False)
-        self._advance(now)
-        return message, len(self._ready)
+        while not self.is_closed:
+            now = self._loop.time()
+            if (message := self._take_head(now)) is not None or not self._ready:
+                self._advance(now)
+                return message, len(self._ready)
+            self._resumed.clear()
+            await self._resumed.wait()
+        raise self._deleted()
 
     def settle(self, receipts: Sequence[HeldMessage], disposition: Disposition) -> None:
         if self.is_closed:
@@ -200,22 +223,98 @@ class InMemoryQueue:
         if self.is_closed and not self.target.is_mailbox:
             await self._host.await_removals()
 
+    def _spill(self, message: HeldMessage, priority: int) -> RequestRefused | None:
+        entry = message.data, message.body_bytes, message.expires_at
+        page = self._host.spill.append(self._spilled, priority, entry)
+        if isinstance(page, RequestRefused):
+            return page
+        assert page.entries is not None
+        message.data, message.page, message.index = b"", page, len(page.entries) - 1
+        return None
+
     def _advance(self, now: float) -> None:
         """Delivers or drops messages from the head, until the head has to wait."""
-        ready, expired = self._ready, 0
-        while (head := ready.head()) is not None:
+        ready, drops = self._ready, 0
+        while (head := self._head()) is not None:
             # A message with a TTL of 0 expires at `now`, and still goes to a waiting consumer.
             if head.expires_at >= now and (receiver := self._consumers.next()) is not None:
-                receiver.deliver(self._lease(ready.pop(), is_auto_ack=receiver.is_auto_ack))
-            elif head.expires_at <= now and expired < _EXPIRED_PER_TURN:
-                expired += 1
-                self._drop(ready.pop(), pb.DEATH_REASON_EXPIRED)
+                if (data := head.data or self._content(head)) is None:
+                    return
+                ready.pop()
+                receiver.deliver(self._lease(head, data, is_auto_ack=receiver.is_auto_ack))
+                continue
+            if head.expires_at <= now:
+                reason = pb.DEATH_REASON_EXPIRED
             elif not self._rejects_overflow and self._is_over(0, 0):
-                self._drop(ready.pop(), pb.DEATH_REASON_MAXLEN)
+                reason = pb.DEATH_REASON_MAXLEN
             else:
                 if head.expires_at < self._expiry_at:
                     self._schedule_expiry(head.expires_at)
                 return
+            if (drops := drops + 1) > _DROPS_PER_TURN:
+                self._resume_after(0)
+                return
+            ready.pop()
+            self._drop(head, reason)
+
+    def _take_head(self, now: float) -> SourcedMessage | None:
+        """Returns None if the queue is empty, or if `_resume` will be called."""
+        for _ in range(_DROPS_PER_TURN):
+            if (head := self._head()) is None:
+                return None
+            if head.expires_at > now:
+                if (data := self._content(head)) is None:
+                    return None
+                self._ready.pop()
+                return self._lease(head, data, is_auto_ack=False)
+            self._ready.pop()
+            self._drop(head, pb.DEATH_REASON_EXPIRED)
+        self._resume_after(0)
+        return None
+
+    def _head(self) -> HeldMessage | None:
+        """Returns None if the queue is empty, or if `_resume` will be called."""
+        ready = self._ready
+        if len(self._dead_letters) >= DEAD_LETTERS_MAX:
+            return None
+        while (head := ready.head()) is not None and head.page is not None and head.page.is_lost:
+            before = len(ready)
+            ready.pop()
+            self._host.counters.transient_unreadable_messages += before - len(ready)
+            self._forget(head)
+        if isinstance(head, SpilledRun):
+            self._load(head.page)
+            return None
+        return head
+
+    def _content(self, message: HeldMessage) -> bytes | None:
+        """Returns None after asking for the message's page."""
+        if (data := message.content()) is None and message.page is not None:
+            self._load(message.page)
+        return data
+
+    def _load(self, page: SpillPage) -> None:
+        self._host.spill.load(page, self._resume)
+
+    def _resume_after(self, delay_s: float) -> None:
+        def resume() -> None:
+            self._is_resume_due = False
+            self._resume()
+
+        if not self._is_resume_due:
+            self._is_resume_due = True
+            self._loop.call_later(delay_s, resume)
+
+    def _resume(self) -> None:
+        """Continues what has been waiting. A closed queue still sends its dead letters."""
+        self._send_dead_letters()
+        if not self.is_closed:
+            self._advance(self._loop.time())
+        elif not self._dead_letters:
+            self._host.budget.release(self.used_bytes)
+            self.used_bytes = 0
+            self._host.spill.release_all(self._spilled)
+        self._resumed.set()
 
     def _schedule_expiry(self, at: float) -> None:
         if self._expiry is not None:
@@ -234,36 +333,63 @@ class InMemoryQueue:
             or self._ready.body_bytes + body_bytes > self._bytes_max
         )
 
-    def _refuse_overflow(self, message: HeldMessage) -> RequestRefused:
+    def _refuse_overflow(self, record: Record) -> RequestRefused:
         self._host.counters.transient_refused_messages += 1
         if self.config.overflow == pb.QUEUE_OVERFLOW_REJECT_PUBLISH_DLX:
-            self._drop(message, pb.DEATH_REASON_MAXLEN)
-        else:
-            self._forget(message)
+            self._host.counters.transient_dropped_messages += 1
+            if self.config.HasField("dead_letter_exchange"):
+                self._host.dead_letter(self, record, pb.DEATH_REASON_MAXLEN)
         text = f"queue {self.name} has reached its maximum length"
         return RequestRefused("QUOTA", text, limit=("queue_refused_records", 1))
 
-    def _lease(self, message: HeldMessage, *, is_auto_ack: bool) -> SourcedMessage:
+    def _lease(self, message: HeldMessage, data: bytes, *, is_auto_ack: bool) -> SourcedMessage:
         self._host.counters.transient_delivered_messages += 1
         message.deliveries += 1
-        record = Record.FromString(message.data)
         if is_auto_ack:
             self._forget(message)
         else:
             message.is_unsettled = True
             self.unsettled_count += 1
-        return SourcedMessage(record, message.deliveries, message)
+        return SourcedMessage(Record.FromString(data), message.deliveries, message)
 
     def _drop(self, message: HeldMessage, reason: pb.DeathReason) -> None:
         self._host.counters.transient_dropped_messages += 1
-        self._forget(message)
-        if self.config.HasField("dead_letter_exchange"):
-            self._host.dead_letter(self, Record.FromString(message.data), reason)
+        if not self.config.HasField("dead_letter_exchange"):
+            self._forget(message)
+            return
+        self._dead_letters.append((message, reason))
+        if len(self._dead_letters) == 1:  # Otherwise `_resume` is due.
+            self._send_dead_letters()
 
-    def _forget(self, message: HeldMessage) -> None:
-        size = len(message.data) + MESSAGE_OVERHEAD_BYTES
-        self.used_bytes -= size
-        self._host.budget.release(size)
+    def _send_dead_letters(self) -> None:
+        """Hands over dead letters in order, as fast as the disk and the router allow."""
+        letters = self._dead_letters
+        for _ in range(_DROPS_PER_TURN):
+            if not letters:
+                return
+            message, reason = letters[0]
+            if message.page is not None and message.page.is_lost:
+                self._host.counters.transient_unreadable_messages += 1
+            elif not self._host.has_dead_letter_room:
+                self._resume_after(_DEAD_LETTER_PAUSE_S)
+                return
+            elif (data := self._content(message)) is None:
+                return
+            else:
+                self._host.dead_letter(self, Record.FromString(data), reason)
+            letters.popleft()
+            self._forget(message)
+        self._resume_after(0)
+
+    def _forget(self, gone: HeldMessage | SpilledRun) -> None:
+        if isinstance(gone, SpilledRun):
+            self._host.spill.release(gone.page, gone.count)
+        elif gone.page is not None:
+            self._host.spill.release(gone.page, 1)
+        else:
+            size = len(gone.data) + MESSAGE_OVERHEAD_BYTES
+            self.used_bytes -= size
+            self._host.budget.release(size)
 
     def _deleted(self) -> RequestRefused:
         return RequestRefused("SUBSCRIPTION_NOT_FOUND", f"queue {self.name} was deleted")
