@@ -6,6 +6,7 @@
     durable.mark       see durability.py
     logs-before-open/  see engine.py; empty but for an open that went wrong
     ballast            room to give up so that a node with a full disk can start
+    spill/             see spill_files.py; emptied at every open
     set-aside-<n>/     what was here when durable data was found to be gone, with reason.txt
 
 A folder whose durable data is gone is never used again and never deleted: it is set aside, and the
@@ -46,7 +47,7 @@ _log = logging.getLogger(__name__)
 FORMAT_VERSION = 2
 _LOCK, _IDENTITY, ENGINE, MARK = "lock", "identity.json", "engine", "durable.mark"
 _LOGS, _BALLAST, _SET_ASIDE = "logs-before-open", "ballast", "set-aside-"
-_TEMPORARY = ".new"
+SPILL, _TEMPORARY = "spill", ".new"
 _OURS = (
     _LOCK,
     _IDENTITY,
@@ -216,6 +217,7 @@ class DataFolder:
     def _open(self, node_id: int) -> None:
         try:
             identity = self._read_identity(node_id)
+            shutil.rmtree(self.path / SPILL, ignore_errors=True)
             self._make_room(is_new=identity is None)
             if identity is None or not identity.ready:
                 self._begin(node_id, identity)
@@ -397,7 +399,8 @@ def _refuse_foreign(path: Path) -> None:
     names = sorted(entry.name for entry in path.iterdir())
     if _IDENTITY in names:
         return
-    foreign = [n for n in names if n not in _OURS and not n.startswith(_SET_ASIDE)]
+    ours = (*_OURS, SPILL) if _LOCK in names else _OURS
+    foreign = [n for n in names if n not in ours and not n.startswith(_SET_ASIDE)]
     if foreign:
         raise DataFolderUnusable(
             f"{path} is not a data folder of quorumq: it holds {foreign[0]}; name an empty folder"

@@ -32,6 +32,7 @@ from tests.simulation.loop import SimClock
 from tests.simulation.memory_engine import MemoryEngine
 from tests.simulation.network import NetworkFaults, SimNetwork, SimTransport
 from tests.simulation.service_network import ServiceNetwork
+from tests.simulation.spill_files import SimSpillFiles
 
 
 @dataclass
@@ -136,6 +137,7 @@ class SimNode:
 
     def _serve_clients(self, broker: Broker) -> None:
         self.disk = SimDisk()
+        self.spill_files = SimSpillFiles(self.disk)
         self.services = Services(
             broker.cluster,
             broker.router,
@@ -143,6 +145,7 @@ class SimNode:
                 self.node_id, node_id, self.cluster.nodes[node_id].client_endpoint
             ),
             disk=self.disk,
+            spill_files=self.spill_files,
             counters=broker.counters,
             options=self.cluster.service_options,
         )

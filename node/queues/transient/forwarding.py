@@ -12,9 +12,9 @@ from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.observability.counters import NodeCounters
 from node.queues.transient.budget import MESSAGE_OVERHEAD_BYTES
 from node.queues.transient.directory import TransientTarget, new_token
+from node.queues.transient.spill import SpillStore
 from node.rpc.call import HOLD_S
 from node.rpc.errors import RequestRefused
-from node.queues.transient.spill import SpillStore
 from node.v1 import transient_pb2 as pb
 
 FORWARD = peer_method("transient.forward", pb.TransientForwardRequest, pb.TransientForwardResponse)

@@ -14,8 +14,8 @@ from node.observability.counters import NodeCounters
 from node.queues.transient.backlog import HeldMessage, ReadyMessages, SpilledRun
 from node.queues.transient.budget import MESSAGE_OVERHEAD_BYTES, TransientBudget
 from node.queues.transient.directory import TransientTarget
-from node.rpc.errors import RequestRefused
 from node.queues.transient.spill import SpillAccount, SpillPage, SpillStore
+from node.rpc.errors import RequestRefused
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 

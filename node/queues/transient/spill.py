@@ -180,13 +180,14 @@ class SpillStore:
 
     def _refusal(self, account: SpillAccount, size: int) -> RequestRefused | None:
         used_bytes = self._counters.transient_spilled_bytes_now + size
+        room_bytes = self._files.room_bytes - self._open.size - self._unwritten.size - size
         if account.used_bytes + size > self.queue_bytes_max:
             text, limit = "the queue is full", ("transient_queue_bytes", self.queue_bytes_max)
         elif used_bytes > self.node_bytes_max:
             text = "the exclusive queues of the queue's node are full"
             limit = "transient_node_bytes", self.node_bytes_max
         # Pages take at most half of the room, so that replicated data can still grow.
-        elif used_bytes + self._open.size + self._unwritten.size > self._files.room_bytes or (
+        elif used_bytes > room_bytes or (
             self._is_stalled and self._unwritten.size >= UNWRITTEN_BYTES_HIGH
         ):
             text = "the disk of the queue's node takes no more messages of exclusive queues"
