@@ -66,8 +66,9 @@ from node.services import ServiceOptions, Services
 from node.storage.checkpoints import CorruptCheckpoint
 from node.storage.disk_watch import DiskWatch
 from node.storage.engine import EngineSettings
-from node.storage.folder import FORMAT_VERSION, ROOM_TO_OPEN_BYTES, DataFolder, FolderLimits
+from node.storage.folder import FORMAT_VERSION, ROOM_TO_OPEN_BYTES, SPILL, DataFolder, FolderLimits
 from node.storage.reclaim import ReclaimOptions
+from node.storage.spill_files import SpillFolder
 from node.tls.certificates import TlsFileError, hosts_of
 from node.tls.exposure import exposure_warnings, host_warnings
 from node.tls.terminator import TlsTerminator
@@ -109,6 +110,7 @@ class Node:
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self.folder: DataFolder | None = None
         self.broker: Broker | None = None
+        self._spill: SpillFolder | None = None
         self.services: Services | None = None
         self.counters = NodeCounters()
         self.transport: TcpTransport
@@ -155,11 +157,15 @@ class Node:
             set_avoids_leadership=broker.cluster.set_avoids_leadership,
             set_disk_full=broker.cluster.set_disk_full,
         )
+        self._spill = SpillFolder(
+            folder.path / SPILL, watch, disk_free_bytes_min=config.disk_free_bytes_min
+        )
         services = self.services = Services(
             broker.cluster,
             broker.router,
             channels=lambda node_id: PeerChannel(self.transport, node_id),
             disk=watch,
+            spill_files=self._spill,
             counters=self.counters,
             options=_service_options(config, self._connections_max),
         )
@@ -297,6 +303,8 @@ class Node:
             await self._close_client_port(_SERVER_GRACE_S if grace_s else 0.0)
         await self._listeners.close(grace_s=min(grace_s, _SERVER_GRACE_S))
         await self._tasks.cancel_and_wait()
+        if self._spill is not None:
+            await self._spill.close()
         if self._metrics is not None:
             await self._metrics.close()
         if self.broker is not None:

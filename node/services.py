@@ -63,6 +63,7 @@ from node.rpc import methods as own
 from node.rpc.call import Deadline, Handler
 from node.rpc.peer_channel import NodeChannels, SharedChannels
 from node.storage.disk_watch import DiskRoom
+from node.storage.spill_files import SpillFiles
 from quorumq.channel import Method
 
 
@@ -87,6 +88,7 @@ class Services:
         *,
         channels: NodeChannels,
         disk: DiskRoom,
+        spill_files: SpillFiles,
         counters: NodeCounters,
         options: ServiceOptions,
     ) -> None:
@@ -136,17 +138,28 @@ class Services:
             advertise(self._objects, cluster.node_id, options.protocol_endpoints), name="endpoints"
         )
         admin = self._admin(cluster, router, access, disk, counters, options)
-        self._connect_queues(cluster, router, counters, admin)
+        self._connect_queues(cluster, router, counters, admin, spill_files)
         self.api = self._api(cluster, router, access, disk, counters, admin, options.security)
 
     def _connect_queues(
-        self, cluster: Cluster, router: PartitionRouter, counters: NodeCounters, admin: AdminService
+        self,
+        cluster: Cluster,
+        router: PartitionRouter,
+        counters: NodeCounters,
+        admin: AdminService,
+        spill_files: SpillFiles,
     ) -> None:
         """Builds named queues and exchanges, which dead-lettering joins into a cycle."""
         tasks = self._tasks
         barrier = TopologyBarrier(cluster, tasks)
         self._transient = transient = TransientQueues(
-            cluster, router, self._objects, counters, tasks, spread=barrier.spread
+            cluster,
+            router,
+            self._objects,
+            counters,
+            tasks,
+            spread=barrier.spread,
+            spill_files=spill_files,
         )
         self._routing = RoutingCore(
             cluster,

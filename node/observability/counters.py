@@ -187,6 +187,12 @@ class NodeCounters:
     transient_refused_messages: int = _counter(
         "Messages that exclusive queues and reply mailboxes on this node refused at a limit."
     )
+    transient_spilled_messages: int = _counter(
+        "Messages that exclusive queues and reply mailboxes on this node spilled to disk."
+    )
+    transient_unreadable_messages: int = _counter(
+        "Spilled messages that were lost because this node could not read them back."
+    )
     transient_forwarded_messages: int = _counter(
         "Messages that this node passed to exclusive queues and reply mailboxes on other nodes."
     )
@@ -198,6 +204,7 @@ class NodeCounters:
     )
     transient_queues_now: int = 0
     transient_bytes_now: int = 0
+    transient_spilled_bytes_now: int = 0
     calls_now: int = 0
     read_streams_now: int = 0
     consume_streams_now: int = 0

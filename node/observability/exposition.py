@@ -204,6 +204,11 @@ def _requests(counters: NodeCounters) -> Iterator[Metric]:
         "Memory that the messages of exclusive queues and reply mailboxes take on this node.",
         counters.transient_bytes_now,
     )
+    yield gauge(
+        "transient_spilled_bytes",
+        "Disk space that is charged to exclusive queues and reply mailboxes on this node.",
+        counters.transient_spilled_bytes_now,
+    )
     errors = CounterMetricFamily(
         "quorumq_errors", "Errors that this node answered, by their reason.", labels=["reason"]
     )

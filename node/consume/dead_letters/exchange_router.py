@@ -88,6 +88,11 @@ class DeadLetterRouter:
             text = "exchange %r of namespace %s dropped %d dead letters: %s"
             logger.warning(text, exchange, namespace, len(unexpected), unexpected[0])
 
+    @property
+    def has_room(self) -> bool:
+        """Returns whether `submit` accepts a record of any size."""
+        return self._pending_bytes < PENDING_BYTES_MAX // 4
+
     def submit(
         self,
         namespace: str,

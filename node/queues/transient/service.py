@@ -23,8 +23,10 @@ from node.queues.transient.forwarding import FORWARD, Completion, ForwardingRece
 from node.queues.transient.memory_queue import InMemoryQueue
 from node.queues.transient.owner import QueueLocked, QueueOwner
 from node.queues.transient.reaper import TransientReaper
+from node.queues.transient.spill import SpillStore
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
+from node.storage.spill_files import SpillFiles
 from node.v1 import transient_pb2 as pb
 from quorumq.v1.queues_pb2 import DeathReason, QueueConfig
 from quorumq.v1.records_pb2 import Record
@@ -55,10 +57,12 @@ class TransientQueues:
         tasks: TaskGroup,
         *,
         spread: Callable[[], Awaitable[object]],
+        spill_files: SpillFiles,
     ) -> None:
         """`spread` returns when the other nodes route by this node's version of the catalog."""
         self.directory = TransientDirectory(objects.catalog)
         self.budget = TransientBudget(counters)
+        self.spill = SpillStore(spill_files, counters, tasks)
         self.counters = counters
         # The composition root sets this, because the router that it uses depends on this object.
         self.dead_letters: DeadLetterRouter | None = None
@@ -74,7 +78,7 @@ class TransientQueues:
         self._checked_version = 0
         self._links: dict[int, TransientLink] = {}
         self._reaper = TransientReaper(cluster, self.directory, self._held, self._close_lost)
-        cluster.calls.serve(FORWARD, ForwardingReceiver(self._enqueue).serve)
+        cluster.calls.serve(FORWARD, ForwardingReceiver(self._enqueue, self.spill).serve)
         cluster.calls.serve(PROBE, self._serve_probe)
         tasks.start(self._reaper.scan(), name="transient scan")
         tasks.start(self._reaper.delete_closed(), name="transient deletions")
@@ -101,7 +105,10 @@ class TransientQueues:
         possibly before this returns."""
         node_id = target.node_id
         if node_id == self._cluster.node_id:
-            return done(self._enqueue(target.token, data))
+            refused = self._enqueue(target.token, data)
+            if self.spill.is_behind and (queue := self.held(target.token)) and queue.is_spilling:
+                return self.spill.when_caught_up(partial(done, refused))
+            return done(refused)
         if target.is_mailbox and self._is_gone(target):
             return done(None)
         if (link := self._links.get(node_id)) is None:
@@ -111,12 +118,15 @@ class TransientQueues:
 
     @property
     def has_room(self) -> bool:
-        """Returns whether the nodes that answer keep up with the messages forwarded to them."""
-        return not any(link.is_congested for link in self._links.values())
+        """Returns whether the nodes that answer keep up with their messages, and the disk too."""
+        is_congested = any(link.is_congested for link in self._links.values())
+        return not (is_congested or self.spill.is_congested)
 
     async def room(self) -> None:
         for link in list(self._links.values()):
             await link.room()
+        if self.spill.is_congested:
+            await self.spill.caught_up()
 
     def new_owner(self, on_lost: Callable[[str], None]) -> QueueOwner:
         return QueueOwner(on_lost, self.await_removals)
@@ -172,6 +182,10 @@ class TransientQueues:
             queue.close()
         if within_s > 0:
             await self._reaper.await_discarded(min(within_s, _REMOVAL_WAIT_S))
+
+    @property
+    def has_dead_letter_room(self) -> bool:
+        return self.dead_letters is not None and self.dead_letters.has_room
 
     def dead_letter(self, queue: InMemoryQueue, record: Record, reason: DeathReason) -> None:
         assert self.dead_letters is not None, "the composition root sets it"

@@ -7,7 +7,7 @@ from node.queues.transient.budget import QUEUE_BYTES_MAX
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.amqp.test_publishing import confirmed, confirming
-from tests.simulation.transient.harness import names_in_catalog
+from tests.simulation.transient.harness import names_in_catalog, service_of
 
 PIDBOX = "celery@host.celery.pidbox"
 REPLY_QUEUE = "amq.rabbitmq.reply-to"
@@ -98,12 +98,14 @@ def test_a_queue_without_a_consumer_refuses_messages_at_its_bound():
     async def scenario(cluster):
         owner, publisher = await cluster.channel(2), await confirming(cluster, 2)
         await owner.declare("full", exclusive=True)
-        count = QUEUE_BYTES_MAX >> 20
+        service_of(cluster, 2).spill.queue_bytes_max = 8 << 20
+        count = (QUEUE_BYTES_MAX >> 20) + 7
         for _ in range(count):
             publisher.publish("full", bytes(1 << 20))
         assert await confirmed(publisher, count) == [True] * (count - 1) + [False]
         await owner.client.close()
         assert cluster.nodes[2].broker.counters.transient_bytes_now == 0
+        await cluster.until(lambda: not cluster.nodes[2].spill_files.files, "deleted pages")
 
     simulate(scenario)
 

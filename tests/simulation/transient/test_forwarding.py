@@ -16,6 +16,7 @@ from tests.simulation.transient.harness import (
     send,
     service_of,
 )
+from tests.unit.transient.test_memory_queue import RecordingHost
 
 
 def followers(cluster):
@@ -43,7 +44,9 @@ async def test_messages_arrive_once_and_in_order_although_answers_get_lost(clust
 def test_a_repeated_or_overtaken_request_enqueues_nothing():
     async def main(_random):
         enqueued = []
-        receiver = ForwardingReceiver(lambda _token, data: enqueued.append(data))
+        receiver = ForwardingReceiver(
+            lambda _token, data: enqueued.append(data), RecordingHost().spill
+        )
         for sender, sequence in ((b"a", 1), (b"a", 1), (b"a", 3), (b"b", 1), (b"a", 2)):
             message = {"record": b"%s%d" % (sender, sequence), "tokens": [b"queue"]}
             await receiver.serve(

@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from cluster.tasks import TaskGroup
 from node.consume.push.source import ConsumerConflict, Disposition
 from node.observability.counters import NodeCounters
 from node.queues.transient.budget import TransientBudget
@@ -15,9 +16,11 @@ from node.queues.transient.directory import (
     reply_target,
 )
 from node.queues.transient.memory_queue import InMemoryQueue
+from node.queues.transient.spill import SpillStore
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.loop import run_simulation
+from tests.simulation.spill_files import SimSpillFiles
 from tests.simulation.transient.harness import RecordingReceiver
 
 
@@ -25,6 +28,10 @@ class RecordingHost:
     def __init__(self):
         self.counters = NodeCounters()
         self.budget = TransientBudget(self.counters)
+        self.tasks = TaskGroup("host")
+        self.files = SimSpillFiles()
+        self.spill = SpillStore(self.files, self.counters, self.tasks)
+        self.has_dead_letter_room = True
         self.dead = []
 
     def queue(self, **config):
@@ -39,7 +46,12 @@ class RecordingHost:
 
 
 def hosted(scenario):
-    return lambda: run_simulation(lambda _random: scenario(RecordingHost()), seed=1)
+    async def run(_random):
+        host = RecordingHost()
+        await scenario(host)
+        await host.tasks.join()
+
+    return lambda: run_simulation(run, seed=1)
 
 
 def put(queue, *values, **fields):
@@ -193,6 +205,7 @@ async def test_an_unused_queue_ends(host):
 @hosted
 async def test_stalled_consumers_leave_room_for_other_queues(host):
     host.budget = TransientBudget(host.counters, node_bytes_max=4 << 20, queue_bytes_max=1 << 20)
+    host.spill.node_bytes_max = 0
     stalled = [host.queue() for _ in range(5)]
     for queue in stalled:
         await RecordingReceiver.of(queue)
