@@ -83,13 +83,17 @@ class SubscriptionViews:
         self, local: LocalReplica, request: pb.DescribeSubscriptionRequest
     ) -> pb.SubscriptionPartition:
         await local.group.read_index()
+        leader = None
         if request.refresh and local.store.machine.queues.get(request.name):
             # This node's catalog may not have the subscription yet.
             with suppress(TimeoutError, RequestRefused):
                 _, leader = self._find(local.group_id, request.name)
                 async with asyncio.timeout(_REFRESH_S):
                     await leader.refresh()
-        return progress_of(local, request.name)
+        progress = progress_of(local, request.name)
+        if leader is not None and not leader.has_ended:
+            progress.delayed_records -= leader.backlog.due_retry_records
+        return progress
 
     async def _seek(
         self, local: LocalReplica, request: pb.SeekRequest

@@ -173,7 +173,7 @@ def test_retention_and_the_dedup_window_go_by_time_alone() -> None:
     play(scenario)
 
 
-def test_a_run_blocks_its_key_until_all_of_it_is_settled_or_expired() -> None:
+def test_a_run_blocks_later_records_until_all_of_it_is_settled_or_expired() -> None:
     async def scenario(cluster: SimCluster) -> None:
         queue = await ReceiptQueue(cluster).create(ordered_by_key=True)
         for keys in (b"aba", b"a", b"baa"):
@@ -188,8 +188,10 @@ def test_a_run_blocks_its_key_until_all_of_it_is_settled_or_expired() -> None:
         await asyncio.sleep(7.0)
         assert await queue.settle(run[1]) == [SETTLED]
         assert await queue.extend(run[0], 0) == SETTLED
+        (again,) = await queue.receive(key_runs=True)
+        assert (again.offset, await queue.settle(again)) == (0, [SETTLED])
         assert not await queue.receive(key_runs=True)
-        assert offsets(await queue.receive(key_runs=True, wait_ms=20_000)) == [0, 3, 5, 6]
+        assert offsets(await queue.receive(key_runs=True, wait_ms=20_000)) == [3, 5, 6]
         assert await queue.settle(run[2]) == [LEASE_LOST]
 
     play(scenario)

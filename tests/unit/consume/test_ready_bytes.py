@@ -8,8 +8,8 @@ from quorumq.v1.records_pb2 import Record
 from tests.unit.consume.scheduler_harness import ScheduledQueue
 
 
-async def total_of(ready):
-    while not ready.sync_from_state():  # noqa: ASYNC110
+async def total_of(ready, queue):
+    while not ready.sync_from_state(queue.scheduler.backlog):  # noqa: ASYNC110
         await asyncio.sleep(0)  # This refills the budget.
     return ready.total
 
@@ -22,7 +22,7 @@ async def test_sizes_are_exact_and_take_no_room_for_the_gaps_of_a_row(tmp_path):
     await queue.drain(0)
     ready = ReadyBytes(queue.queue, queue.reader)
     tracemalloc.start()
-    total = await total_of(ready)
+    total = await total_of(ready, queue)
     used_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert total == sum(sizes.values())
@@ -30,4 +30,4 @@ async def test_sizes_are_exact_and_take_no_room_for_the_gaps_of_a_row(tmp_path):
     for credit in (1, 30, 500):
         for offset in await queue.turn(credit):
             del sizes[offset]
-        assert await total_of(ready) == sum(sizes.values())
+        assert await total_of(ready, queue) == sum(sizes.values())

@@ -29,6 +29,8 @@ class ConsumerCensus:
             for number, presence in queue.presence.items()
         }
         self._unrecorded: dict[str, None] = {}
+        self._on_recorded: dict[str, Callable[[], None]] = {}
+        self._exclusive_id = next((key for key, one in self._shared.items() if _excludes(one)), "")
 
     @property
     def had_consumer(self) -> bool:
@@ -46,6 +48,13 @@ class ConsumerCensus:
     def has_consumers(self) -> bool:
         return any(self._counts())
 
+    @property
+    def exclusive_session_id(self) -> str:
+        """Names the session that has exclusive use, and is empty if there is none."""
+        if self._exclusive_id and not self._is_present(self._exclusive_id):
+            self._exclusive_id = ""
+        return self._exclusive_id
+
     def is_consumer(self, number: int) -> bool:
         """Returns whether an open session may become the single active consumer."""
         presence = self._shared.get(self._queue.sessions[number].session_id)
@@ -57,9 +66,7 @@ class ConsumerCensus:
             return True
         if presence.is_exclusive:
             return not any(self._counts(without=session_id))
-        self._prune()
-        others = (one for other, one in self._shared.items() if other != session_id)
-        return not any(one.is_exclusive and one.consumers for one in others)
+        return self.exclusive_session_id in ("", session_id)
 
     def report(self, session_id: str, presence: SessionPresence) -> bool:
         """Takes a shared session's presence, and returns False if it is not admitted."""
@@ -70,7 +77,23 @@ class ConsumerCensus:
             self.note_consumer()
         self._shared[session_id] = presence
         self._unrecorded[session_id] = None
+        self._on_recorded.pop(session_id, None)
+        if is_admitted and self.exclusive_session_id in ("", session_id):
+            self._exclusive_id = session_id if _excludes(presence) else ""
         return is_admitted
+
+    def when_recorded(self, session_id: str, callback: Callable[[], None]) -> None:
+        """Calls back once the session's last report is durable, unless another one follows."""
+        self._on_recorded[session_id] = callback
+        self.notify_recorded()
+
+    def notify_recorded(self) -> None:
+        for session_id in list(self._on_recorded):
+            recorded = self._queue.presence.get(self._queue.session_numbers.get(session_id, 0))
+            if not self._is_attached(session_id):
+                del self._on_recorded[session_id]
+            elif recorded == self._shared.get(session_id):
+                self._on_recorded.pop(session_id)()
 
     def unrecorded(self) -> tuple[int, ...]:
         """Returns the `presence` column of the next turn."""
@@ -98,8 +121,12 @@ class ConsumerCensus:
                 yield session_id != without
 
     def _prune(self) -> None:
-        numbers = self._queue.session_numbers
-        for ended in [
-            one for one in self._shared if not (one in numbers or self._is_attached(one))
-        ]:
+        for ended in [one for one in self._shared if not self._is_present(one)]:
             del self._shared[ended]
+
+    def _is_present(self, session_id: str) -> bool:
+        return session_id in self._queue.session_numbers or self._is_attached(session_id)
+
+
+def _excludes(presence: SessionPresence) -> bool:
+    return presence.is_exclusive and presence.consumers > 0

@@ -26,15 +26,15 @@ class _BacklogGroup:
 class ConsumerTable:
     """Holds the attached consumers of one queue by session id, and keeps `selector` current.
 
-    `opening` lists those whose session is not open yet. `active_session_id` names the single active
-    consumer, and is empty if all consumers are active.
+    `opening` lists those whose session is not open yet. `active_session_id` names the only
+    session that may receive records, and is empty if all may.
     """
 
     def __init__(self, queue: Queue) -> None:
         self.selector = ConsumerSelector()
         self.opening: dict[AttachedConsumer, None] = {}
         self.active_session_id = ""
-        self._active_number = 0
+        self._is_new = True
         self._queue = queue
         self._by_id: dict[str, AttachedConsumer] = {}
         self._groups: dict[tuple[Taken, bool], _BacklogGroup] = {}
@@ -121,16 +121,31 @@ class ConsumerTable:
     def begin_entry(self, index: int, *, single_active: bool) -> ConsumerSelector:
         """Returns the selector, prepared for the grants of the entry at `index`."""
         self.selector.begin(index)
-        sessions, number = self._queue.sessions, self._active_number if single_active else 0
-        if single_active and not (number in sessions and self.census.is_consumer(number)):
-            number = min(filter(self.census.is_consumer, sessions), default=0)
-        if number != self._active_number:
-            self._active_number = number
-            self.active_session_id = sessions[number].session_id if number else ""
-            for session_id, consumer in self._by_id.items():
-                consumer.is_standby = self.active_session_id not in ("", session_id)
-                self._credit_changed(consumer)
+        self.choose_active(single_active=single_active)
         return self.selector
+
+    def choose_active(self, *, single_active: bool) -> None:
+        """Puts all other sessions on standby if one is exclusive or the single active one."""
+        session_id = self.census.exclusive_session_id
+        if single_active and not session_id:
+            session_id = self._single_active_session_id()
+        self._is_new = False
+        if session_id != self.active_session_id:
+            self.active_session_id = session_id
+            for other, consumer in self._by_id.items():
+                consumer.is_standby = session_id not in ("", other)
+                self._credit_changed(consumer)
+
+    def _single_active_session_id(self) -> str:
+        queue, is_consumer = self._queue, self.census.is_consumer
+        number = queue.session_numbers.get(self.active_session_id, 0)
+        if not (number and is_consumer(number)):
+            candidates = list(filter(is_consumer, queue.sessions))
+            # A shared session can be older than its consumers, so the previous leader may have
+            # chosen a younger one.
+            holding = [one for one in candidates if queue.held_by[one]] if self._is_new else []
+            number = min(holding or candidates, default=0)
+        return queue.sessions[number].session_id if number else ""
 
     def renew_credit(
         self, index: int, acks: Sequence[tuple[AttachedConsumer, Sequence[int]]]

@@ -149,7 +149,8 @@ class LeaderLink:
             result = pb.PresenceResult(
                 partition=partition, number=request.number, is_refused=not is_admitted
             )
-            self._answer(presence_result=result)
+            confirm = partial(self._answer, presence_result=result)
+            attached.leader.confirm_presence(attached.consumer.session.session_id, confirm)
 
     def _detach(self, partition: int) -> None:
         attached = self._attached.pop(partition, None)

@@ -38,7 +38,12 @@ class QueueLifetime:
     def renew(self) -> None:
         self._idle_ms = None
 
-    def review(self, rules: QueueRules, elapsed_ms: int, pull_count: int) -> None:
+    def review(
+        self, rules: QueueRules, elapsed_ms: int, pull_count: int, *, is_in_use: bool
+    ) -> None:
+        """`is_in_use` means that a pull is waiting or a record is leased."""
+        if is_in_use:
+            self.renew()
         if not self._is_due(rules, elapsed_ms, pull_count):
             self._unused_at = None
             return

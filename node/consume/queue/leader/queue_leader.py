@@ -104,6 +104,7 @@ class QueueLeader:
         self._recorded: list[asyncio.Future[None]] = []  # who waits for that
         self._timeouts = SessionTimeouts(queue)
         self.pull_count = 0  # those included that found nothing, which leave no session
+        self.waiting_pulls = 0  # only of a queue with `idle_expiry_ms`; others wait on their nodes
         self._lease_ends = Deadlines(queue.leases, lambda lease: lease.expires_at_ms)  # log time
         self._rescheduled: tuple[int, ...] = ()  # leases whose deadline the turn under way changes
         self.is_expiring = False  # the turn under way ends overdue leases
@@ -126,6 +127,11 @@ class QueueLeader:
     def backlog(self) -> BacklogIndex:
         """The state of the scheduling policies, for traces to read."""
         return self._scheduler.backlog
+
+    @property
+    def ready_records(self) -> int:
+        """The records that count toward the queue's length. It is exact after `catch_up`."""
+        return self._scheduler.ready_records
 
     @property
     def is_idle(self) -> bool:
@@ -197,12 +203,27 @@ class QueueLeader:
             self._consumers.selector.update(consumer)
         return is_admitted
 
+    @property
+    def is_reserved(self) -> bool:
+        """Whether one session receives all records, so that a new pull would get none."""
+        self._consumers.choose_active(single_active=self.settings().single_active_consumer)
+        return bool(self._consumers.active_session_id)
+
+    def confirm_presence(self, session_id: str, confirm: Callable[[], None]) -> None:
+        """Confirms exclusive use only once a new leader would know of it, and all else at once."""
+        is_recorded = self._store.machine.machine_version >= DECLARED_QUEUES_VERSION
+        if is_recorded and session_id == self.census.exclusive_session_id:
+            self.census.when_recorded(session_id, confirm)
+        else:
+            confirm()
+
     def is_abandoned(self, elapsed_ms: int = 0) -> bool:
         """Returns whether the queue is to be deleted, after this much more time has passed."""
         rules = self.settings().rules
         # The leader cannot see consumers of other partitions.
         if rules is not None and self._is_only_partition:
-            self.lifetime.review(rules, elapsed_ms, self.pull_count)
+            is_in_use = bool(self.waiting_pulls or self.queue.leases)
+            self.lifetime.review(rules, elapsed_ms, self.pull_count, is_in_use=is_in_use)
         return self.lifetime.is_abandoned
 
     def _has_dead_letters(self, below: int) -> bool:
@@ -459,19 +480,20 @@ class QueueLeader:
 
     def admit(self, append: Append, *, index: int) -> Overflow | bool:
         """Decides on an Append that is to be proposed at `index`. False means not yet."""
-        settings, length = self.settings(), self._scheduler.length
+        settings = self.settings()
         if settings.rules is None or not settings.rules.rejects_overflow:
             return True
         self.look()
+        single_active = settings.single_active_consumer
+        consumers = self._consumers.begin_entry(index, single_active=single_active)
         try:
-            if not length.sync_from_state(settings.rules):
-                return False
+            verdict = self._scheduler.admit(consumers, append, settings, index=index)
         except (CorruptRow, CorruptEntry) as error:
             self._damaged(error)
             return False
-        single_active = settings.single_active_consumer
-        consumers = self._consumers.begin_entry(index, single_active=single_active)
-        return length.admit(append, settings.rules, consumers, index=index) or True
+        if verdict is False:
+            self.wake()
+        return verdict
 
     def grant_appended(self, append: Append, *, index: int) -> list[int]:
         """Leases that are to ride on an Append of this queue's partition, see its `grants`."""
@@ -591,6 +613,10 @@ class QueueLeader:
             if number not in queue.sessions and not answer.done():
                 answer.set_result(True)
         self._closed_calls = [call for call in self._closed_calls if not call[1].done()]
+        active = self._consumers.active_session_id
+        if active and active not in queue.session_numbers:
+            self.wake()  # The session of a pull ends with its last lease.
+        self.census.notify_recorded()
         self._scheduler.turn_ended()
         self.look()
         affected = filter(None, map(self._consumers.get, self._affected))

@@ -52,11 +52,11 @@ class SupplyReporter:
         await self._updated.wait()
 
     async def wait_for_records(self, timeout_s: float, wake: Callable[[], None]) -> None:
-        """Returns when there is supply, the leader ends or the timeout passes."""
+        """Returns when there is supply for any session, the leader ends or the timeout passes."""
         found = asyncio.Event()
 
         def watcher(report: pb.SupplyReport | RequestRefused) -> None:
-            if isinstance(report, RequestRefused) or report.records:
+            if isinstance(report, RequestRefused) or (report.records and not report.session_id):
                 found.set()
 
         self.watch(watcher)

@@ -52,7 +52,7 @@ class AttachedConsumer:
         self.is_pooled = session.is_pooled
         self.number = 0
         self.is_opening = False
-        self.is_standby = False  # another session is the single active consumer
+        self.is_standby = False  # another session has exclusive use or is the single active one
         self.weight = 1  # the consumers that share its session
         self.turn_shares = 0  # granted since it last yielded to another consumer
         self.has_spare_credit = False  # in any partition

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import ROW_US
@@ -37,6 +37,7 @@ class BacklogIndex:
         self._stale: dict[int, None] = {}  # rows whose eligible bits are to be computed again
         self._withdrawals = queue.withdrawals
         self._next_id = queue.next_id
+        self.now_ms = 0  # the wall time of the last `sync_from_state`
         self.ready = ReadyRows(is_strict=settings.rules is not None)
         self.suspects = ReadyRows()  # also ready, but only for isolated consumers
         self.classifier = Classifier(queue, reader, settings)
@@ -63,6 +64,40 @@ class BacklogIndex:
         due_ms, expiry_ms = self.delay.next_at_ms, self.expiry.next_at_ms
         return min(due_ms, expiry_ms) if due_ms and expiry_ms else due_ms or expiry_ms
 
+    @property
+    def due_retry_records(self) -> int:
+        """How many of the queue's `delayed_records` have become due."""
+        return self._records_in(self.delay.due_retries)
+
+    @property
+    def due_records(self) -> int:
+        """How many waiting records are due and not expired, whichever consumer they wait for."""
+        queue, retries = self._queue, self.delay.due_retries
+        expired = (
+            row_id
+            for row_id in self.expiry.expired_rows
+            if row_id in retries
+            or (row_id in queue.waiting and not queue.waiting[row_id].due_at_ms)
+        )
+        due = queue.waiting_records - queue.delayed_records + self.due_retry_records
+        return due - self._records_in(expired)
+
+    def is_due(self, row: Waiting) -> bool:
+        """Returns whether `due_records` includes the row. Delayed ones must be promoted first."""
+        if 0 < row.history.expires_at_ms <= self.now_ms:
+            return False
+        return not row.due_at_ms or (
+            row.history.delivery_count > 0 and row.due_at_ms <= self.now_ms
+        )
+
+    def is_current(self, now_ms: int) -> bool:
+        """Returns whether `due_records` is exact at this time."""
+        self._find_changes()
+        return not (self._changed or 0 < (self.next_at_ms or 0) <= now_ms)
+
+    def _records_in(self, row_ids: Iterable[int]) -> int:
+        return sum(row.bits.bit_count() for row in map(self._queue.waiting.get, row_ids) if row)
+
     def needs_isolation(self, row_id: int, row: Waiting) -> bool:
         return row.history.is_suspect and row_id >= self._waived_below
 
@@ -72,11 +107,17 @@ class BacklogIndex:
         is_held_back = any(bits & ~policy.eligible(row_id, row) for policy in policies)
         return not (is_held_back or self.needs_isolation(row_id, row))
 
+    def withhold(self, row_id: int, bits: int) -> None:
+        """Keeps records from being leased in the turn that removes them from their row."""
+        self.ready.withhold(row_id, bits)
+        self.suspects.withhold(row_id, bits)
+
     def mark_changed(self, row_id: int) -> None:
         self._changed[row_id] = None
 
     def sync_from_state(self, now_ms: int, settled: Sequence[int], *, can_promote: bool) -> bool:
         """Catches up with the rows and the time. Returns whether records may be leased."""
+        self.now_ms = now_ms
         self._find_changes()
         if not (self._tracked or self._changed or self._stale or self.key_order or self.next_at_ms):
             return True

@@ -82,6 +82,7 @@ class Classifier:
         self._scanned_to = 0
         self._promised = 0
         self._scheduled_end = 0  # the end of the last batch seen with priorities, delays or TTLs
+        self._addressed_end = 0  # the end of the last redriven batch seen
         # The newest row for each key and block of offsets, which further records may join.
         self._open_rows: dict[tuple[SchedulingKey, int], int] = {}
         if settings.subject_filter:
@@ -117,10 +118,28 @@ class Classifier:
         for stored in self._reader.scan(max(self._scanned_to, self._queue.cursor)):
             self._scanned_to = stored.next_offset
             if row_features(stored) & SCHEDULED:
-                self._scheduled_end = stored.next_offset
+                self.require(stored.next_offset)
+            elif row_features(stored) & ADDRESSED:
+                self._addressed_end = stored.next_offset
             if not has_time():
                 return False
         return True
+
+    def require(self, end: int) -> None:
+        """Has all records below the offset classified, even plain ones."""
+        self._scheduled_end = max(self._scheduled_end, end)
+
+    def is_plain_ahead(self) -> bool:
+        """Returns whether every offset from the cursor on is known to hold a ready record."""
+        queue, end = self._queue, self._reader.store.machine.next_offset
+        if queue.backlog_records(end) - queue.waiting_records < end - queue.cursor:
+            return False  # Some were cancelled or compacted.
+        if queue.cursor == end:
+            return True
+        is_scanned = self.scan_ahead()
+        return is_scanned and not (
+            self.is_needed_at(queue.cursor) or queue.cursor < self._addressed_end
+        )
 
     def is_needed_at(self, offset: int) -> bool:
         """Returns whether even a plain batch is classified there, to reach a scheduled one."""

@@ -93,6 +93,8 @@ class DelayPolicy:
         self._timer_of: dict[int, int] = {}  # each row's valid timer; 0 while it is overdue
         self._overdue: list[tuple[int, int]] = []  # heap of offset and row with a timetable to read
         self._timetables: dict[int, _Timetable] = {}
+        self.due_retries: dict[int, None] = {}  # rows that keep a due time although it has passed
+        self._newly_due = 0
 
     @property
     def next_at_ms(self) -> int | None:
@@ -107,10 +109,19 @@ class DelayPolicy:
         if row is None:
             self._timer_of.pop(row_id, None)
             self._timetables.pop(row_id, None)
+            self.due_retries.pop(row_id, None)
         elif row.due_at_ms > self._now_ms or (
             self._has_timetable(row) and (self._promotes or row_id not in self._timetables)
         ):
             self._set_timer(row_id, row.due_at_ms)
+        elif row.due_at_ms and row.history.delivery_count and row_id not in self.due_retries:
+            self.due_retries[row_id] = None
+            self._newly_due += row.bits.bit_count()
+
+    def take_newly_due(self) -> int:
+        """Returns how many retries have become due since the last call."""
+        records, self._newly_due = self._newly_due, 0
+        return records
 
     def eligible(self, row_id: int, row: Waiting) -> int:
         if not self._has_timetable(row):
@@ -133,7 +144,7 @@ class DelayPolicy:
                 heappush(self._overdue, (row.base_offset, row_id))
             else:
                 del self._timer_of[row_id]
-                self._invalidate(row_id)
+                self._invalidate(row_id)  # This leads to another call of `track`.
 
     def release(self, has_time: Callable[[], bool]) -> Iterator[tuple[int, int, int]]:
         """Reads the timetables of overdue rows, and yields what has to be promoted.

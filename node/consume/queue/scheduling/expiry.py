@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from heapq import heapify, heappop, heappush
 
 from node.consume.queue.scheduling.budget import ROW_US, WorkBudget
@@ -67,6 +67,10 @@ class ExpiryPolicy:
     @property
     def has_expired_rows(self) -> bool:
         return bool(self._expired)
+
+    @property
+    def expired_rows(self) -> Collection[int]:
+        return self._expired
 
     def track(self, row_id: int, row: Waiting | None) -> None:
         if row is None:

@@ -2,7 +2,8 @@
 
 A key is blocked while one of its records is leased or waits for a retry. A record that was produced
 with a delay takes its place by offset when it is due, and blocks nothing before. A pull may ask for
-a run of consecutive records of a key, which then stays blocked until none of them is leased.
+a run of consecutive records of a key. A record that returns from a run is delivered again once
+no earlier one is left, even while later ones are leased. All others wait until none is leased.
 
 The index has one entry for each group: the records of one key in one waiting row, as bits. A
 million consecutive records of one key are thus a few hundred entries.
@@ -11,7 +12,7 @@ million consecutive records of one key are thus a few hundred entries.
 from __future__ import annotations
 
 import sys
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush, heapreplace
@@ -32,7 +33,7 @@ _Group = tuple[int, int, int]  # first offset, row, bits from that offset on
 
 @dataclass(slots=True)
 class _IndexedRow:
-    """Describes a waiting row. A head is the next record of a key that is not leased."""
+    """Describes a waiting row. A head is the next record of a key, if it may be leased."""
 
     base_offset: int
     group_count: int = 0
@@ -50,9 +51,10 @@ class _IndexedLease:
     bits: int
     keys: dict[int, int | None]  # by offset
 
-    def keys_of(self, bits: int) -> list[int]:
-        keys = map(self.keys.get, offsets_of(self.base_offset, bits))
-        return [key for key in keys if key is not None]
+    def keyed(self, bits: int) -> list[tuple[int, int]]:
+        """Returns the offset and key of each of these records that has a key."""
+        offsets, keys = offsets_of(self.base_offset, bits), self.keys
+        return [(offset, key) for offset in offsets if (key := keys.get(offset)) is not None]
 
 
 class KeyOrderPolicy:
@@ -75,7 +77,7 @@ class KeyOrderPolicy:
         self._groups: dict[int, list[_Group]] = {}
         self._rows: dict[int, _IndexedRow] = {}
         self._leases: dict[int, _IndexedLease] = {}
-        self._leased_keys: Counter[int] = Counter()  # leased records by key, never 0
+        self._held: dict[int, dict[int, int]] = {}  # by key: lease ids by offset, never empty
         self._horizon = 0  # the index is complete below this offset
         self._new_leases: deque[int] = deque()
         self._new_rows: list[tuple[int, int]] = []  # heap of first unindexed offset and row
@@ -125,11 +127,10 @@ class KeyOrderPolicy:
 
     def blocker(self, key: int, offset: int) -> int | None:
         """Returns the indexed record that `offset` waits for: the leased one, or else the first."""
-        for lease_id, indexed in self._leases.items() if key in self._leased_keys else ():
-            if key in indexed.keys.values() and (lease := self._queue.leases.get(lease_id)):
-                for held, its_key in indexed.keys.items():
-                    if its_key == key and held != offset and within(lease, held, 1):
-                        return held
+        for held, lease_id in self._held.get(key, {}).items():
+            lease = self._queue.leases.get(lease_id)
+            if lease is not None and held != offset and within(lease, held, 1):
+                return held
         first = offset
         for start, row_id, bits in self._groups.get(key, ()):
             row = self._queue.waiting.get(row_id)
@@ -138,19 +139,23 @@ class KeyOrderPolicy:
         return first if first < offset else None
 
     def followers(self, head_row_id: int, head: int) -> Iterator[tuple[int, int]]:
-        """Yields the row and offset of the indexed records after the head of a key, in order."""
+        """Yields the row and offset of the records that may join the head of a key, in order."""
         key = self._rows[head_row_id].head_keys.get(head)
-        heap = () if key is None else self._groups[key]
+        if key is None:
+            return
+        heap, held_from = self._groups[key], min(self._held.get(key, ()), default=None)
         # The key's heap is traversed in order without changing it. Each entry of the frontier is a
         # group and the position of its first child in that heap, or 0 once they have been added.
-        frontier = [(*heap[0], 1)] if heap else []
+        frontier = [(*heap[0], 1)]
         while frontier and frontier[0][0] < self._horizon:
             offset, row_id, bits, child = heappop(frontier)
             for at in range(child, min(child + 2, len(heap))) if child else ():
                 heappush(frontier, (*heap[at], 2 * at + 1))
             row = self._queue.waiting.get(row_id)
             bits &= 0 if row is None else row.bits >> offset - row.base_offset
-            if bits & 1 and offset > head:
+            if row is not None and bits & 1 and offset > head:
+                if held_from is not None and not _may_return(row, offset, held_from):
+                    return
                 yield row_id, offset
             if rest := bits & ~1:
                 gap = first_bit(rest)
@@ -171,8 +176,8 @@ class KeyOrderPolicy:
                 return  # any key may still turn out to be leased
             self._index_lease(self._new_leases[0])
             self._new_leases.popleft()
-        leased = self._leased_keys
-        self._changed_keys += [key for key in self._former_heads.values() if key not in leased]
+        held, former = self._held, self._former_heads.items()
+        self._changed_keys += [key for offset, key in former if offset not in held.get(key, ())]
         self._former_heads.clear()
         self._release_settled(settled)
         has_time = budget.time_slice()
@@ -215,9 +220,10 @@ class KeyOrderPolicy:
             elif lease.bits != indexed.bits:
                 self._release(indexed, indexed.bits & ~lease.bits)
                 # These were released for an acknowledgement whose command was then rejected.
-                for key in indexed.keys_of(lease.bits & ~indexed.bits):
-                    self._leased_keys[key] += 1
+                for offset, key in indexed.keyed(lease.bits & ~indexed.bits):
+                    self._held.setdefault(key, {})[offset] = lease_id
                     self._revoke_head(key)
+                    self._changed_keys.append(key)
                 indexed.bits = lease.bits
 
     def _release_settled(self, settled: Sequence[int]) -> None:
@@ -231,13 +237,13 @@ class KeyOrderPolicy:
                     self._release(indexed, bits & indexed.bits)
 
     def _release(self, lease: _IndexedLease, bits: int) -> None:
-        keys = lease.keys_of(bits)
+        held, keyed = self._held, lease.keyed(bits)
         lease.bits ^= bits
-        leased = self._leased_keys
-        for key in keys:
-            if (count := leased.pop(key)) > 1:
-                leased[key] = count - 1
-        self._changed_keys += keys
+        for offset, key in keyed:
+            del held[key][offset]
+            if not held[key]:
+                del held[key]
+        self._changed_keys += {key: None for _, key in keyed}
 
     def _index_lease(self, lease_id: int) -> None:
         if (lease := self._queue.leases.get(lease_id)) is None:
@@ -249,7 +255,9 @@ class KeyOrderPolicy:
             keys = self._reader.keys(stored, [offset - stored.base_offset for offset in offsets])
         by_offset = dict(zip(offsets, keys, strict=True))
         self._leases[lease_id] = _IndexedLease(lease.base_offset, lease.bits, by_offset)
-        self._leased_keys.update([key for key in keys if key is not None])
+        for offset, key in by_offset.items():
+            if key is not None:
+                self._held.setdefault(key, {})[offset] = lease_id
         self._reader.budget.spend(ROW_US + RECORD_US * len(offsets) // 4)
 
     def _unindexed(self, row_id: int, row: Waiting) -> int:
@@ -306,10 +314,10 @@ class KeyOrderPolicy:
 
     def _find_heads(self, keys: Iterable[int], horizon: int) -> None:
         """Makes the first record of each key its head, if the index is complete up to there."""
-        waiting, groups, leased = self._queue.waiting, self._groups, self._leased_keys
+        waiting, groups, held = self._queue.waiting, self._groups, self._held
         changed_rows: dict[int, None] = {}
         for key in keys:
-            if key in leased or (heap := groups.get(key)) is None:
+            if (heap := groups.get(key)) is None:
                 continue
             while heap:
                 offset, row_id, bits = heap[0]
@@ -324,6 +332,8 @@ class KeyOrderPolicy:
                 elif not bits & 1:
                     gap = first_bit(bits)
                     heapreplace(heap, (offset + gap, row_id, bits >> gap))
+                elif key in held and not _may_return(row, offset, min(held[key])):
+                    break
                 elif offset >= horizon:
                     heappush(self._postponed, (offset, key))
                     break
@@ -337,3 +347,8 @@ class KeyOrderPolicy:
                 del groups[key]
         for row_id in changed_rows:
             self._invalidate(row_id)
+
+
+def _may_return(row: Waiting, offset: int, held_from: int) -> bool:
+    """Returns whether a record may be leased while those of its key from `held_from` on are."""
+    return offset < held_from and row.history.delivery_count > 0

@@ -7,7 +7,7 @@ from node.consume.queue.scheduling.batch_sizes import LOOKED_BYTES_MAX, BatchSiz
 from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.partition.offset_bits import first_bit, lowest, run_bits, runs
 from node.partition.queue_rows import Waiting, within
-from node.partition.queue_turn import Selection
+from node.partition.queue_turn import Eviction, Selection
 from node.storage.record_index import RecordRow
 
 LEASES_MAX = 256  # for one queue in one entry
@@ -36,6 +36,7 @@ class LeaseBuilder:
         self.count = 0
         self.granted: list[int] = []
         self.selected: list[Selection] = []
+        self.taken: list[Eviction] = []  # all that was leased from waiting rows
         self._sizes = sizes
         self._index = index
         self._lease_ms = lease_ms
@@ -92,6 +93,7 @@ class LeaseBuilder:
         if not bits:
             return 0
         session, lease_ms = self._charge(consumer, bits.bit_count(), size_bytes)
+        self.taken.append(Eviction(row_id, bits))
         count = row.base_offset + bits.bit_length() - first
         # Ranges are cheaper, but are applied before selections and must not overtake them.
         if not self.selected and within(row, first, count) == bits:

@@ -7,18 +7,24 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from node.consume.queue.scheduling.backlog import BacklogIndex
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import ROW_US
 from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.consume.queue.scheduling.ready_bytes import ReadyBytes
 from node.consume.queue.scheduling.ready_rows import ReadyRows
-from node.metadata.subscription_settings import QueueRules
+from node.metadata.record_filter import record_filter
+from node.metadata.subject_filter import SubjectTrie
+from node.metadata.subscription_settings import QueueRules, QueueSettings
 from node.partition.commands import Append, Appended
 from node.partition.offset_bits import lowest
 from node.partition.queue import Queue
 from node.partition.queue_turn import Eviction
 from node.produce.overflow import Overflow, records_in
+from node.records.ingest import FEATURES
 from node.replica.store import PartitionStore
+
+_CONDITIONAL = FEATURES["delay"] | FEATURES["ttl"]
 
 
 class _Admitted(NamedTuple):
@@ -26,10 +32,16 @@ class _Admitted(NamedTuple):
     identity: object  # the same for a repeat of the append
     records: int
     body_bytes: int
+    is_exact: bool  # all of these records will be ready
 
 
 class LengthLimit:
-    """Counts the records that are neither leased nor settled. Its reads raise as BatchReader's."""
+    """Counts the ready records: those that are due, and neither leased, settled nor expired.
+
+    Whether a record is ready is certain only after its classification. No record is evicted or
+    refused on account of unclassified ones, unless they are known to be plain or the queue has no
+    rows left to classify them. Reads raise as BatchReader's.
+    """
 
     def __init__(self, queue: Queue, reader: BatchReader) -> None:
         self._queue = queue
@@ -37,21 +49,38 @@ class LengthLimit:
         self._bytes = ReadyBytes(queue, reader)
         self._admitted: deque[_Admitted] = deque()  # appends that are not applied yet
 
-    def sync_from_state(self, rules: QueueRules) -> bool:
-        """Returns whether the other methods may be called."""
-        return rules.length_bytes_max is None or self._bytes.sync_from_state()
+    def sync_from_state(self, backlog: BacklogIndex, rules: QueueRules) -> bool:
+        """Returns whether `evict` and `admit` may be called."""
+        return rules.length_bytes_max is None or self._bytes.sync_from_state(backlog)
+
+    def ready_records(self, backlog: BacklogIndex) -> int:
+        """Returns the queue's length, in which unclassified records count as ready."""
+        unleased = self._queue.backlog_records(self._reader.store.machine.next_offset)
+        return unleased - self._queue.waiting_records + backlog.due_records
 
     def evict(
-        self, ready: ReadyRows, rules: QueueRules, leaving: Sequence[Eviction], records_max: int
+        self,
+        backlog: BacklogIndex,
+        rules: QueueRules,
+        leaving: Sequence[Eviction],
+        records_max: int,
+        *,
+        can_classify: bool,
     ) -> list[Eviction]:
-        """Takes the excess from the head of `ready`. The turn already removes `leaving`."""
-        records, size = self._excess(rules)
-        for gone in leaving:
-            records -= gone.bits.bit_count()
-            if rules.length_bytes_max is not None:
-                size -= sum(self._bytes.sizes(gone.source, gone.bits))
+        """Takes the excess from the head of the queue. The turn already removes `leaving`."""
+        records = size = 0
+        leaving = [gone for gone in leaving if backlog.is_due(self._queue.waiting[gone.source])]
+        if rules.length_max is not None:
+            records = backlog.due_records if can_classify else self.ready_records(backlog)
+            records -= rules.length_max + sum(gone.bits.bit_count() for gone in leaving)
+        if rules.length_bytes_max is not None:
+            size = self._bytes.in_rows if can_classify else self._bytes.total
+            size -= rules.length_bytes_max
+            size -= sum(sum(self._bytes.sizes(gone.source, gone.bits)) for gone in leaving)
+        if records <= 0 and size <= 0:
+            return []
         evictions: list[Eviction] = []
-        has_time = self._reader.budget.time_slice()
+        ready, has_time = self._in_order(backlog, leaving), self._reader.budget.time_slice()
         while ready and (records > 0 or size > 0) and records_max > 0 and has_time():
             self._reader.budget.spend(ROW_US)
             row_id, bits, _ = ready.next()
@@ -63,15 +92,37 @@ class LengthLimit:
                         break
             bits = lowest(bits, count)
             ready.take(row_id, bits)
+            backlog.withhold(row_id, bits)
             evictions.append(Eviction(row_id, bits))
             records, records_max = records - count, records_max - count
         return evictions
 
+    def _in_order(self, backlog: BacklogIndex, leaving: Sequence[Eviction]) -> ReadyRows:
+        """Returns the ready records, including those that only some consumers may receive."""
+        if not (backlog.suspects or backlog.oversized):
+            return backlog.ready
+        ready = ReadyRows(is_strict=True)
+        self._reader.budget.spend(ROW_US * len(self._queue.waiting))
+        for row_id, row in self._queue.waiting.items():
+            if backlog.is_due(row):
+                ready.put(row_id, row, row.bits)
+        for gone in leaving:
+            ready.withhold(gone.source, gone.bits)
+        return ready
+
     def admit(
-        self, append: Append, rules: QueueRules, consumers: ConsumerSelector, *, index: int
-    ) -> Overflow | None:
-        """Returns None if all records of an Append, to be proposed at `index`, fit."""
-        admitted, store = self._admitted, self._reader.store
+        self,
+        append: Append,
+        backlog: BacklogIndex,
+        settings: QueueSettings,
+        consumers: ConsumerSelector,
+        *,
+        index: int,
+        can_classify: bool,
+    ) -> Overflow | bool:
+        """Decides on an Append to be proposed at `index`. False means that it must wait."""
+        admitted, store, rules = self._admitted, self._reader.store, settings.rules
+        assert rules is not None
         while admitted and admitted[0].entry <= store.machine.applied_index:
             admitted.popleft()
         while admitted and admitted[-1].entry >= index:
@@ -80,22 +131,53 @@ class LengthLimit:
         if identity and (
             _is_stored(store, append) or any(identity == a.identity for a in admitted)
         ):
-            return None
+            return True
         sizes = [0] * append.record_count
         if rules.length_bytes_max is not None:
             sizes = [len(record.value) for record in records_in(append)]
-        overflow = self._overflow(sizes, rules, consumers)
-        if overflow is None:
-            admitted.append(_Admitted(index, identity, len(sizes), sum(sizes)))
-        return overflow
-
-    def _overflow(
-        self, sizes: Sequence[int], rules: QueueRules, consumers: ConsumerSelector
-    ) -> Overflow | None:
-        waiting = self._queue.backlog_records(self._reader.store.machine.next_offset)
-        waiting += sum(one.records for one in self._admitted) - consumers.proposed_records
+        waiting = self.ready_records(backlog) + sum(one.records for one in admitted)
         # Records for which a consumer has credit never become ready.
-        waiting -= consumers.credit
+        waiting -= consumers.proposed_records + consumers.credit
+        is_plain = not (
+            append.features & _CONDITIONAL or settings.subject_filter or settings.filter
+        )
+        overflow = self._overflow(sizes, rules, waiting)
+        if overflow is not None and not is_plain:
+            places = self._ready_places(append, settings)
+            sizes = [sizes[place] for place in places]
+            overflow = _among(self._overflow(sizes, rules, waiting), places)
+        if overflow is not None:
+            is_exact = self._is_exact(backlog, append.stamp.wall_time_ms, can_classify=can_classify)
+            return overflow if is_exact else False
+        is_exact = is_plain and rules.message_ttl_ms is None
+        admitted.append(_Admitted(index, identity, len(sizes), sum(sizes), is_exact))
+        return True
+
+    def _is_exact(self, backlog: BacklogIndex, now_ms: int, *, can_classify: bool) -> bool:
+        """Returns whether all counted records are ready. If not, the next turns find out."""
+        if can_classify and not backlog.classifier.is_plain_ahead():
+            backlog.classifier.require(self._reader.store.machine.next_offset)
+            return False
+        return backlog.is_current(now_ms) and all(one.is_exact for one in self._admitted)
+
+    def _ready_places(self, append: Append, settings: QueueSettings) -> list[int]:
+        """Returns the places of the records that will be ready when they are stored."""
+        now_ms, reader = append.stamp.wall_time_ms, self._reader
+        subjects, places = SubjectTrie(), list[int]()
+        subjects.add(settings.subject_filter or "#")
+        is_wanted = record_filter(settings.filter) if settings.filter else None
+        reader.budget.spend(ROW_US * append.record_count)
+        for place, record in enumerate(records_in(append)):
+            if (
+                (record.deliver_at_ms or now_ms + record.delay_ms) <= now_ms
+                and not 0 < record.expires_at_ms <= now_ms
+                and subjects.match(record.subject)[0]
+                and (is_wanted is None or is_wanted(record))
+            ):
+                places.append(place)
+        return places
+
+    def _overflow(self, sizes: Sequence[int], rules: QueueRules, waiting: int) -> Overflow | None:
         room = sys.maxsize if rules.length_max is None else rules.length_max - waiting
         fitting, refused = max(0, min(room, len(sizes))), len(sizes)
         if rules.length_bytes_max is not None and fitting:
@@ -113,14 +195,14 @@ class LengthLimit:
             return None
         return Overflow(fitting, 0 if fitting else refused)
 
-    def _excess(self, rules: QueueRules) -> tuple[int, int]:
-        records = size = 0
-        if rules.length_max is not None:
-            backlog = self._queue.backlog_records(self._reader.store.machine.next_offset)
-            records = backlog - rules.length_max
-        if rules.length_bytes_max is not None:
-            size = self._bytes.total - rules.length_bytes_max
-        return records, size
+
+def _among(overflow: Overflow | None, places: Sequence[int]) -> Overflow | None:
+    """Applies the overflow of the records at these places to their batch, whose others all fit."""
+    if overflow is None:
+        return None
+    if fitting := places[overflow.fitting]:
+        return Overflow(fitting, 0)
+    return Overflow(0, sum(place == n for n, place in enumerate(places[: overflow.refused])))
 
 
 def _is_stored(store: PartitionStore, append: Append) -> bool:

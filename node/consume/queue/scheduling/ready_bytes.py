@@ -1,4 +1,4 @@
-"""Measures the bodies of the records that a queue has neither leased nor settled."""
+"""Measures the bodies of the records that count toward a queue's length."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import accumulate
 
+from node.consume.queue.scheduling.backlog import BacklogIndex
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import RECORD_US
 from node.partition.offset_bits import run_bits, runs
@@ -17,16 +18,17 @@ from node.partition.queue_rows import Waiting
 class ReadyBytes:
     """Derives `total` from the queue's rows and cursor, with up to 8 bytes for each record.
 
-    A new leader has to read the whole backlog, which the queue's limit bounds.
+    `in_rows` covers the rows that are due, and `total` adds all records from the cursor on.
+    A new leader has to read both, which the queue's limit bounds.
     """
 
     def __init__(self, queue: Queue, reader: BatchReader) -> None:
         self._queue = queue
         self._reader = reader
         self._seeks = queue.seeks
-        self._synced_index = 0
+        self._synced_at = 0, 0  # the applied index and the wall time
         self._rows: dict[int, tuple[Waiting, array[int]]] = {}  # with their records' sizes
-        self._rows_bytes = 0
+        self.in_rows = 0
         # The batches from the cursor on: base offset, and the running sums of their sizes.
         self._ahead: deque[tuple[int, array[int]]] = deque()
         self._ahead_bytes = self._scanned_to = 0
@@ -35,9 +37,9 @@ class ReadyBytes:
     def total(self) -> int:
         """Is exact after `sync_from_state` has returned True."""
         if not self._ahead:
-            return self._rows_bytes
+            return self.in_rows
         base, sums = self._ahead[0]
-        return self._rows_bytes + self._ahead_bytes - sums[max(0, self._queue.cursor - base)]
+        return self.in_rows + self._ahead_bytes - sums[max(0, self._queue.cursor - base)]
 
     def sizes(self, row_id: int, bits: int) -> Iterator[int]:
         """Yields the sizes of these records of a row, in order."""
@@ -46,12 +48,12 @@ class ReadyBytes:
             at = _rank(row.bits, first)
             yield from sizes[at : at + last - first + 1]
 
-    def sync_from_state(self) -> bool:
+    def sync_from_state(self, backlog: BacklogIndex) -> bool:
         """Works for a time slice, and returns whether it is done. Raises as BatchReader does."""
-        applied_index = self._reader.store.machine.applied_index
-        if self._synced_index != applied_index and self._sync_ahead() and self._sync_rows():
-            self._synced_index = applied_index
-        return self._synced_index == applied_index
+        moment = self._reader.store.machine.applied_index, backlog.now_ms
+        if self._synced_at != moment and self._sync_ahead() and self._sync_rows(backlog):
+            self._synced_at = moment
+        return self._synced_at == moment
 
     def _sync_ahead(self) -> bool:
         queue, reader, ahead = self._queue, self._reader, self._ahead
@@ -72,10 +74,12 @@ class ReadyBytes:
             self._scanned_to = stored.next_offset
         return True
 
-    def _sync_rows(self) -> bool:
+    def _sync_rows(self, backlog: BacklogIndex) -> bool:
         waiting, has_time = self._queue.waiting, self._reader.budget.time_slice()
+        if self._queue.delayed_records or backlog.expiry.has_expired_rows:
+            waiting = {row_id: row for row_id, row in waiting.items() if backlog.is_due(row)}
         for row_id in [row_id for row_id in self._rows if row_id not in waiting]:
-            self._rows_bytes -= sum(self._rows.pop(row_id)[1])
+            self.in_rows -= sum(self._rows.pop(row_id)[1])
         for row_id, row in waiting.items():
             known = self._rows.get(row_id)
             if known is None or known[0] is not row:  # Rows are never changed in place.
@@ -101,7 +105,7 @@ class ReadyBytes:
                 change += sum(added)
         self._reader.budget.spend(RECORD_US * (before ^ row.bits).bit_count())
         self._rows[row_id] = row, sizes
-        self._rows_bytes += change
+        self.in_rows += change
 
 
 def _rank(bits: int, place: int) -> int:

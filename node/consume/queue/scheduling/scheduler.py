@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby, islice
+from itertools import groupby, islice, starmap
 from operator import itemgetter
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
@@ -35,6 +35,7 @@ from node.partition.commands import (
 from node.partition.offset_bits import first_bit, lowest
 from node.partition.queue import Queue
 from node.partition.queue_turn import Eviction, GrantsAhead, RecordGroup, Selection, Sorting
+from node.produce.overflow import Overflow
 from node.read.request import Taken
 from node.records.compression import COMPRESSED
 
@@ -77,7 +78,7 @@ class LeaseScheduler:
         self.is_classifying_all = False  # until the cursor has reached the end
         self.is_held = False  # nothing is leased until older partitions are finished
         self.sizes = BatchSizes(reader.store)
-        self.length = LengthLimit(queue, reader)
+        self._length = LengthLimit(queue, reader)
         # In a declared queue: unleased records for which a consumer had credit when they arrived.
         self._promised = 0
         self._classify_until = 0  # see `_awaits_classification`
@@ -131,6 +132,11 @@ class LeaseScheduler:
         """How many suspects wait only for an isolated consumer. `supply` leaves them out."""
         return max(0, min(self._backlog.suspects.records, self._plan.capacity))
 
+    @property
+    def ready_records(self) -> int:
+        """The length of the queue, which is exact once new records are classified."""
+        return self._length.ready_records(self._backlog)
+
     def has_oversized_for(self, taken: Taken) -> bool:
         """Returns whether a record that was too large for others may fit these limits."""
         return self._plan.capacity > 0 and self._backlog.oversized.has_any_for(taken)
@@ -165,13 +171,14 @@ class LeaseScheduler:
         try:
             if backlog.sync_from_state(now_ms, settled, can_promote=self._can_promote()):
                 for row_id, bits in late_acks.items():
-                    backlog.ready.withhold(row_id, bits)
-                    backlog.suspects.withhold(row_id, bits)
+                    backlog.withhold(row_id, bits)
+                if settings.rules is not None and (due := backlog.delay.take_newly_due()):
+                    self._promised = min(self._promised + due, consumers.credit)
                 new_records = machine.next_offset - queue.cursor + self._appends.records
                 new_records -= machine.compacted.above(queue.cursor)[0]
                 available = backlog.ready.records + new_records
                 leases = self._lease_builder(consumers, settings, index, available)
-                self._fill_plan(leases, now_ms, settings)
+                self._fill_plan(leases, now_ms, settings, late_acks)
             plan.is_partial |= bool(plan.sorted) or backlog.has_work
             plan.has_more_work |= plan.is_partial
         except (CorruptRow, CorruptEntry) as error:
@@ -181,6 +188,9 @@ class LeaseScheduler:
             plan.capacity = leases.capacity
             leased = consumers.granted_records - plan.granted_before
             self._promised = max(0, self._promised - leased)
+            if settings.rules is not None:  # A delayed record arrives when it becomes due.
+                promoted = (group for one in plan.sorted if one.source for group in one.groups)
+                self._promised += sum(group.bits.bit_count() for group in promoted)
             read_us = self.sizes.looked_bytes // BYTES_PER_US
             self._reader.budget.spend(LEASE_US * leases.count + read_us)
         self.is_classifying_all &= plan.is_partial
@@ -194,6 +204,16 @@ class LeaseScheduler:
         for sorting in plan.sorted:
             for row_id in filter(None, (sorting.source, *(one.joins for one in sorting.groups))):
                 mark_changed(row_id)
+
+    def admit(
+        self, consumers: ConsumerSelector, append: Append, settings: QueueSettings, *, index: int
+    ) -> Overflow | bool:
+        """Decides on an Append for a queue that rejects overflow. See `LengthLimit.admit`."""
+        assert settings.rules is not None
+        backlog = self._current_backlog(settings)
+        return self._length.sync_from_state(backlog, settings.rules) and self._length.admit(
+            append, backlog, settings, consumers, index=index, can_classify=self._can_classify()
+        )
 
     def grant_appended(
         self, consumers: ConsumerSelector, append: Append, settings: QueueSettings, *, index: int
@@ -248,7 +268,13 @@ class LeaseScheduler:
             available=available,
         )
 
-    def _fill_plan(self, leases: LeaseBuilder, now_ms: int, settings: QueueSettings) -> None:
+    def _fill_plan(
+        self,
+        leases: LeaseBuilder,
+        now_ms: int,
+        settings: QueueSettings,
+        late_acks: Mapping[int, int],
+    ) -> None:
         queue, backlog, plan = self._queue, self._backlog, self._plan
         end = self._store.machine.next_offset
         if backlog.expiry.has_expired_rows:
@@ -256,7 +282,7 @@ class LeaseScheduler:
         # A single active consumer expects its predecessor's records before newer ones.
         if self._suspects.begin_turn(backlog, now_ms) or settings.single_active_consumer:
             self._lease_suspects(leases, now_ms)
-        if (rules := settings.rules) is None or self._enforce(rules, leases):
+        if (rules := settings.rules) is None or self._enforce(rules, leases, late_acks):
             self._lease_ready(leases)
         self._promote(now_ms)
         position = queue.cursor
@@ -269,28 +295,34 @@ class LeaseScheduler:
         if position == end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
             plan.ahead = self._appends.lease_ahead(leases, queue.cursor, end)
 
-    def _enforce(self, rules: QueueRules, leases: LeaseBuilder) -> bool:
+    def _enforce(
+        self, rules: QueueRules, leases: LeaseBuilder, late_acks: Mapping[int, int]
+    ) -> bool:
         """Evicts what exceeds a declared queue's length. Returns whether rows may be leased."""
-        queue, plan = self._queue, self._plan
+        queue, backlog, plan = self._queue, self._backlog, self._plan
         if rules.priority_max and self._awaits_classification(leases.is_open or rules.drops_head):
             return False
         if not rules.drops_head or self._store.machine.machine_version < DECLARED_QUEUES_VERSION:
             return True
-        if not self.length.sync_from_state(rules):
+        if not (
+            backlog.is_current(backlog.now_ms) and self._length.sync_from_state(backlog, rules)
+        ):
             plan.is_partial = True
             return False
         # Credit that came after the records, such as a pull's, must not save them from eviction.
         reserved = max(0, leases.capacity - self._promised)
         leases.capacity -= reserved
-        leaving = self._lease_ready(leases)
+        self._lease_ready(leases)
         leases.capacity += reserved
         if leases.is_full:
             return False
-        leaving += [Eviction(row_id, queue.waiting[row_id].bits) for row_id in plan.dropped]
+        leaving = [*leases.taken, *starmap(Eviction, late_acks.items())]
         room = sys.maxsize
         if rules.dead_letter_exchange is not None:
             room = DEAD_LETTERS_MAX - queue.dead_letter_records
-        plan.evicted = tuple(self.length.evict(self._backlog.ready, rules, leaving, room))
+        plan.evicted = tuple(
+            self._length.evict(backlog, rules, leaving, room, can_classify=self._can_classify())
+        )
         plan.leased_rows.update((eviction.source, None) for eviction in plan.evicted)
         plan.has_more_work |= bool(plan.evicted)
         return True
@@ -318,10 +350,8 @@ class LeaseScheduler:
         for row_id in self._suspects.lease(self._backlog, leases, now_ms):
             self._plan.leased_rows[row_id] = None
 
-    def _lease_ready(self, leases: LeaseBuilder) -> list[Eviction]:
-        """Returns the records that it has taken from rows, except those of key runs."""
+    def _lease_ready(self, leases: LeaseBuilder) -> None:
         backlog, ready, stored = self._backlog, self._backlog.ready, None
-        taken: list[Eviction] = []
         while ready and leases.is_open:
             row_id, bits, records_max = ready.next()
             row, place = self._queue.waiting[row_id], first_bit(bits)
@@ -340,13 +370,11 @@ class LeaseScheduler:
                 self._lease_run(leases, consumer, row_id, offset)
             elif leased := leases.lease_waiting(stored, row_id, row, offered):
                 ready.take(row_id, leased)
-                taken.append(Eviction(row_id, leased))
                 self._plan.leased_rows[row_id] = None
             else:
                 backlog.oversized.add(row_id, place, leases.consumers)
                 ready.put(row_id, row, bits ^ 1 << place)
                 self._plan.is_partial = True  # the unused credit may fit other oversized records
-        return taken
 
     def _lease_run(
         self, leases: LeaseBuilder, consumer: AttachedConsumer, head_row_id: int, head: int

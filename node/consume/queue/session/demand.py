@@ -120,6 +120,10 @@ class DemandPool:
         supply = self._supplies.get(partition)
         return supply is not None and supply.is_for(waiter)
 
+    def is_reserved_for_others(self, session_id: str) -> bool:
+        supplies = self._supplies.values()
+        return bool(supplies) and all(one.session_id not in ("", session_id) for one in supplies)
+
     def release_claim(self, partition: int, records: int) -> None:
         """Offers records again for which a waiter could not provide credit after all."""
         if (supply := self._supplies.get(partition)) is not None:

@@ -28,7 +28,7 @@ from node.consume.queue.session.long_poll import LongPoll
 from node.consume.queue.session.supply_feed import DemandPools
 from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.subscription_settings import QueueSettings, check_lease
+from node.metadata.subscription_settings import QueueSettings, check_lease, queue_settings
 from node.partition.commands import LEASE_OPTIONS_VERSION
 from node.partition.lease_deadlines import overdue
 from node.partition.offset_bits import runs
@@ -66,6 +66,7 @@ class _Search:
     by_priority: bool
     is_single_attempt: bool
     follows_growth: bool
+    has_idle_expiry: bool  # which its leader measures, and so must see the pull wait
     leasing_group_id: int = 0  # where the request may hold records
     troubles: dict[int, RequestRefused] = field(default_factory=dict)
     unreported: list[int] = field(default_factory=list)  # led by a release without supply reports
@@ -151,8 +152,10 @@ class PullService:
         draw, start = divmod(zlib.crc32(request.consumer.session_id.encode()), len(partitions))
         order = [*partitions[start:], *partitions[:start]]
         by_priority = draw % LOW_PRIORITY_EVERY > 0
+        rules = queue_settings(subscription.settings).rules
+        expires = rules is not None and rules.idle_expiry_ms is not None
         search = _Search(
-            topic, order, look, deadline, by_priority, is_single_attempt, follows_growth
+            topic, order, look, deadline, by_priority, is_single_attempt, follows_growth, expires
         )
         try:
             given = await self._lease(search, request, wait_until)
@@ -232,8 +235,9 @@ class PullService:
             tasks.start(self._look_periodically(search, poll), name="look")
             if search.follows_growth:
                 tasks.start(self._follow_growth(search, poll), name="growth")
-            for partition in search.unreported:
-                tasks.start(self._wait_at_leader(search, poll, partition), name=str(partition))
+            for partition in search.partitions if search.has_idle_expiry else search.unreported:
+                waiting = self._wait_at_leader(search, poll, partition, until)
+                tasks.start(waiting, name=str(partition))
             while (candidate := await poll.next_partition(until)) is not None:
                 partition, request.is_offered = candidate
                 given = await self._ask(search, partition, request)
@@ -265,12 +269,15 @@ class PullService:
                 if not refused.error.retriable:
                     raise  # the subscription was deleted
 
-    async def _wait_at_leader(self, search: _Search, poll: LongPoll, partition: int) -> None:
-        """Polls a leader of an earlier release, which sends no supply reports."""
-        look = own.PullLookRequest(wait_ms=int(_LOOK_S * 1000))
+    async def _wait_at_leader(
+        self, search: _Search, poll: LongPoll, partition: int, until: float
+    ) -> None:
+        """Polls a leader that measures idleness, or one of a release without supply reports."""
+        look, loop = own.PullLookRequest(), asyncio.get_running_loop()
         look.MergeFrom(search.look)
         group_id = search.topic.group_ids[partition]
-        while partition in search.unreported:
+        while search.has_idle_expiry or partition in search.unreported:
+            look.wait_ms = max(0, int(1000 * min(_LOOK_S, until - loop.time())))
             with contextlib.suppress(RequestRefused):  # the periodic look reports it
                 within = Deadline(_LOOK_S + _LATE_S)
                 answer = await self._router.ask(group_id, self._look, look, within)
@@ -313,11 +320,15 @@ class PullService:
         holds = request.session_id in leader.queue.session_numbers
         if not holds:
             await _refresh_supply(local, leader)
-        if request.wait_ms and not holds:  # only nodes of earlier releases wait here
-            await leader.supply.wait_for_records(request.wait_ms / 1000, leader.wake)
+        if request.wait_ms and not holds:
+            leader.waiting_pulls += 1
+            try:
+                await leader.supply.wait_for_records(request.wait_ms / 1000, leader.wake)
+            finally:
+                leader.waiting_pulls -= 1
         return own.PullLookResponse(
             holds=holds,
-            has_records=leader.supply.current.records > 0 or leader.has_records,
+            has_records=_has_records(leader),
             priority=leader.supply.current.priority,
         )
 
@@ -488,8 +499,13 @@ async def _may_find_records(
     """Returns whether a new pull is worth a session, which costs log entries."""
     if request.is_direct:
         await _refresh_supply(local, leader)
-        return leader.supply.current.records > 0 or leader.has_records
-    return not (request.is_offered and leader.supply.is_taken)
+        return _has_records(leader)
+    return not (leader.is_reserved or (request.is_offered and leader.supply.is_taken))
+
+
+def _has_records(leader: QueueLeader) -> bool:
+    """Returns whether a new pull might be leased something."""
+    return (leader.supply.current.records > 0 or leader.has_records) and not leader.is_reserved
 
 
 async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:

@@ -80,6 +80,7 @@ class ConsumeSession:
     ) -> None:
         self._router = router
         self._settling = settling
+        self._pool = pool
         self._heartbeats = heartbeats
         self._open_link = open_link
         self._topic = topic
@@ -175,13 +176,22 @@ class ConsumeSession:
                 self._link_of(served.partition).send(presence=self._presence_at(served))
 
     def is_presence_accepted(self) -> bool | None:
-        """Returns None until the partitions that have a leader have answered the last report."""
+        """Returns None until the partitions that have a leader have answered the last report.
+
+        Exclusive use needs the answers of all partitions.
+        """
         assert self._presence is not None, "the session is not shared"
         answers = [one.presence for one in self._partitions.values() if one.leadership is not None]
         current = [one for one in answers if one and one.number == self._presence.number]
         if any(answer.is_refused for answer in current):
             return False
-        return True if current and len(current) == len(answers) else None
+        needed = len(self._partitions if self._presence.is_exclusive else answers)
+        return True if current and len(current) == needed else None
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether the leaders report records, but only for another session."""
+        return self._pool.is_reserved_for_others(self._consumer.session_id)
 
     def _presence_at(self, served: ServedPartition) -> own.Presence | None:
         if self._presence is None:

@@ -1,0 +1,103 @@
+"""Tests that exclusive use, a single active consumer and idleness bind every way of consuming."""
+
+import asyncio
+
+import pytest
+
+from node.protocols.amqp import methods as m
+from quorumq.v1 import admin_pb2 as admin
+from tests.simulation.amqp.harness import simulate
+from tests.simulation.api.adapters import ANYONE
+from tests.simulation.api.declared import declared, numbers
+from tests.simulation.sqs.harness import Sqs, bodies
+
+
+async def consume_one_at_a_time(cluster, node_id, **flags):
+    channel = await cluster.channel(node_id)
+    await channel.call(m.BasicQos(prefetch_count=1))
+    await channel.consume("q", **flags)
+    return channel
+
+
+async def others_get_nothing(queue):
+    cluster = queue.cluster
+    for node_id in (n for n, node in cluster.nodes.items() if node.is_up):
+        queue.via = node_id
+        assert await queue.get(10) == []
+        assert await Sqs(cluster, node_id).receive("q", WaitTimeSeconds=1) == []
+        assert await (await cluster.channel(node_id)).get("q") is None
+
+
+async def grow(queue, partitions):
+    request = admin.AlterTopicRequest(name="q", config={"partitions": partitions})
+    await queue.api.admin.alter_topic(request, ANYONE)
+
+
+@pytest.mark.parametrize("is_exclusive", [True, False], ids=["exclusive", "single active"])
+def test_no_other_way_of_consuming_gets_a_message_until_the_consumer_leaves(is_exclusive):
+    async def scenario(cluster):
+        queue = await declared(cluster, single_active_consumer=not is_exclusive)
+        leader = queue.avoid_leader()
+        poll = asyncio.create_task(queue.get(10, wait_ms=60_000))
+        await asyncio.sleep(1)
+        consumer = await consume_one_at_a_time(cluster, queue.via, exclusive=is_exclusive)
+        await leader.crash()
+        await queue.publish(*numbers(5))
+        await others_get_nothing(queue)
+        assert [one.body for one in await consumer.take()] == [b"0"]
+        assert not poll.done()
+        await consumer.close()
+        async with asyncio.timeout(1):
+            assert len(await poll) >= 4
+
+    simulate(scenario)
+
+
+def test_the_end_of_a_single_active_pull_wakes_the_next_one():
+    async def scenario(cluster):
+        queue = await declared(cluster, single_active_consumer=True)
+        await queue.publish(*numbers(2))
+        held = await queue.get()
+        poll = asyncio.create_task(Sqs(cluster, 2).receive("q", WaitTimeSeconds=20))
+        await asyncio.sleep(3)
+        assert not poll.done()
+        await queue.settle(held, ack={})
+        async with asyncio.timeout(1):
+            assert bodies(await poll) == ["1"]
+
+    simulate(scenario)
+
+
+def test_the_single_active_consumer_stays_active_under_a_new_leader():
+    async def scenario(cluster):
+        queue = await declared(cluster, single_active_consumer=True)
+        leader = queue.avoid_leader()
+        channel = await cluster.channel(queue.via)
+        assert await channel.get("q") is None  # This opens the node's session first.
+        async with queue.consumer() as values:
+            await channel.consume("q")
+            await queue.publish(b"0")
+            await asyncio.sleep(0.5)
+            await leader.crash()
+            await queue.publish(b"1")
+            await asyncio.sleep(2)
+            assert (values, channel.pending()) == (numbers(2), [])
+
+    simulate(scenario)
+
+
+def test_a_waiting_poll_and_a_held_message_keep_a_queue_from_expiring():
+    async def scenario(cluster):
+        queue = await declared(cluster, idle_expiry_ms=1_000)
+        queue.avoid_leader()
+        sqs = Sqs(cluster, queue.via)
+        assert await sqs.receive("q", WaitTimeSeconds=7) == []
+        await sqs.send("q", "job")
+        (message,) = await sqs.receive("q", WaitTimeSeconds=5)
+        await asyncio.sleep(5)
+        await sqs.delete("q", message)
+        assert await queue.exists()
+        await asyncio.sleep(2)
+        assert not await queue.exists()
+
+    simulate(scenario)
