@@ -82,7 +82,8 @@ class ReplicatedSource:
         try:
             await self.quiesce()
             ready = await self._count_ready()
-            return (await self._take_one() if ready else None), max(0, ready - 1)
+            may_take = ready and not self.roster.is_reserved
+            return (await self._take_one() if may_take else None), max(0, ready - 1)
         finally:
             self._calls -= 1
 
@@ -183,7 +184,7 @@ class ReplicatedSource:
 
     def _deliver(self, shared: SharedSession) -> None:
         buffer, choose = shared.buffer, self._rotation.next
-        while buffer and self._takers:
+        while buffer and self._takers and not self.roster.is_reserved:
             self._takers.popleft().set_result(shared.pop())
         acknowledged = []
         while buffer and (receiver := choose()) is not None:
@@ -238,7 +239,7 @@ class ReplicatedSource:
             for _ in range(_TAKE_ATTEMPTS):
                 with suppress(RequestRefused):
                     await self._until(taker.done, _TAKE_S)
-                if taker.done() or is_last:
+                if taker.done() or is_last or (self._shared and self._shared.session.is_standby):
                     break
                 # The last record may be on its way here, so one more wait follows.
                 is_last = not await self._count_ready()

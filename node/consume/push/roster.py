@@ -27,6 +27,11 @@ class ConsumerRoster:
     def count(self) -> int:
         return len(self.rotation) + len(self.joining)
 
+    @property
+    def is_reserved(self) -> bool:
+        """Whether one of these consumers must receive all that is leased to their session."""
+        return self._exclusive is not None or (self.rotation.is_single_active and self.count > 0)
+
     def join(self, receiver: PushReceiver, *, is_exclusive: bool) -> None:
         if self._exclusive is not None or (is_exclusive and self.count):
             raise ConsumerConflict

@@ -108,9 +108,8 @@ class QueueViews:
         if request.renew:
             leader.lifetime.renew()
         queue = leader.queue
-        backlog = queue.backlog_records(local.store.machine.next_offset)
         return pb.QueueInfo(
-            ready_messages=backlog - queue.delayed_records,
+            ready_messages=leader.ready_records,
             unacknowledged_messages=queue.leased_records,
             consumers=leader.census.consumers,
         )
@@ -120,7 +119,7 @@ class QueueViews:
         leader = await self._leader(local, request.name)
         await _route_dead_letters(leader)
         info = await self._count(local, request)
-        info.ready_messages += leader.queue.delayed_records
+        info.ready_messages = leader.queue.backlog_records(local.store.machine.next_offset)
         return info
 
     async def _purge(
