@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from node.admin.scans import BATCH_COST_BYTES, RECORDS_PER_TURN, STEP_S, scan_page
-from node.consume.dead_letters.letters import PREFIX, letter_of
+from node.consume.dead_letters.letters import Letter, letter_of, may_be_letter
+from node.consume.dead_letters.pending import PendingLetters
+from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.partition_router import PartitionRouter
+from node.metadata.partition_router import PartitionRouter, topic_deleted
 from node.partition.offset_bits import offsets_of
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT
@@ -22,8 +25,6 @@ BYTES_PER_PAGE = 16 << 20
 GROUPS_MAX = 500
 EXAMPLES_MAX = 10
 
-_MARK = PREFIX.encode()
-
 
 class DeadLetterSummaries:
     """Serves SummarizeDeadLetters. Each partition is read by its leader."""
@@ -31,7 +32,12 @@ class DeadLetterSummaries:
     def __init__(self, router: PartitionRouter, access: CatalogAccess) -> None:
         self._router = router
         self._access = access
-        self._scan = router.offer("dead_letters.summary", own.ScanRequest, own.ScanResponse, _scan)
+        self._scan = router.offer(
+            "dead_letters.summary",
+            own.ScanRequest,
+            own.ScanResponse,
+            partial(_scan, router.catalog),
+        )
 
     async def summarize(
         self, request: pb.SummarizeDeadLettersRequest, call: Call
@@ -43,7 +49,11 @@ class DeadLetterSummaries:
             self._router,
             topic,
             self._scan,
-            own.ScanRequest(records_max=RECORDS_PER_PAGE, bytes_max=BYTES_PER_PAGE),
+            own.ScanRequest(
+                records_max=RECORDS_PER_PAGE,
+                bytes_max=BYTES_PER_PAGE,
+                lists_letters=request.list_letters,
+            ),
             partitions=range(topic.partitions),
             page_token=request.page_token,
             deadline=deadline,
@@ -52,6 +62,7 @@ class DeadLetterSummaries:
         for answer in page.answers:
             tally.other_records += answer.summary.other_records
             tally.ungrouped_records += answer.summary.ungrouped_records
+            tally.letters += answer.summary.letters
             for group in answer.summary.groups:
                 tally.add(group)
             await asyncio.sleep(0)
@@ -66,6 +77,7 @@ class _Tally:
 
     def __init__(self) -> None:
         self.other_records = self.ungrouped_records = 0
+        self.letters: list[pb.ListedDeadLetter] = []
         self._groups: dict[tuple[str, str, str], pb.DeadLetterGroup] = {}
 
     def add(self, group: pb.DeadLetterGroup) -> None:
@@ -79,8 +91,7 @@ class _Tally:
             if (room := EXAMPLES_MAX - len(known.examples)) > 0:
                 known.examples.extend(group.examples[:room])
 
-    def add_record(self, partition: int, offset: int, body: bytes) -> None:
-        letter = letter_of(records_pb2.Record.FromString(body)) if _MARK in body else None
+    def add_record(self, partition: int, offset: int, letter: Letter | None) -> None:
         if letter is None:
             self.other_records += 1
             return
@@ -105,12 +116,18 @@ class _Tally:
             groups=groups[:GROUPS_MAX],
             ungrouped_records=self.ungrouped_records + omitted,
             other_records=self.other_records,
+            letters=self.letters,
         )
 
 
-async def _scan(local: LocalReplica, request: own.ScanRequest) -> own.ScanResponse:
+async def _scan(
+    catalog: TopicCatalog, local: LocalReplica, request: own.ScanRequest
+) -> own.ScanResponse:
     store, tally, within = local.store, _Tally(), Deadline(STEP_S)
-    position = first = store.machine.live_offset(request.position)
+    if (topic := catalog.topic(local.topic)) is None:
+        raise topic_deleted()
+    pending = PendingLetters(catalog, local)
+    position = first = store.machine.live_offset(pending.next_candidate(request.position))
     records = size = 0
     while found := store.read(position, bytes_max=0):
         row = found[0].row
@@ -118,11 +135,17 @@ async def _scan(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespon
         size += BATCH_COST_BYTES
         begin = max(store.machine.live_offset(position), row.base_offset)
         position = min(row.next_offset, begin + request.records_max - records)
+        wanted = set(offsets_of(begin, pending.among(begin, position - begin)))
         for offset in offsets_of(begin, store.machine.stored_bits(begin, position - begin)):
             body = bodies[offset - row.base_offset]
             records, size = records + 1, size + len(body)
-            if store.machine.redrives.present(offset, 1):
-                tally.add_record(local.partition, offset, body)
+            if offset in wanted:
+                letter = None
+                if may_be_letter(body):
+                    letter = letter_of(records_pb2.Record.FromString(body), catalog, topic)
+                tally.add_record(local.partition, offset, letter)
+                if letter is not None and request.lists_letters:
+                    tally.letters.append(_listed(local.partition, offset, letter))
             if records % RECORDS_PER_TURN == 0:
                 await asyncio.sleep(0)
         if records >= request.records_max or size >= request.bytes_max or not within.left_s():
@@ -136,3 +159,12 @@ async def _scan(local: LocalReplica, request: own.ScanRequest) -> own.ScanRespon
         remaining_records=store.machine.count_records(position),
     )
     return own.ScanResponse(range=scanned, scanned_bytes=size, summary=tally.summary())
+
+
+def _listed(partition: int, offset: int, letter: Letter) -> pb.ListedDeadLetter:
+    return pb.ListedDeadLetter(
+        partition=partition,
+        offset=offset,
+        source_topic=letter.topic,
+        source_subscription=letter.subscription,
+    )

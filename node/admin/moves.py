@@ -5,11 +5,11 @@ from __future__ import annotations
 from cluster.controller.model import OperationKind
 from node.admin.subscription_views import SubscriptionViews
 from node.consume.dead_letters.selection import is_move
+from node.consume.dead_letters.targets import TargetFinder
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, full_name
-from node.metadata.subscription_settings import queue_settings
 from node.partition.commands import LEASE_OPTIONS_VERSION
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request
@@ -68,14 +68,13 @@ class MoveChecks:
 
 
 def sources_of(catalog: TopicCatalog, dead_letter_topic: str) -> list[str]:
-    """Returns the topics that have a queue with this dead-letter topic. All names are full."""
+    """Returns the topics with a queue whose dead letters can reach this one. All names are full."""
+    finder = TargetFinder(catalog)
     return [
         topic.name
         for topic in catalog.topics()
         if any(
-            row.kind is SubscriptionKind.QUEUE
-            and (name := queue_settings(row.settings).dead_letter_topic)
-            and full_name(name) == dead_letter_topic
+            dead_letter_topic in finder.targets_of(row)
             for row in catalog.subscriptions_of(topic.number)
         )
     ]

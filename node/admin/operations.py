@@ -221,12 +221,17 @@ class AdminOperations:
             wanted.source_topic = full_name(request.source_topic)
         elif request.source_subscription:
             raise bad_request("source_topic", "is required with source_subscription")
-        if request.source_subscription and not request.discard:
+        # A dry run needs no right on the source, and must not reveal whether it exists.
+        is_hidden = request.dry_run and not call.may_list(
+            wanted.source_topic, request.source_subscription or None
+        )
+        is_checked = not (request.discard or is_hidden)
+        if request.source_subscription and is_checked:
             wanted_id = request.source_subscription_id or None
             await self._access.subscription(
                 request.source_topic, request.source_subscription, wanted_id, deadline
             )
-        elif request.source_topic and not request.discard:
+        elif request.source_topic and is_checked:
             await self._access.topic(request.source_topic, None, deadline)
         steps_total = await self._moves.prepare(topic, wanted, deadline)
         if wanted.ByteSize() > REDRIVE_BYTES_MAX:

@@ -1,30 +1,50 @@
-"""Which dead letters of other partitions' queues are stored here, so that none is stored twice
-(house §4.9)."""
+"""Remembers which dead letters of other queues are stored here, so that none is stored twice."""
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
+from typing import NamedTuple
 
 from node.partition.buckets import SUBSCRIPTION_BUCKETS, BucketTable, subscription_bucket
-from node.partition.commands import CommandRefused, DeadLetterOrigin, Reason
+from node.partition.commands import (
+    ROUTED_LETTERS_VERSION,
+    CommandRefused,
+    DeadLetterOrigin,
+    Reason,
+)
+from node.partition.offset_bits import run_bits
+from node.partition.queue import Queue
 from node.partition.state import FORMAT_VERSION, SegmentReader
 
 _PREFIX = b"origins/"
 _ROW = struct.Struct("<HHIQ")  # lengths of the topic's and the subscription's id, partition, number
+_HAS_BITS = 1 << 31  # in the partition: the row ends with a length and bits
+_BITS_BYTES = struct.Struct("<I")
+# This takes the place of a topic id in the rows that `upgrade` adds for this partition's queues.
+_BEFORE_UPGRADE = "before routed letters"
 
 _Key = tuple[str, int, str]  # topic id, partition, subscription id
 
 
-class DeadLetterOrigins(BucketTable[_Key, int]):
-    """The last number stored of each origin. They go when the subscription was deleted."""
+class StoredNumbers(NamedTuple):
+    """No number up to `last` is accepted any more. Bit i of `bits` means that `last` + 1 + i is
+    stored. A single mark would not do, because a new binding may send a lower number later."""
+
+    last: int = 0
+    bits: int = 0
+
+
+class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
+    """Holds the stored numbers of each origin, until its subscription is deleted."""
 
     def __init__(self) -> None:
         super().__init__(_PREFIX, SUBSCRIPTION_BUCKETS, encode=_encode, decode=_decode)
 
     def check(self, origin: DeadLetterOrigin) -> CommandRefused | None:
-        """None: they are new. Else `expected_sequence` tells the first number that is."""
-        last = self._rows(subscription_bucket(origin.subscription_id)).get(_key(origin), 0)
-        if origin.number > last:
+        """Refuses a batch that holds a repeat. `expected_sequence` is where to go on."""
+        last = self._get(_key(origin)).last
+        if not (self.stored(origin) if origin.bits else origin.number <= last):
             return None
         return CommandRefused(
             Reason.SEQUENCE_GAP,
@@ -33,9 +53,43 @@ class DeadLetterOrigins(BucketTable[_Key, int]):
             already_stored=True,
         )
 
+    def stored(self, origin: DeadLetterOrigin) -> int:
+        """Returns those of `origin.bits` that must not be stored again."""
+        last, bits = self._get(_key(origin))
+        ahead = last + 1 - origin.number
+        if ahead >= origin.bits.bit_length():
+            return origin.bits
+        return origin.bits & (bits << ahead | run_bits(0, ahead) if ahead > 0 else bits >> -ahead)
+
     def appended(self, origin: DeadLetterOrigin, count: int) -> None:
-        bucket = subscription_bucket(origin.subscription_id)
-        self._change(bucket)[_key(origin)] = origin.number + count - 1
+        """Records a batch that `check` has accepted."""
+        row = StoredNumbers(origin.number + count - 1)
+        if origin.bits:
+            last, bits = self._get(_key(origin))
+            ahead = last + 1 - origin.number
+            if ahead > 0:
+                row = StoredNumbers(last, bits | origin.bits >> ahead)
+            else:
+                row = StoredNumbers(origin.number - 1, bits >> -ahead | origin.bits)
+        self._change(subscription_bucket(origin.subscription_id))[_key(origin)] = row
+
+    def upgrade(self, version_before: int, version: int, queues: Iterable[Queue]) -> None:
+        """Notes the dead letters that are in transit when the partition reaches
+        ROUTED_LETTERS_VERSION. An earlier leader may have stored some of them by dedup id."""
+        for queue in queues if version_before < ROUTED_LETTERS_VERSION <= version else ():
+            if queue.dead_letters:
+                rows = self._change(subscription_bucket(queue.subscription_id))
+                key = _BEFORE_UPGRADE, 0, queue.subscription_id
+                rows[key] = StoredNumbers(queue.next_dead_letter - 1)
+
+    def unnumbered(self, machine_version: int, queue: Queue) -> int:
+        """Returns how many of the next dead letters of this partition's queue, at most, an exchange
+        must route with dedup ids instead of an origin."""
+        first = next(iter(queue.dead_letters.values()), None)
+        if first is None or machine_version < ROUTED_LETTERS_VERSION:
+            return queue.dead_letter_records
+        last = self._get((_BEFORE_UPGRADE, 0, queue.subscription_id)).last
+        return max(0, last + 1 - first.first_number)
 
     def drop(self, subscription_ids: tuple[str, ...]) -> None:
         for subscription_id in subscription_ids:
@@ -45,25 +99,37 @@ class DeadLetterOrigins(BucketTable[_Key, int]):
 
     def ids_in(self, bucket: int) -> list[str]:
         """Of the subscriptions in one of `bucket_count` buckets."""
-        return sorted({key[2] for key in self._rows(bucket)})
+        return sorted({key[2] for key in self._rows(bucket) if key[2]})
+
+    def _get(self, key: _Key) -> StoredNumbers:
+        return self._rows(subscription_bucket(key[2])).get(key, StoredNumbers())
+
+
+def bytes_of_bits(bits: int) -> bytes:
+    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
 
 
 def _key(origin: DeadLetterOrigin) -> _Key:
     return origin.topic_id, origin.partition, origin.subscription_id
 
 
-def _encode(rows: dict[_Key, int]) -> bytes:
+def _encode(rows: dict[_Key, StoredNumbers]) -> bytes:
     parts = [bytes((FORMAT_VERSION,))]
-    for key in sorted(rows):
+    for key, (last, bits) in sorted(rows.items()):
         topic_id, subscription_id = key[0].encode(), key[2].encode()
-        parts.append(_ROW.pack(len(topic_id), len(subscription_id), key[1], rows[key]))
+        partition = key[1] | _HAS_BITS if bits else key[1]
+        parts.append(_ROW.pack(len(topic_id), len(subscription_id), partition, last))
         parts += (topic_id, subscription_id)
+        if data := bytes_of_bits(bits):
+            parts += (_BITS_BYTES.pack(len(data)), data)
     return b"".join(parts)
 
 
-def _decode(name: bytes, data: bytes) -> dict[_Key, int]:
+def _decode(name: bytes, data: bytes) -> dict[_Key, StoredNumbers]:
     reader = SegmentReader(name, data)
-    rows: dict[_Key, int] = {}
-    for topic_bytes, subscription_bytes, partition, number in reader.rows(_ROW):
-        rows[reader.text(topic_bytes), partition, reader.text(subscription_bytes)] = number
+    rows: dict[_Key, StoredNumbers] = {}
+    for topic_bytes, subscription_bytes, partition, last in reader.rows(_ROW):
+        key = reader.text(topic_bytes), partition & ~_HAS_BITS, reader.text(subscription_bytes)
+        bits = reader.take(*reader.numbers(_BITS_BYTES)) if partition & _HAS_BITS else b""
+        rows[key] = StoredNumbers(last, int.from_bytes(bits, "little"))
     return rows

@@ -5,11 +5,22 @@ from __future__ import annotations
 from google.protobuf.message import DecodeError
 
 from node.records.headers import remove_headers
-from quorumq.v1.queues_pb2 import DEATH_REASON_REJECTED, Death, DeathHistory
+from quorumq.v1.queues_pb2 import (
+    DEATH_REASON_REJECTED,
+    Death,
+    DeathHistory,
+    DeathOrigin,
+    DeathReason,
+)
 from quorumq.v1.records_pb2 import HEADER_TYPE_BYTES, Record
 
 DEATHS_HEADER = "x-quorumq-deaths"
 DEATHS_MAX = 100
+LETTER_PREFIX = "quorumq-dead-letter-"  # of the headers that a dead-letter topic adds instead
+
+_REASONS = {
+    number: name.removeprefix("DEATH_REASON_").lower() for name, number in DeathReason.items()
+}
 
 
 def deaths_of(record: Record) -> DeathHistory | None:
@@ -24,7 +35,12 @@ def deaths_of(record: Record) -> DeathHistory | None:
     return None
 
 
-def add_death(record: Record, death: Death) -> DeathHistory:
+def reason_of(history: DeathHistory) -> str:
+    """Returns the reason of the latest death: the consumer's own words, or else AMQP's."""
+    return history.origin.reason or _REASONS.get(history.deaths[0].reason, "unspecified")
+
+
+def add_death(record: Record, death: Death, origin: DeathOrigin | None = None) -> DeathHistory:
     """Records one more death, and removes the record's delay and TTL. Returns the new history.
 
     A repeated death in the same queue and for the same reason only raises the count of the first.
@@ -32,7 +48,7 @@ def add_death(record: Record, death: Death) -> DeathHistory:
     before = deaths_of(record) or DeathHistory(
         first=Death(queue=death.queue, reason=death.reason, exchange=death.exchange)
     )
-    history = DeathHistory(first=before.first, deaths=[death])
+    history = DeathHistory(first=before.first, deaths=[death], origin=origin)
     latest = history.deaths[0]
     if record.ttl_ms:
         latest.original_ttl_ms = record.ttl_ms

@@ -1,53 +1,76 @@
-"""Publishes the messages that a queue has given up through its dead-letter exchange."""
+"""Sends dead letters through an exchange: those of replicated queues, and those from memory."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
+from node.consume.dead_letters.letters import (
+    BATCH_BYTES,
+    BATCH_RECORDS,
+    batch_of,
+    retry_after_s,
+)
+from node.consume.dead_letters.routes import (
+    Exchanges,
+    LetterCopy,
+    RoutedLetter,
+    RoutePlan,
+    RoutePlanner,
+    split_by_partition,
+)
+from node.consume.dead_letters.storing import LetterStore, TargetPartition
+from node.metadata.model import Topic
+from node.metadata.partition_router import PartitionRouter
 from node.observability.counters import NodeCounters
+from node.partition.commands import ROUTED_LETTERS_VERSION, DeadLetterOrigin
+from node.partition.offset_bits import offsets_of
 from node.records.deaths import add_death, cycle_queues
 from node.records.headers import remove_headers
 from node.records.ingest import RESERVED_PREFIX
-from node.routing.origin import exchange_of
+from node.replica.pacing import WorkPace, work_of
+from node.routing.origin import exchange_field, exchange_of, remove_exchange
 from node.rpc.errors import RequestRefused
-from quorumq.v1.queues_pb2 import Death, DeathReason
+from node.rpc.fan_out import ask_all, ask_each
+from quorumq.v1.queues_pb2 import DEATH_REASON_EXPIRED, Death, DeathOrigin, DeathReason
 from quorumq.v1.records_pb2 import Record
 
 logger = logging.getLogger(__name__)
 
 PENDING_BYTES_MAX = 32 << 20
 _RECORD_OVERHEAD_BYTES = 512
-_RECORDS_AT_ONCE = 1_000
+_MEMORY_ATTEMPTS_MAX = (
+    12  # They take about a minute, which outlasts an election or a backup's hold.
+)
+_BATCH_WORK = 300  # to send and store a batch, in the units of WorkPace; a record counts as 1
 # The queue is full, or can never store the record. An operator can remove any other obstacle.
 _FINAL = frozenset({"QUOTA", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH"})
 
-# A record whose subject is its routing key, and the names of the queues that must not receive it.
-Outgoing = tuple[Record, set[str]]
-# Takes a namespace and an exchange, and returns the refusal of each record, if any.
-Republish = Callable[[str, str, Sequence[Outgoing]], Awaitable[list[RequestRefused | None]]]
-
 
 def dead_letter(
-    record: Record, queue: str, reason: DeathReason, at_ms: int, routing_key: str | None
-) -> Outgoing:
+    record: Record, queue: str, reason: DeathReason, origin: DeathOrigin, routing_key: str | None
+) -> RoutedLetter:
     """Turns the record into the message that the dead-letter exchange routes."""
+    origin.exchange, origin.routing_key = exchange_of(record), record.subject
     death = Death(
         queue=queue,
         reason=reason,
-        first_at_ms=at_ms,
-        exchange=exchange_of(record),
+        first_at_ms=origin.at_ms,
+        exchange=origin.exchange,
         routing_keys=[record.subject],
     )
-    history = add_death(record, death)
+    history = add_death(record, death, origin)
     # A record from a dead-letter topic has such headers.
     remove_headers(record, lambda name: name.startswith(RESERVED_PREFIX))
+    remove_exchange(record)
     if routing_key is not None:
         record.subject = routing_key
     record.dedup_id = ""  # The next queue would take a returning message for a repeat.
-    return record, cycle_queues(history)
+    return RoutedLetter(record, frozenset(cycle_queues(history)))
 
 
 class DeadLetterRouter:
@@ -58,35 +81,145 @@ class DeadLetterRouter:
 
     def __init__(
         self,
-        republish: Republish,
+        router: PartitionRouter,
+        store: LetterStore,
+        exchanges: Exchanges,
+        *,
         names_of: Callable[[str], tuple[str, str] | None],
         tasks: TaskGroup,
         wall_ms: Callable[[], int],
         counters: NodeCounters,
     ) -> None:
-        self._counters = counters
         self.names_of = names_of
-        self._republish = republish
+        self._router = router
+        self._store = store
+        self._exchanges = exchanges
         self._tasks = tasks
         self._wall_ms = wall_ms
+        self._counters = counters
+        # All senders share the pace, so that many queues together cannot stall the node either.
+        self._pace, self._turn = WorkPace(), asyncio.Lock()
         # By namespace and exchange, so that a slow exchange delays no other.
-        self._pending: dict[tuple[str, str], deque[tuple[Outgoing, int]]] = {}
+        self._pending: dict[tuple[str, str], deque[tuple[RoutedLetter, int]]] = {}
         self._pending_bytes = 0
         self._is_full = False
+        # Numbers start again with each process, which therefore is an origin of its own.
+        self._process = f"memory of node {router.node_id} since {wall_ms()}"
+        self._next_number = 1
 
-    async def route(self, namespace: str, exchange: str, letters: Sequence[Outgoing]) -> None:
-        """Raises RequestRefused if the call should be repeated, with the same dedup ids.
+    @property
+    def has_room(self) -> bool:
+        """Whether a queue that can keep its dead letters for now should submit more."""
+        return self._pending_bytes < PENDING_BYTES_MAX // 4
 
-        A letter is dropped if it has no route, or if a queue is full or refuses its content.
+    async def spend(self, work: int) -> None:
+        """Waits until this node's dead letters may do that much work, in the units of WorkPace."""
+        async with self._turn:
+            await self._pace.spend(work)
+
+    async def route(
+        self,
+        namespace: str,
+        exchange: str,
+        origin: DeadLetterOrigin,
+        letters: Sequence[RoutedLetter],
+        *,
+        uses_publisher: bool,
+        is_upgraded: bool,
+    ) -> None:
+        """Returns when every destination has the letters, whose numbers begin at the origin's.
+
+        A letter is dropped if it has no route or a queue is full. Raises RequestRefused if the call
+        should be repeated. For the last two arguments, see RoutePlanner.
         """
-        refusals = [one for one in await self._republish(namespace, exchange, letters) if one]
+        planner = RoutePlanner(
+            self._router.catalog, namespace, uses_publisher=uses_publisher, is_upgraded=is_upgraded
+        )
+        plan = await planner.plan(self._exchanges, exchange, letters)
+        records = [letter.record.SerializeToString() for letter in letters]
+        lost = await self._store_all(exchange, origin, letters, records, plan)
+        # A queue in memory cannot recognize a repeat, so it is served when the others are done.
+        lost += await self._copy_all(namespace, exchange, letters, records, plan)
+        unroutable = len(letters) - plan.routed.bit_count()
+        self._counters.routed_messages += plan.routed.bit_count() - len(plan.copied)
+        self._counters.unroutable_messages += unroutable
+        self._counters.lost_dead_letters += lost + unroutable
+
+    async def _store_all(
+        self,
+        exchange: str,
+        origin: DeadLetterOrigin,
+        letters: Sequence[RoutedLetter],
+        records: Sequence[bytes],
+        plan: RoutePlan,
+    ) -> int:
+        """Stores one batch in each partition, and returns how many copies were refused."""
+        shares: dict[TargetPartition, int] = {}
+        for (topic_id, addressee), bits in plan.topics.items():
+            if (topic := self._router.catalog.topic_by_id(topic_id)) is not None:
+                new = bits & ~await self._stored_before_growth(topic, addressee, origin, bits)
+                shares |= split_by_partition(topic, addressee, letters, new, origin.partition)
+                await self.spend(new.bit_count() if topic.partitions > 1 else 1)
+        header, latest = exchange_field(exchange), (0, b"")
+
+        async def store(target: TargetPartition) -> int:
+            nonlocal latest  # The queues of a fanout share one batch.
+            if latest[0] != (bits := shares[target]):
+                latest = bits, batch_of([records[place] + header for place in offsets_of(0, bits)])
+            batch = latest[1]
+            await self.spend(_BATCH_WORK + bits.bit_count() + work_of(len(batch)))
+            response = await self._store.store(target, replace(origin, bits=bits), batch)
+            return response.refused_records
+
+        targets, refused = [target for target, bits in shares.items() if bits], 0
+        for target, answer in zip(targets, await ask_all(targets, store), strict=True):
+            if not isinstance(answer, RequestRefused):
+                refused += answer
+            elif not self._router.is_deleted(target.group_id):
+                raise answer
+        return refused
+
+    async def _stored_before_growth(
+        self, topic: Topic, addressee: str, origin: DeadLetterOrigin, bits: int
+    ) -> int:
+        """Returns the letters that the topic has already, since an earlier attempt may have placed
+        them by an earlier slot map. The fences of a growth refuse any that are still under way."""
+        if not topic.growths:
+            return 0
+
+        async def ask(group_id: int) -> int:
+            target = TargetPartition(group_id, addressee=addressee)
+            return await self._store.stored(target, replace(origin, bits=bits))
+
+        stored, older = 0, len(topic.growths[-1].boundary_offsets)
+        for answer in await ask_each(topic.group_ids[:older], ask):
+            stored |= answer
+        return stored
+
+    async def _copy_all(
+        self,
+        namespace: str,
+        exchange: str,
+        letters: Sequence[RoutedLetter],
+        records: Sequence[bytes],
+        plan: RoutePlan,
+    ) -> int:
+        """Passes copies to the publisher, and returns how many were refused for good."""
+        copies = [
+            LetterCopy(records[place], queues, bool(letters[place].record.dedup_id))
+            for place, queues in sorted(plan.copied.items())
+        ]
+        if not copies:
+            return 0
+        outcomes = await self._exchanges.copy_letters(namespace, exchange, copies)
+        refusals = [refused for refused in outcomes if refused is not None]
         for refused in refusals:
             if refused.error.retriable or refused.reason not in _FINAL:
                 raise refused
-        self._counters.lost_dead_letters += len(refusals)
         if unexpected := [refused for refused in refusals if refused.reason != "QUOTA"]:
             text = "exchange %r of namespace %s dropped %d dead letters: %s"
             logger.warning(text, exchange, namespace, len(unexpected), unexpected[0])
+        return len(refusals)
 
     @property
     def has_room(self) -> bool:
@@ -103,7 +236,7 @@ class DeadLetterRouter:
         exchange: str,
         routing_key: str | None,
     ) -> None:
-        """Routes records that no partition stores, in order and at most once.
+        """Routes records that no partition stores, in order. A crash loses them.
 
         The records are not modified. Those beyond PENDING_BYTES_MAX are dropped.
         """
@@ -113,7 +246,8 @@ class DeadLetterRouter:
             except TaskGroupClosing:
                 return
             pending = self._pending[namespace, exchange] = deque()
-        now_ms = self._wall_ms()
+        origin = DeathOrigin(at_ms=self._wall_ms())
+        self._counters.routed_dead_letters += len(records) * (reason != DEATH_REASON_EXPIRED)
         for place, record in enumerate(records):
             data = record.SerializeToString()
             size = len(data) + _RECORD_OVERHEAD_BYTES
@@ -124,18 +258,46 @@ class DeadLetterRouter:
                 self._counters.lost_dead_letters += len(records) - place
                 return
             self._pending_bytes += size
-            letter = dead_letter(Record.FromString(data), queue, reason, now_ms, routing_key)
+            letter = dead_letter(Record.FromString(data), queue, reason, origin, routing_key)
             pending.append((letter, size))
 
     async def _route_pending(self, namespace: str, exchange: str) -> None:
         pending = self._pending[namespace, exchange]
         while pending:
-            taken = [pending.popleft() for _ in range(min(len(pending), _RECORDS_AT_ONCE))]
-            try:
-                await self.route(namespace, exchange, [letter for letter, _ in taken])
-            except RequestRefused as refused:
-                self._counters.lost_dead_letters += len(taken)
-                logger.warning("dead letters for exchange %r may be lost: %s", exchange, refused)
-            self._pending_bytes -= sum(size for _, size in taken)
+            letters, size, held = list[RoutedLetter](), 0, 0
+            while pending and len(letters) < BATCH_RECORDS:
+                letter, letter_bytes = pending[0]
+                size += letter_bytes - _RECORD_OVERHEAD_BYTES
+                if letters and size > BATCH_BYTES:
+                    break
+                letters.append(letter)
+                held += pending.popleft()[1]
+            await self._route_from_memory(namespace, exchange, letters)
+            self._pending_bytes -= held
         del self._pending[namespace, exchange]
         self._is_full &= self._pending_bytes > 0
+
+    async def _route_from_memory(
+        self, namespace: str, exchange: str, letters: Sequence[RoutedLetter]
+    ) -> None:
+        origin = DeadLetterOrigin(f"{self._process} to {exchange}", 0, "", self._next_number)
+        self._next_number += len(letters)
+        is_upgraded = self._router.catalog.counters.machine_version >= ROUTED_LETTERS_VERSION
+        for attempt in range(1, _MEMORY_ATTEMPTS_MAX + 1):
+            try:
+                return await self.route(
+                    namespace,
+                    exchange,
+                    origin,
+                    letters,
+                    uses_publisher=not is_upgraded,
+                    is_upgraded=is_upgraded,
+                )
+            except RequestRefused as refused:
+                # Without an origin, a repeat would be stored again.
+                if not is_upgraded or attempt == _MEMORY_ATTEMPTS_MAX:
+                    self._counters.lost_dead_letters += len(letters)
+                    text = "dead letters for exchange %r may be lost: %s"
+                    return logger.warning(text, exchange, refused)
+            await asyncio.sleep(retry_after_s(attempt))
+        return None

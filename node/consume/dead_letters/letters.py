@@ -6,18 +6,29 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from node.metadata.model import Topic
+from node.consume.dead_letters.targets import address_of
+from node.metadata.catalog import TopicCatalog
+from node.metadata.model import Topic, namespace_of
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition.commands import Append, Appended
+from node.produce.overflow import AppendGate
+from node.records.deaths import DEATHS_HEADER, LETTER_PREFIX, deaths_of, reason_of
+from node.records.headers import remove_headers
 from node.records.ingest import BYTES_LIMIT, BatchLimits
 from node.replica.local import LocalReplica
+from node.routing.origin import exchange_field, remove_exchange
 from node.rpc.errors import RequestRefused
 from node.storage.disk_watch import DiskRoom
 from node.v1 import consume_pb2 as pb
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2
 
-PREFIX = "quorumq-dead-letter-"
+# What one command holds; one record in any case.
+BATCH_BYTES, BATCH_RECORDS = 256 << 10, 1_000
+_RETRY_S, _RETRY_S_MAX = 0.1, 10.0
+_GATE_RETRY_S = 0.01
+
+PREFIX = LETTER_PREFIX
 _FIRST = PREFIX + "reason"  # of those that a dead letter gets
 _HEADER_BYTES = 256 << 10  # allowed above the largest record
 _TIMES_MAX = 4  # that a record was given up, of which its headers tell
@@ -30,11 +41,11 @@ LIMITS = BatchLimits(
 
 
 class Letter(NamedTuple):
-    """Where a dead letter comes from: names, as they were then."""
+    """Where a dead letter comes from: names, as they were then. The partition may not be known."""
 
     reason: str
     topic: str
-    partition: int
+    partition: int | None
     subscription: str
     at_ms: int = 0  # when it was given up
 
@@ -56,19 +67,32 @@ def encoded(headers: Sequence[tuple[str, str | int]]) -> bytes:
     return record.SerializeToString()
 
 
-def letter_of(record: records_pb2.Record) -> Letter | None:
-    """None: somebody produced it here, it is no dead letter. One may have been given up twice, by a
-    subscription of the dead-letter topic too: the last time counts."""
+def letter_of(record: records_pb2.Record, catalog: TopicCatalog, topic: Topic) -> Letter | None:
+    """Returns how a record of this topic was last given up, or None if it is no dead letter."""
     told = {header.name: header.value for header in record.headers}
-    if _FIRST not in told:
+    if _FIRST in told:  # An exchange removes these headers, so they are the later ones.
+        return Letter(
+            told[_FIRST].decode(),
+            told[PREFIX + "topic"].decode(),
+            int.from_bytes(told[PREFIX + "partition"], "big"),
+            told[PREFIX + "subscription"].decode(),
+            int.from_bytes(told.get(PREFIX + "last-at-ms", b""), "big"),
+        )
+    if (history := deaths_of(record)) is None:
         return None
-    return Letter(
-        told[_FIRST].decode(),
-        told[PREFIX + "topic"].decode(),
-        int.from_bytes(told[PREFIX + "partition"], "big"),
-        told[PREFIX + "subscription"].decode(),
-        int.from_bytes(told.get(PREFIX + "last-at-ms", b""), "big"),
-    )
+    # A producer can write this header, so only the queue's name within the namespace is trusted.
+    death, origin = history.deaths[0], history.origin
+    source = address_of(catalog, namespace_of(topic.name), death.queue)
+    if not source.topic:
+        return None
+    partition = origin.partition if origin.topic else None
+    at_ms = origin.at_ms or death.first_at_ms
+    return Letter(reason_of(history), source.topic, partition, source.subscription, at_ms)
+
+
+def may_be_letter(data: bytes) -> bool:
+    """Rules out most other records without parsing them."""
+    return _FIRST.encode() in data or DEATHS_HEADER.encode() in data
 
 
 def without_letter(data: bytes) -> bytes:
@@ -76,13 +100,22 @@ def without_letter(data: bytes) -> bytes:
 
     Neither applies after a redrive, and a client would enforce the expiry in its own buffer.
     """
-    record = records_pb2.Record.FromString(data)
+    record, exchange = records_pb2.Record.FromString(data), ""
     firsts = [n for n, header in enumerate(record.headers) if header.name == _FIRST]
-    if firsts:  # a move also takes records that were produced to the dead-letter topic
+    if firsts:
         del record.headers[firsts[-1] :]
+    elif (history := deaths_of(record)) is not None:
+        if history.HasField("origin"):
+            exchange, key = history.origin.exchange, history.origin.routing_key
+        else:
+            exchange, key = history.deaths[0].exchange, "".join(history.deaths[0].routing_keys[:1])
+        # Applications count deaths to limit retries, so the history goes like a failure count.
+        remove_headers(record, lambda name: name == DEATHS_HEADER)
+        remove_exchange(record)
+        record.subject, record.dedup_id = key, ""
     record.ClearField("due")
     record.ClearField("expiry")
-    return record.SerializeToString()
+    return record.SerializeToString() + exchange_field(exchange)
 
 
 def with_room(record: bytes) -> bytes:
@@ -105,6 +138,11 @@ def numbered_by(router: PartitionRouter, local: LocalReplica, topic: Topic) -> s
     return f"{topic.topic_id} since {recovered_at_ms}" if recovered_at_ms else topic.topic_id
 
 
+def retry_after_s(failures: int) -> float:
+    """A topic may be missing for months."""
+    return min(_RETRY_S * 2.0 ** min(failures, 10), _RETRY_S_MAX)
+
+
 def batch_of(records: Sequence[bytes]) -> bytes:
     return wire.OpaqueRecordBatch(
         record_count=len(records), records=wire.OpaqueRecordList(records=records)
@@ -112,19 +150,31 @@ def batch_of(records: Sequence[bytes]) -> bytes:
 
 
 async def store_once(
-    router: PartitionRouter, local: LocalReplica, append: Append, disk: DiskRoom
+    router: PartitionRouter,
+    local: LocalReplica,
+    append: Append,
+    disk: DiskRoom,
+    gate: AppendGate = lambda _local, _append: True,
 ) -> pb.DeadLettersResponse:
     """On the partition's leader; `append.origin` tells a repeat. Raises RequestRefused."""
-    router.refuse_if_full(local, disk_full=disk.full)
-    if asyncio.get_running_loop().time() < local.letters_held_until:
-        raise RequestRefused("THROTTLED", "a backup is capturing the partition")
     assert append.origin is not None, "nothing would tell a repeat"
-    append.stamp = local.store.stamp()
+    while True:
+        router.refuse_if_full(local, disk_full=disk.full)
+        if asyncio.get_running_loop().time() < local.letters_held_until:
+            raise RequestRefused("THROTTLED", "a backup is capturing the partition")
+        append.stamp = local.store.stamp()
+        if gate(local, append):
+            break
+        await asyncio.sleep(_GATE_RETRY_S)
     try:
         reply = await propose(local, append)
     except RequestRefused as refused:
-        if not refused.error.already_stored:
-            raise
-        return pb.DeadLettersResponse(next_number=refused.error.expected_sequence)
+        if refused.error.already_stored:
+            return pb.DeadLettersResponse(next_number=refused.error.expected_sequence)
+        # A fence refuses a repeat too, and the sender would then store it in another partition.
+        is_stale = refused.reason == "STALE_PARTITIONS"
+        if is_stale and (repeat := local.store.machine.origins.check(append.origin)):
+            return pb.DeadLettersResponse(next_number=repeat.expected_sequence)
+        raise
     assert isinstance(reply, Appended), f"{reply}"
     return pb.DeadLettersResponse(next_number=append.origin.number + reply.record_count)

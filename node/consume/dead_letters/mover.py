@@ -1,64 +1,67 @@
-"""Records that a queue gave up, on their way to its dead-letter topic: each arrives once
-(house §4.9).
+"""Moves the records that a queue has given up to its dead-letter topic or through its exchange.
 
-That they are given up is in the source's log before anything else happens, with a number each. The
-topic's partition remembers the last number of each source, and the source settles them when they
-are stored there. So whoever leads by then goes on, and a repeat is known as one. Dead letters of a
-partition go to one partition of the topic, in order.
-
-A declared queue publishes them through its dead-letter exchange instead. There, the number is part
-of a dedup id.
+The source's log gives each dead letter a number before anything else happens. The leader then reads
+a batch, resolves its destinations, stores it in each of them, and settles it. A destination
+remembers the numbers of each source, so any leader can continue and a repeat is not stored.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from functools import partial
+from typing import NamedTuple
 
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.consume.dead_letters.exchange_router import DeadLetterRouter, dead_letter
 from node.consume.dead_letters.letters import (
-    LIMITS,
+    BATCH_BYTES,
+    BATCH_RECORDS,
     batch_of,
     encoded,
     numbered_by,
-    store_once,
+    retry_after_s,
     with_room,
 )
+from node.consume.dead_letters.storing import LetterStore, TargetPartition
 from node.consume.queue.leader.dispatcher import Dispatcher
 from node.consume.queue.leader.queue_leader import EXPIRED, MAXLEN, QueueLeader
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.subscription_settings import QueueSettings
 from node.observability.counters import NodeCounters
-from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
+from node.partition.commands import DEAD_LETTERS_MAX, ROUTED_LETTERS_VERSION, DeadLetterOrigin
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, FailedAttempt
 from node.records.batches import records_of
-from node.records.ingest import BYTES_LIMIT, SCHEDULED, ingest
+from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
+from node.replica.pacing import work_of
 from node.replica.store import StoredBatch
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.storage.disk_watch import DiskRoom
-from node.v1 import consume_pb2 as pb
 from quorumq.v1 import queues_pb2
 from quorumq.v1.records_pb2 import Record
 
 logger = logging.getLogger(__name__)
 
-# What one command of the dead-letter topic holds; one record in any case.
-_BATCH_BYTES, _BATCH_RECORDS = 256 << 10, 1_000
-_BATCHES_READ_MAX, _READ_BYTES_MAX = 256, 4 << 20  # for it
+_BATCHES_READ_MAX, _READ_BYTES_MAX = 256, 4 << 20  # for one batch of dead letters
 _RECORD_COST_BYTES = 64  # decoding takes time even for an empty record
-_RETRY_S, _RETRY_S_MAX = 0.1, 10.0
+_DEATH_WORK = 25  # to add a death to a record, in the units of WorkPace
 _ASK_S = 10.0
 _REJECTED = "rejected"  # the reason that protocol adapters give
+
+
+class _GivenUp(NamedTuple):
+    """Is a record as its source partition stores it."""
+
+    row: DeadLetters
+    offset: int
+    data: bytes
 
 
 class DeadLetterMover:
@@ -71,16 +74,9 @@ class DeadLetterMover:
     ) -> None:
         self._counters = counters
         self._router = router
-        self._disk = disk
         self._tasks = tasks
         self._moving: dict[QueueLeader, None] = {}
-        self._operation = router.offer(
-            "queue.dead_letters",
-            pb.DeadLettersRequest,
-            pb.DeadLettersResponse,
-            self._store_here,
-            changes=True,
-        )
+        self.store = LetterStore(router, disk)
 
     def move(self, dispatcher: Dispatcher, leader: QueueLeader) -> None:
         """Until none are left, or this node leads no more."""
@@ -116,80 +112,106 @@ class DeadLetterMover:
             del self._moving[leader]
 
     async def _moved(self, local: LocalReplica, leader: QueueLeader) -> int:
-        """Below which number all are stored now, 0 if there are none. Raises RequestRefused."""
-        settings, deadline, target = leader.settings(), Deadline(_ASK_S), None
-        if settings.rules is not None and settings.rules.dead_letter_exchange is not None:
-            return await self._routed(local, leader, settings)
-        if settings.dead_letter_topic:
-            target = await self._router.topic(settings.dead_letter_topic, None, deadline)
+        """Moves one batch. Returns the number below which all are stored now, or 0 if there are
+        none. Raises RequestRefused."""
+        settings, queue, target = leader.settings(), leader.queue, None
+        is_routed = settings.rules is not None and settings.rules.dead_letter_exchange is not None
+        if settings.dead_letter_topic and not is_routed:
+            target = await self._router.topic(settings.dead_letter_topic, None, Deadline(_ASK_S))
         # Only now: while the topic was looked for, its records may have been trimmed.
-        row = next(iter(leader.queue.dead_letters.values()), None)
+        row = next(iter(queue.dead_letters.values()), None)
         if row is None:
             return 0
-        if target is None:
-            below = min(leader.queue.next_dead_letter, row.first_number + DEAD_LETTERS_MAX)
+        if target is None and not is_routed:
+            below = min(queue.next_dead_letter, row.first_number + DEAD_LETTERS_MAX)
             self._counters.plain_dead_letters += below - row.first_number
             return below  # discard
         source = self._router.catalog.topic(local.topic)
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the topic of the dead letters was deleted")
-        headers = partial(self._headers, leader, source, local)
-        records = _first_records(local, leader.queue, headers)
-        request = pb.DeadLettersRequest(
-            topic_id=numbered_by(self._router, local, source),
-            partition=local.partition,
-            subscription_id=leader.queue.subscription_id,
-            first_number=row.first_number,
-            batch=batch_of(records),
+        topic_id = numbered_by(self._router, local, source)
+        origin = DeadLetterOrigin(
+            topic_id, local.partition, queue.subscription_id, row.first_number
         )
+        batch = _next_batch(local, queue)
+        if target is None:
+            return await self._through_exchange(local, leader, source, origin, batch)
         # A repeat is recognized only by the same partition, so added ones are not used.
-        group_id = target.group_ids[local.partition % target.initial_partitions]
-        below = (await self._router.ask(group_id, self._operation, request, deadline)).next_number
-        self._counters.plain_dead_letters += max(0, below - request.first_number)
+        partition = TargetPartition(target.group_ids[local.partition % target.initial_partitions])
+        records = self._with_headers(leader, source, local, batch)
+        below = (await self.store.store(partition, origin, batch_of(records))).next_number
+        self._counters.plain_dead_letters += max(0, below - origin.number)
         return below
 
-    async def _routed(
-        self, local: LocalReplica, leader: QueueLeader, settings: QueueSettings
+    async def _through_exchange(
+        self,
+        local: LocalReplica,
+        leader: QueueLeader,
+        source: Topic,
+        origin: DeadLetterOrigin,
+        batch: Sequence[_GivenUp],
     ) -> int:
-        """Does the work of `_moved` for a queue with a dead-letter exchange."""
-        rules, subscription_id = settings.rules, leader.queue.subscription_id
-        assert rules is not None
-        assert rules.dead_letter_exchange is not None
-        source = self._router.catalog.topic(local.topic)
-        names = self.exchanges.names_of(subscription_id)
-        if source is None or names is None:
+        settings, machine = leader.settings(), local.store.machine
+        rules, names = settings.rules, self.exchanges.names_of(origin.subscription_id)
+        subscription = self._router.catalog.subscription_by_id(origin.subscription_id)
+        if names is None or subscription is None or not rules or rules.dead_letter_exchange is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
-        namespace, name = names
+        self._check_restored(names[0], source)
+        is_upgraded = machine.machine_version >= ROUTED_LETTERS_VERSION
+        unnumbered = machine.origins.unnumbered(machine.machine_version, leader.queue)
+        letters, failures = [], 0
+        for number, (row, offset, data) in enumerate(batch[: unnumbered or None], origin.number):
+            record, reason = Record.FromString(data), _death_reason(row, settings)
+            is_explained = reason == queues_pb2.DEATH_REASON_REJECTED and row.reason != _REJECTED
+            place = queues_pb2.DeathOrigin(
+                topic=source.name,
+                subscription=subscription.name,
+                partition=local.partition,
+                offset=offset,
+                failed_attempts=row.history.failed_attempts,
+                at_ms=row.given_up_at_ms,
+                reason=row.reason if is_explained else "",
+            )
+            key = rules.dead_letter_routing_key
+            letters.append(dead_letter(record, names[1], reason, place, key))
+            if unnumbered:  # Earlier releases give a letter the same id.
+                record.dedup_id = (
+                    f"{origin.topic_id}/{origin.partition}/{origin.subscription_id}/{number}"
+                )
+            failures += reason != queues_pb2.DEATH_REASON_EXPIRED
+            await self.exchanges.spend(_DEATH_WORK + work_of(len(data)))
+        await self.exchanges.route(
+            names[0],
+            rules.dead_letter_exchange,
+            origin,
+            letters,
+            uses_publisher=unnumbered > 0,
+            is_upgraded=is_upgraded,
+        )
+        self._counters.routed_dead_letters += failures
+        return origin.number + len(letters)
+
+    def _check_restored(self, namespace: str, source: Topic) -> None:
+        """A restore reveals its topics one by one, and a hidden queue is on no route."""
         for other in self._router.catalog.topics_in(namespace) if source.restored_by else ():
-            # A restore reveals its topics one by one, and a hidden queue is on no route.
             if other.is_hidden and _restore_of(other) == _restore_of(source):
                 raise RequestRefused("OPERATION_CONFLICT", f"{other.name} is not restored yet")
-        origin = f"{numbered_by(self._router, local, source)}/{local.partition}/{subscription_id}"
-        number = next(iter(leader.queue.dead_letters.values())).first_number
-        letters, size = [], 0
-        for row, _, data in _stored_records(local, leader.queue):
-            record, key = Record.FromString(data), rules.dead_letter_routing_key
-            reason = _death_reason(row, settings)
-            letters.append(dead_letter(record, name, reason, row.given_up_at_ms, key))
-            record.dedup_id = f"{origin}/{number}"
-            number, size = number + 1, size + len(data)
-            if size > _BATCH_BYTES or len(letters) == _BATCH_RECORDS:
-                break
-        await self.exchanges.route(namespace, rules.dead_letter_exchange, letters)
-        return number
 
-    async def _store_here(
-        self, local: LocalReplica, request: pb.DeadLettersRequest
-    ) -> pb.DeadLettersResponse:
-        """On the leader of the dead-letter topic's partition."""
-        await self._router.ensure_machine_version(local, 2)
-        append, _ = ingest(request.batch, LIMITS, has_producer=False)
-        # Who looks after dead letters gets them at once and all, also what came too late elsewhere.
-        append.features, append.columns = append.features & ~SCHEDULED, b""
-        append.origin = DeadLetterOrigin(
-            request.topic_id, request.partition, request.subscription_id, request.first_number
-        )
-        return await store_once(self._router, local, append, self._disk)
+    def _with_headers(
+        self, leader: QueueLeader, source: Topic, local: LocalReplica, batch: Sequence[_GivenUp]
+    ) -> list[bytes]:
+        """Returns as many records as one command holds, as the dead-letter topic stores them."""
+        found: list[bytes] = []
+        size, last_row, common = 0, None, b""
+        for row, offset, data in batch:
+            if row is not last_row:
+                last_row, common = row, self._headers(leader, source, local, row) + row.headers
+            record = with_room(data) + common + encoded([("offset", offset)])
+            size += len(record)
+            if found and size > BATCH_BYTES:
+                break
+            found.append(record)
+        return found
 
     def _headers(
         self, leader: QueueLeader, source: Topic, local: LocalReplica, row: DeadLetters
@@ -230,30 +252,19 @@ def _told(attempt: FailedAttempt) -> str:
     return f"{at.isoformat(timespec='milliseconds').replace('+00:00', 'Z')} {attempt.reason}"
 
 
-def retry_after_s(failures: int) -> float:
-    """A topic may be missing for months."""
-    return min(_RETRY_S * 2.0 ** min(failures, 10), _RETRY_S_MAX)
-
-
-def _first_records(
-    local: LocalReplica, queue: Queue, headers: Callable[[DeadLetters], bytes]
-) -> list[bytes]:
-    """Those with the next numbers, as they are stored in the dead-letter topic. Whoever gives up
-    record by record leaves a row for each. Raises CorruptRow, CorruptEntry."""
-    found: list[bytes] = []
-    size, last_row, common = 0, None, b""
-    for row, offset, data in _stored_records(local, queue):
-        if row is not last_row:
-            last_row, common = row, headers(row) + row.headers
-        record = with_room(data) + common + encoded([("offset", offset)])
-        size += len(record)
-        if found and (size > _BATCH_BYTES or len(found) == _BATCH_RECORDS):
+def _next_batch(local: LocalReplica, queue: Queue) -> list[_GivenUp]:
+    """Returns the dead letters with the next numbers. Raises CorruptRow, CorruptEntry."""
+    found: list[_GivenUp] = []
+    size = 0
+    for given_up in _stored_records(local, queue):
+        size += len(given_up.data)
+        if found and (size > BATCH_BYTES or len(found) == BATCH_RECORDS):
             break
-        found.append(record)
+        found.append(given_up)
     return found
 
 
-def _stored_records(local: LocalReplica, queue: Queue) -> Iterator[tuple[DeadLetters, int, bytes]]:
+def _stored_records(local: LocalReplica, queue: Queue) -> Iterator[_GivenUp]:
     """Yields the dead letters with the next numbers, each with its row and offset, until it has
     read enough. Raises CorruptRow, CorruptEntry."""
     batch_count = read_bytes = 0
@@ -274,4 +285,4 @@ def _stored_records(local: LocalReplica, queue: Queue) -> Iterator[tuple[DeadLet
                     bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
                     batch_count += 1
                     read_bytes += sum(map(len, bodies)) + _RECORD_COST_BYTES * len(bodies)
-                yield row, offset, bodies[offset - stored.row.base_offset]
+                yield _GivenUp(row, offset, bodies[offset - stored.row.base_offset])

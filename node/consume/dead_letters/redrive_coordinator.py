@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from cluster.controller import commands as c
 from cluster.controller.model import Operation, OperationKind, OperationState
 from cluster.tasks import TaskGroup
-from node.consume.dead_letters.mover import retry_after_s
+from node.consume.dead_letters.letters import retry_after_s
 from node.consume.dead_letters.redriver import Redriver
 from node.consume.dead_letters.selection import decode_arguments, selected_offsets
 from node.metadata.catalog_access import CatalogAccess

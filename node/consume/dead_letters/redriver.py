@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
@@ -31,11 +31,12 @@ from node.consume.dead_letters.letters import (
     store_once,
     without_letter,
 )
+from node.consume.dead_letters.pending import PendingLetters
 from node.consume.dead_letters.provenance import NotesBuilder, append_of
 from node.consume.dead_letters.selection import decode_arguments, is_move, selected_offsets
-from node.metadata.catalog import TopicCatalog
+from node.consume.dead_letters.targets import has_owned, partition_of_key
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.model import SubscriptionKind, Topic
+from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, propose
 from node.observability.counters import NodeCounters
 from node.partition.commands import (
@@ -52,7 +53,6 @@ from node.partition.redrives import DepartingLetters
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT, FEATURES, SCHEDULED, ingest
 from node.replica.local import LocalReplica
-from node.replica.store import StoredBatch
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.storage.disk_watch import DiskRoom
@@ -69,6 +69,7 @@ _ASK_S = 2.0  # a step is asked for again after some time: by then it should hav
 _LOOK_S = 1.0
 
 _GONE = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted meanwhile")
+_FIRST_EPOCH = 1  # Every partition that existed before a growth refuses it.
 # What a partition says of the records themselves: it would say so again.
 _REFUSED_FOR_GOOD = ("MALFORMED_BATCH", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
 
@@ -219,6 +220,8 @@ class Redriver:
         if local.store.machine.redrives.departing is None:
             return state  # deleted
         why = await self._finish(local)
+        if why is not None and why.reason == "STALE_PARTITIONS":
+            raise why  # The step is repeated, and places them by the new slot map.
         if why is not None and why.reason in _REFUSED_FOR_GOOD and len(offsets) > 1:
             # Perhaps because of one of them alone: the others go without it.
             half = len(offsets) // 2
@@ -248,14 +251,15 @@ class Redriver:
     async def _send(self, local: LocalReplica, letters: DepartingLetters) -> RequestRefused | None:
         """Returns when they are stored where they belong, or why they never will be."""
         deadline, catalog = Deadline(_ASK_S), self._router.catalog
-        if catalog.topic_by_id(letters.topic_id) is None:
+        target = catalog.topic_by_id(letters.topic_id)
+        if target is None or target.growths or letters.partition >= target.partitions:
             await self._access.current(deadline)  # a node that has just started knows little
         target, source = catalog.topic_by_id(letters.topic_id), catalog.topic(local.topic)
         if target is None:
             return _GONE
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
-        records, notes = await _read_departing(local, source, letters)
+        originals, records, notes = await _read_departing(local, source, letters)
         if not records:
             return None  # retention was faster
         request = pb.DeadLettersRequest(
@@ -265,6 +269,7 @@ class Redriver:
             first_number=letters.first_number,
             batch=batch_of(records),
             redrive_notes=notes,
+            partition_epoch=await self._epoch_of(source, target, letters, originals),
         )
         try:
             group_id = target.group_ids[letters.partition]
@@ -272,10 +277,25 @@ class Redriver:
         except RequestRefused as refused:
             if refused.reason == "SUBSCRIPTION_NOT_FOUND":
                 return _GONE
-            if refused.reason in _REFUSED_FOR_GOOD:
+            if refused.reason in (*_REFUSED_FOR_GOOD, "STALE_PARTITIONS"):
                 return refused
             raise
         return None
+
+    async def _epoch_of(
+        self, source: Topic, target: Topic, letters: DepartingLetters, originals: Sequence[bytes]
+    ) -> int:
+        """Returns an epoch that the partition refuses if a key has moved since the letters left."""
+        if not target.growths:
+            return target.partition_epoch
+        for record in map(records_pb2.Record.FromString, originals):
+            letter = letter_of(record, self._router.catalog, source)
+            if (
+                record.HasField("key")
+                and _partition_of(target, letter, record) != letters.partition
+            ):
+                return _FIRST_EPOCH
+        return target.partition_epoch
 
     # --- which ones ------------------------------------------------------------------------------
 
@@ -288,31 +308,41 @@ class Redriver:
         count_max: int,
     ) -> _Found:
         """The next ones, `count_max` at most. Raises CorruptRow, CorruptEntry, RequestRefused."""
-        is_present = _presence(local, wanted, self._router.catalog)
+        catalog = self._router.catalog
+        if (topic := catalog.topic(local.topic)) is None:
+            raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
+        pending = PendingLetters(catalog, local, wanted.subscription)
         selected = selected_offsets(wanted, local.partition)
-        found = _Found(_next_candidate(local, selected, position, end))
+        found = _Found(_next_candidate(local, selected, pending.next_candidate(position), end))
         looked_at_max = found.next_offset + _LOOKED_AT_MAX
-        destinations: dict[tuple[str, str, int], _Destination | RequestRefused] = {}
+        queues: dict[tuple[str, str], tuple[Topic, Subscription] | RequestRefused] = {}
         while found.next_offset < min(end, looked_at_max):
             await asyncio.sleep(0)
-            for offset, body in _records(local, found.next_offset, end, batches_max=1):
+            for offset, body in _pending_records(local, pending, found.next_offset, end):
                 if found.count >= min(count_max, _STEP_RECORDS) or found.size >= _STEP_BYTES:
                     return found
                 found.next_offset = offset + 1
-                if not is_present(offset):
+                if body is None:
                     continue
                 if selected is not None and _next_candidate(local, selected, offset, end) != offset:
                     continue
-                letter = _wanted_letter(wanted, body, local.partition)
-                if letter is None:
+                record = records_pb2.Record.FromString(body)
+                letter = letter_of(record, catalog, topic)
+                if letter is None and wanted.subscription:  # A move takes other records too.
+                    letter = Letter("", "", local.partition, "")
+                if letter is None or not _is_wanted(wanted, letter, record):
                     continue
-                place = letter.topic, letter.subscription, letter.partition
-                if place not in destinations:
-                    destinations[place] = await self._destination(letter, wanted)
-                destination = destinations[place]
-                if isinstance(destination, RequestRefused):
-                    found.stick(1, destination)
-                    continue
+                destination = _Destination()
+                if not wanted.discard:
+                    if (names := (letter.topic, letter.subscription)) not in queues:
+                        queues[names] = await self._queue_of(letter, wanted)
+                    if isinstance(queue := queues[names], RequestRefused):
+                        found.stick(1, _without_names(queue, wanted))
+                        continue
+                    partition = _partition_of(queue[0], letter, record)
+                    destination = _Destination(
+                        queue[1].subscription_id, queue[0].topic_id, partition
+                    )
                 found.letters.setdefault(destination, []).append(offset)
                 found.count += 1
                 found.size += len(body)
@@ -320,12 +350,11 @@ class Redriver:
             found.next_offset = _next_candidate(local, selected, found.next_offset, end)
         return found
 
-    async def _destination(
+    async def _queue_of(
         self, letter: Letter, wanted: admin.RedriveRequest
-    ) -> _Destination | RequestRefused:
-        """Or why there is none. Raises RequestRefused if that is not known now."""
-        if wanted.discard:
-            return _Destination()
+    ) -> tuple[Topic, Subscription] | RequestRefused:
+        """Returns the letter's destination, or why it has none. Raises RequestRefused if that is
+        not known now."""
         names, wanted_id = (letter.topic, letter.subscription), wanted.source_subscription_id
         if wanted.destination_topic:
             names, wanted_id = (wanted.destination_topic, wanted.destination_subscription), ""
@@ -345,9 +374,7 @@ class Redriver:
         if row.kind is not SubscriptionKind.QUEUE:
             text = f"{topic.name} has no queue subscription {row.name}, but one of kind STREAM"
             return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
-        return _Destination(
-            row.subscription_id, topic.topic_id, letter.partition % topic.partitions
-        )
+        return topic, row
 
     # --- where they come back --------------------------------------------------------------------
 
@@ -376,14 +403,16 @@ class Redriver:
             subscription_id,
             request.first_number,
         )
+        append.partition_epoch = request.partition_epoch
         return await store_once(self._router, local, append, self._disk)
 
 
 async def _read_departing(
     local: LocalReplica, topic: Topic, letters: DepartingLetters
-) -> tuple[list[bytes], bytes]:
-    """Returns the copies and their notes. A selection may be sparse, so each batch is read once."""
-    records, notes = list[bytes](), NotesBuilder(topic, local.partition)
+) -> tuple[list[bytes], list[bytes], bytes]:
+    """Returns the dead letters, their copies and the notes. A selection may be sparse, so each
+    batch is read once."""
+    originals, records, notes = list[bytes](), list[bytes](), NotesBuilder(topic, local.partition)
     offsets, done = offsets_of(letters.base_offset, letters.bits), 0
     while done < len(offsets) and (found := local.store.read(offsets[done], bytes_max=0)):
         row, append = found[0].row, append_of(local, found[0].row)
@@ -391,10 +420,11 @@ async def _read_departing(
         done = bisect_left(offsets, row.next_offset)
         for offset in offsets[bisect_left(offsets, row.base_offset) : done]:
             body = bodies[offset - row.base_offset]
+            originals.append(body)
             records.append(without_letter(body))
             notes.add(offset, body, append)
         await asyncio.sleep(0)
-    return records, notes.encode()
+    return originals, records, notes.encode()
 
 
 def _next_candidate(
@@ -413,57 +443,50 @@ def _next_candidate(
     return position
 
 
-def _records(
-    local: LocalReplica, first: int, end: int, *, batches_max: int | None = None
-) -> Iterator[tuple[int, bytes]]:
-    """Offset and bytes of the records first <= offset < end. Raises CorruptRow, CorruptEntry."""
-    count = 0
-    while first < end and (batches_max is None or count < batches_max):
-        found: list[StoredBatch] = local.store.read(first, bytes_max=0, end_offset=end)
-        if not found:
-            return
-        (stored,) = found
+def _pending_records(
+    local: LocalReplica, pending: PendingLetters, first: int, end: int
+) -> Iterator[tuple[int, bytes | None]]:
+    """Yields the pending records of the next batch with their offsets, and then its last offset
+    with None. Raises CorruptRow, CorruptEntry."""
+    for stored in local.store.read(first, bytes_max=0, end_offset=end):
         row = stored.row
-        bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
-        begin = max(first, row.base_offset)
-        count_here = min(end, row.next_offset) - begin
-        for offset in offsets_of(begin, local.store.machine.stored_bits(begin, count_here)):
-            yield offset, bodies[offset - row.base_offset]
-        first, count = row.next_offset, count + 1
+        begin, end = max(first, row.base_offset), min(end, row.next_offset)
+        if bits := pending.among(begin, end - begin):
+            bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
+            for offset in offsets_of(begin, bits):
+                yield offset, bodies[offset - row.base_offset]
+        yield end - 1, None
 
 
-def _presence(
-    local: LocalReplica, wanted: admin.RedriveRequest, catalog: TopicCatalog
-) -> Callable[[int], bool]:
-    """Returns a test of whether a record has neither departed nor been settled by the request's
-    subscription. If that was deleted, no record passes."""
-    machine = local.store.machine
-    if not wanted.subscription:
-        return lambda offset: bool(machine.redrives.present(offset, 1))
-    row = catalog.subscription_by_name(local.topic, wanted.subscription)
-    queue = machine.queues.get(row.subscription_id) if row is not None else None
-    return lambda offset: (
-        queue is not None
-        and bool(machine.redrives.present(offset, 1))
-        and not (queue.settled.holds_all(offset, 1) or offset in queue.cancelled)
+def _is_wanted(wanted: admin.RedriveRequest, letter: Letter, record: records_pb2.Record) -> bool:
+    return (
+        wanted.source_topic in ("", letter.topic)
+        and wanted.source_subscription in ("", letter.subscription)
+        and wanted.reason_contains in letter.reason
+        and not (wanted.selection.HasField("reason") and wanted.selection.reason != letter.reason)
+        and (not wanted.HasField("key") or (record.HasField("key") and record.key == wanted.key))
     )
 
 
-def _wanted_letter(wanted: admin.RedriveRequest, body: bytes, partition: int) -> Letter | None:
-    """None: it is no dead letter, or none that was asked for. With a subscription, other records
-    count as dead letters without a source."""
-    record = records_pb2.Record.FromString(body)
-    letter = letter_of(record)
-    if letter is None and wanted.subscription:
-        letter = Letter("", "", partition, "")
-    if letter is None or wanted.source_topic not in ("", letter.topic):
-        return None
-    if wanted.source_subscription not in ("", letter.subscription):
-        return None
-    if wanted.reason_contains not in letter.reason:
-        return None
-    if wanted.selection.HasField("reason") and wanted.selection.reason != letter.reason:
-        return None
-    if wanted.HasField("key") and (not record.HasField("key") or record.key != wanted.key):
-        return None
-    return letter
+def _partition_of(topic: Topic, letter: Letter | None, record: records_pb2.Record) -> int:
+    """Returns the partition that now owns the record's key. A record returns to its former
+    partition if it has no key, or if its producer chose that partition by another rule."""
+    former = None if letter is None else letter.partition
+    if record.HasField("key"):
+        is_return = (
+            letter is not None
+            and letter.topic == topic.name
+            and (letter.at_ms >= topic.created_at_ms or bool(topic.restored_by))
+        )
+        if former is None or not is_return or has_owned(topic, former, record.key):
+            return partition_of_key(topic, record.key)
+    return (former or 0) % topic.partitions
+
+
+def _without_names(refused: RequestRefused, wanted: admin.RedriveRequest) -> RequestRefused:
+    """A dry run needs no right on the sources, so its result must not name them."""
+    is_named = refused.reason not in ("BAD_REQUEST", "PERMISSION_DENIED")
+    if wanted.dry_run and is_named and not wanted.destination_topic:
+        text = "the queue that gave them up no longer exists; `quorumq dlq summary` lists sources"
+        return RequestRefused(refused.reason, text)
+    return refused

@@ -1,0 +1,101 @@
+"""Decides which records of a dead-letter topic still await an operator."""
+
+from __future__ import annotations
+
+from node.consume.dead_letters.targets import named_subscriptions
+from node.metadata.catalog import TopicCatalog
+from node.metadata.model import Subscription, SubscriptionKind, Topic
+from node.metadata.subscription_settings import queue_settings
+from node.partition.offset_bits import bits_at, run_bits
+from node.partition.queue import Queue
+from node.partition.queue_rows import within
+from node.replica.local import LocalReplica
+from quorumq.v1.messaging_pb2 import StartPosition
+
+
+class PendingLetters:
+    """Tells which records of a partition have neither been redriven nor settled.
+
+    The queue that is named by `subscription` decides what is settled. The default is the topic's
+    named queues, or else its queue subscriptions that have no filter. A record is pending while one
+    of these has not settled it, if it precedes the start of all of them, or if there are none.
+    The constructor and `count` raise CorruptRow.
+    """
+
+    def __init__(self, catalog: TopicCatalog, local: LocalReplica, subscription: str = "") -> None:
+        self._machine = machine = local.store.machine
+        self._queues: list[Queue] = []
+        self._first_offset = 0  # No queue was responsible for the records below it.
+        if subscription:
+            row = catalog.subscription_by_name(local.topic, subscription)
+            queue = None if row is None else machine.queues.get(row.subscription_id)
+            self._queues = [] if queue is None else [queue]
+        elif (topic := catalog.topic(local.topic)) is not None:
+            starts = []
+            for row in _deciding_subscriptions(catalog, topic):
+                if (queue := machine.queues.get(row.subscription_id)) is not None:
+                    self._queues.append(queue)
+                    starts.append(_start_of(local, topic, row))
+            self._first_offset = min(starts, default=machine.next_offset)
+
+    def among(self, first: int, count: int) -> int:
+        """Returns the pending records of `count` offsets from `first` on, a bit each."""
+        machine = self._machine
+        bits = machine.stored_bits(first, count) & machine.redrives.present(first, count)
+        pending = run_bits(0, min(count, max(0, self._first_offset - first)))
+        for queue in self._queues:
+            pending |= _unsettled(queue, first, count)
+        return bits & pending
+
+    def next_candidate(self, offset: int) -> int:
+        """Skips the records from `offset` on that all queues have settled."""
+        if offset < self._first_offset or not self._queues:
+            return offset
+        return max(offset, min(queue.settled.floor for queue in self._queues))
+
+    def count(self) -> int:
+        """Counts without reading records. With several queues, it takes the one that has most."""
+        machine = self._machine
+        early = machine.count_records(0, self._first_offset)
+        if early and machine.redrives.is_used:
+            departed, end = machine.redrives.departed, self._first_offset
+            early -= departed.count(machine.first_offset, end)
+            early += sum(departed.count(*hole[:2]) for hole in machine.holes if hole[1] <= end)
+        counts = (queue.pending_records(machine.next_offset) for queue in self._queues)
+        return max(0, early) + max(counts, default=0)
+
+
+def _deciding_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:
+    return named_subscriptions(catalog, topic) or [
+        row
+        for row in catalog.subscriptions_of(topic.number)
+        if row.kind is SubscriptionKind.QUEUE
+        and not (settings := queue_settings(row.settings)).filter
+        and not settings.subject_filter
+    ]
+
+
+def _start_of(local: LocalReplica, topic: Topic, row: Subscription) -> int:
+    """Returns the first offset that the subscription has received."""
+    start = StartPosition.FromString(row.start)
+    # A restore does not keep when a subscription was created.
+    if start.HasField("earliest") or topic.restored_by:
+        return 0
+    if topic.was_added_after(local.partition, row):
+        return 0
+    if start.HasField("offset"):
+        return start.offset
+    time_ms = start.time_ms if start.HasField("time_ms") else row.created_at_ms
+    return local.store.offset_appended_at(time_ms)
+
+
+def _unsettled(queue: Queue, first: int, count: int) -> int:
+    """Leaves out what the queue has cancelled, or is itself passing on as a dead letter."""
+    bits = queue.settled.unsettled(first, run_bits(0, count))
+    if bits and queue.cancelled:
+        bits &= ~bits_at([n for n in range(count) if first + n in queue.cancelled], count)
+    for row in queue.dead_letters.values() if bits else ():
+        if leaving := within(row, first, count):
+            shift = row.base_offset - first
+            bits &= ~(leaving << shift if shift >= 0 else leaving >> -shift)
+    return bits

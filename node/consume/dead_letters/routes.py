@@ -1,0 +1,161 @@
+"""Resolves the destinations of a batch of dead letters that go through an exchange."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+
+from node.consume.dead_letters.storing import TargetPartition
+from node.consume.dead_letters.targets import address_of, partition_of_key
+from node.metadata.catalog import TopicCatalog
+from node.metadata.model import Topic
+from node.metadata.topic_settings import settings_of
+from node.partition.offset_bits import offsets_of
+from node.replica.pacing import WorkPace
+from node.rpc.errors import RequestRefused
+from quorumq.v1.records_pb2 import Record
+
+_ROUTE_WORK = 5  # to look up a route, in the units of WorkPace
+
+
+class ReceivingQueue(Protocol):
+    """Is a destination of a route. A queue in a node's memory has no `topic_id`."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def topic_id(self) -> str: ...
+
+    @property
+    def subscription(self) -> str | None: ...
+
+
+class LetterCopy(NamedTuple):
+    """Is a record for the queues that take it as a published message, without an origin."""
+
+    data: bytes
+    queues: Sequence[ReceivingQueue]
+    has_dedup_id: bool
+
+
+class Exchanges(Protocol):
+    """Is the part of node/routing that dead letters use. Both calls raise RequestRefused."""
+
+    async def route_letter(
+        self, namespace: str, exchange: str, record: Record
+    ) -> Sequence[ReceivingQueue]:
+        """Returns the queues of the record's route, and none if the exchange is missing."""
+
+    async def copy_letters(
+        self, namespace: str, exchange: str, copies: Sequence[LetterCopy]
+    ) -> list[RequestRefused | None]:
+        """Publishes the copies, and returns for each why a queue has refused it."""
+
+
+class RoutedLetter(NamedTuple):
+    """Holds a record whose subject is its routing key, and the queues that must not receive it."""
+
+    record: Record
+    skipped: frozenset[str]
+
+
+@dataclass(slots=True)
+class RoutePlan:
+    """Describes where the letters of a batch go. Bit i stands for the i-th letter.
+
+    `topics` is keyed by topic id and addressee. `copied` lists, by letter, the queues that are
+    served by the publisher. `routed` has the letters that go anywhere.
+    """
+
+    topics: dict[tuple[str, str], int] = field(default_factory=dict)
+    copied: dict[int, list[ReceivingQueue]] = field(default_factory=dict)
+    routed: int = 0
+
+
+class RoutePlanner:
+    """Plans one batch.
+
+    During an upgrade, `uses_publisher` sends letters to replicated queues as earlier releases did,
+    so that their dedup ids match. `is_upgraded` exempts those that the publisher cannot store.
+    """
+
+    def __init__(
+        self, catalog: TopicCatalog, namespace: str, *, uses_publisher: bool, is_upgraded: bool
+    ) -> None:
+        self._catalog = catalog
+        self._namespace = namespace
+        self._uses_publisher = uses_publisher
+        self._is_upgraded = is_upgraded
+        self._plan = RoutePlan()
+        self._pace = WorkPace()
+
+    async def plan(
+        self, exchanges: Exchanges, exchange: str, letters: Sequence[RoutedLetter]
+    ) -> RoutePlan:
+        """Raises RequestRefused."""
+        # Most letters share a cached route, which is therefore examined only once.
+        routes: dict[int, Sequence[ReceivingQueue]] = {}
+        shares: dict[tuple[int, frozenset[str], bool], int] = {}
+        for place, (record, skipped) in enumerate(letters):
+            queues = await exchanges.route_letter(self._namespace, exchange, record)
+            await self._pace.spend(_ROUTE_WORK + (0 if id(queues) in routes else len(queues)))
+            routes[id(queues)] = queues
+            share = id(queues), skipped, record.HasField("key")
+            shares[share] = shares.get(share, 0) | 1 << place
+        for (route, skipped, has_key), bits in shares.items():
+            await self._add(routes[route], skipped, has_key, bits)
+        return self._plan
+
+    async def _add(
+        self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], has_key: bool, bits: int
+    ) -> None:
+        plan, catalog, copied = self._plan, self._catalog, []
+        # A copy in the topic of a skipped queue would reach that queue too.
+        shared = {address_of(catalog, self._namespace, name).topic for name in skipped}
+        for queue in queues:
+            topic = catalog.topic_by_id(queue.topic_id) if queue.topic_id else None
+            if queue.name in skipped or (queue.topic_id and topic is None):
+                continue
+            if topic is not None and topic.name in shared:
+                row = catalog.subscription_by_name(topic.number, queue.subscription or "")
+                if row is not None and self._is_upgraded:
+                    self._add_topic(topic, row.subscription_id, bits)
+            elif topic is None or self._is_published(topic, has_key):
+                copied.append(queue)
+            else:
+                self._add_topic(topic, "", bits)
+        if copied:
+            plan.routed |= bits
+            plan.copied.update(dict.fromkeys(offsets_of(0, bits), copied))
+        await self._pace.spend(2 * (len(queues) + len(skipped)))
+
+    def _add_topic(self, topic: Topic, addressee: str, bits: int) -> None:
+        key = topic.topic_id, addressee
+        self._plan.topics[key] = self._plan.topics.get(key, 0) | bits
+        self._plan.routed |= bits
+
+    def _is_published(self, topic: Topic, has_key: bool) -> bool:
+        if not (self._uses_publisher and self._is_upgraded):
+            return self._uses_publisher
+        settings = settings_of(topic)
+        return settings.machine.dedup_window_count > 0 and (has_key or not settings.compaction)
+
+
+def split_by_partition(
+    topic: Topic, addressee: str, letters: Sequence[RoutedLetter], bits: int, source_partition: int
+) -> dict[TargetPartition, int]:
+    """Places each letter by its key. Those without one stay together, which keeps their order."""
+    shares = {0: bits}
+    if topic.partitions > 1:
+        shares = {}
+        for place in offsets_of(0, bits):
+            record, partition = letters[place].record, source_partition % topic.partitions
+            if record.HasField("key"):
+                partition = partition_of_key(topic, record.key)
+            shares[partition] = shares.get(partition, 0) | 1 << place
+    return {
+        TargetPartition(topic.group_ids[partition], topic.partition_epoch, addressee): share
+        for partition, share in shares.items()
+    }

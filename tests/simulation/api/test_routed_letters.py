@@ -1,0 +1,173 @@
+"""Tests that dead letters cross an exchange in batches and exactly once."""
+
+import asyncio
+import math
+
+import pytest
+
+from node.partition.commands import MACHINE_VERSION, ROUTED_LETTERS_VERSION
+from node.queues.replicated.declarations import QueueSpec
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import routing_pb2 as routing
+from quorumq.v1.records_pb2 import Record
+from tests.simulation.api.adapters import ANYONE, api_of, receive, simulate, simulated, stored
+from tests.simulation.api.declared import declared, numbers
+from tests.simulation.api.test_queue_limits import REJECT, into
+
+
+async def bind(cluster, exchange, *queues, key=""):
+    bindings = [{"source": exchange, "queue": name, "routing_key": key} for name in queues]
+    await api_of(cluster).routing.bind(routing.BindRequest(bindings=bindings), ANYONE)
+
+
+async def reject(queue, count):
+    delivered = []
+    while len(delivered) < count:
+        delivered += await queue.get(count, wait_ms=1_000)
+    await queue.settle(delivered, dead_letter={"reason": "rejected"})
+
+
+async def create(cluster, name, subscription="queue", *, queue=(), **config):
+    api = api_of(cluster).admin
+    await api.create_topic(admin.CreateTopicRequest(name=name, config=config), ANYONE)
+    if subscription:
+        settings = {"kind": admin.SUBSCRIPTION_KIND_QUEUE, **dict(queue)}
+        request = admin.CreateSubscriptionRequest(topic=name, name=subscription, config=settings)
+        await api.create_subscription(request, ANYONE)
+
+
+async def grow(cluster, name, partitions):
+    request = admin.AlterTopicRequest(name=name, config={"partitions": partitions})
+    await api_of(cluster).admin.alter_topic(request, ANYONE)
+
+
+def hold(queue, until=math.inf):
+    """Makes the first partition refuse dead letters, as a backup does."""
+    for broker in queue.cluster.brokers():
+        broker.router.local(queue.group_id).letters_held_until = until
+
+
+def keyed(count):
+    return [Record(key=b"k%d" % n, value=b"%d" % n) for n in range(count)]
+
+
+@simulated
+async def test_a_fanout_stores_one_entry_in_each_queue(cluster):
+    teams = [await declared(cluster, f"team-{n}") for n in range(4)]
+    await bind(cluster, "amq.fanout", *(team.name for team in teams))
+    delay = await declared(cluster, "delay", message_ttl_ms=500, dead_letter_exchange="amq.fanout")
+    before = [cluster.leader(team.group_id).group.last_index for team in teams]
+    await delay.publish(*numbers(500))
+    await asyncio.sleep(2)
+    for team, index in zip(teams, before, strict=True):
+        leader = cluster.leader(team.group_id)
+        assert leader.group.last_index - index <= 3
+        assert leader.store.machine.dedup.count == 0
+        assert await team.values() == numbers(500)
+
+
+@simulated
+async def test_a_letter_follows_a_binding_that_changes_while_it_waits(cluster):
+    stuck, other = await declared(cluster, "stuck"), await declared(cluster, "other")
+    await bind(cluster, "amq.direct", "stuck", key="a")
+    await bind(cluster, "amq.direct", "other", key="b")
+    source = await declared(cluster, dead_letter_exchange="amq.direct")
+    await source.publish(*(Record(subject=key, value=key.encode()) for key in "abab"))
+    hold(stuck)
+    await reject(source, 4)
+    await asyncio.sleep(2)
+    await bind(cluster, "amq.direct", "other", key="a")
+    await asyncio.sleep(5)
+    hold(stuck, 0)
+    await asyncio.sleep(11)
+    assert await other.values() == [b"b", b"b", b"a", b"a"]
+    assert await stuck.values() == [b"a", b"a"]
+
+
+@simulated
+async def test_partitions_that_are_added_between_two_attempts_get_no_repeat(cluster):
+    await create(cluster, "wide", partitions=2)
+    stuck = await declared(cluster, "stuck")
+    await bind(cluster, "amq.fanout", "wide", "stuck")
+    source = await declared(cluster, dead_letter_exchange="amq.fanout")
+    hold(stuck)
+    for first in (0, 20):
+        await source.publish(*keyed(40)[first : first + 20])
+        await reject(source, 20)
+        await asyncio.sleep(1)
+        await grow(cluster, "wide", 4)
+    hold(stuck, 0)
+    await asyncio.sleep(11)
+    records = await stored(api_of(cluster), "wide")
+    assert sorted(record.value for record in records.values()) == sorted(numbers(40))
+    assert {partition for partition, _ in records} == {0, 1, 2, 3}
+
+
+def test_letters_in_transit_during_an_upgrade_arrive_once():
+    def prepare(cluster):
+        cluster.nodes[3].machine_version_max = ROUTED_LETTERS_VERSION - 1
+
+    async def scenario(cluster):
+        early, late = await declared(cluster, "early"), await declared(cluster, "late")
+        await bind(cluster, "amq.fanout", "early", "late")
+        source = await declared(cluster, dead_letter_exchange="amq.fanout")
+
+        async def set_window(count):
+            request = admin.AlterTopicRequest(name="late", config={"dedup_window_count": count})
+            await api_of(cluster).admin.alter_topic(request, ANYONE)
+
+        await set_window(0)  # It refuses dedup ids, so the letters stay in transit.
+        await asyncio.sleep(6)
+        await source.publish(*numbers(10))
+        await reject(source, 5)
+        await asyncio.sleep(2)
+        assert cluster.leader(early.group_id).store.machine.dedup.count == 5
+        assert cluster.leader(late.group_id).store.machine.next_offset == 0
+        await cluster.nodes[3].stop()
+        cluster.nodes[3].machine_version_max = MACHINE_VERSION
+        cluster.nodes[3].start()
+        await asyncio.sleep(25)
+        await reject(source, 5)
+        await asyncio.sleep(2)
+        assert await early.values() == await late.values() == numbers(10)
+
+    simulate(scenario, prepare=prepare)
+
+
+@simulated
+async def test_a_full_queue_takes_the_letters_that_fit(cluster):
+    small = await declared(cluster, "small", length_bytes_max=4, **REJECT)
+    source = await declared(cluster, **into("small"))
+    await source.publish(b"a", b"too large", b"bb", b"cc", b"d", b"e")
+    await reject(source, 6)
+    await asyncio.sleep(1)
+    assert await small.values() == [b"a", b"bb", b"d"]
+    assert sum(broker.counters.lost_dead_letters for broker in cluster.brokers()) == 3
+    assert sum(broker.counters.routed_dead_letters for broker in cluster.brokers()) == 6
+
+
+@pytest.mark.parametrize("config", [{"compaction": True}, {"dedup_window_count": 0}])
+def test_the_settings_of_a_destination_refuse_no_letter(config):
+    async def scenario(cluster):
+        await create(cluster, "dead", partitions=1, **config)
+        source = await declared(cluster, **into("dead"))
+        await source.publish(b"no key", *keyed(1), *keyed(1))
+        await reject(source, 3)
+        await asyncio.sleep(1)
+        records = await stored(api_of(cluster), "dead")
+        assert [record.value for record in records.values()] == [b"no key", b"0", b"0"]
+
+    simulate(scenario)
+
+
+@simulated
+async def test_a_letter_does_not_circulate_between_queues_that_share_a_topic(cluster):
+    source, api = await declared(cluster, message_ttl_ms=100, **into("twin")), api_of(cluster)
+    await api.queues.declare("twin", QueueSpec(topic="q", subscription="twin"), ANYONE)
+    await source.publish(b"job")
+    await asyncio.sleep(3)
+    assert cluster.leader(source.group_id).store.machine.next_offset == 2
+    twin, received = await api.queues.find("twin", ANYONE), []
+    while delivered := await receive(api, twin):
+        received += [one.record.subject for one in delivered]
+    assert received == ["", "twin"]
