@@ -107,11 +107,6 @@ class DeadLetterRouter:
         self._process = f"memory of node {router.node_id} since {wall_ms()}"
         self._next_number = 1
 
-    @property
-    def has_room(self) -> bool:
-        """Whether a queue that can keep its dead letters for now should submit more."""
-        return self._pending_bytes < PENDING_BYTES_MAX // 4
-
     async def spend(self, work: int) -> None:
         """Waits until this node's dead letters may do that much work, in the units of WorkPace."""
         async with self._turn:
