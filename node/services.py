@@ -171,15 +171,17 @@ class Services:
         )
         declarations = QueueDeclarations(self._objects, admin.topics, admin.subscriptions)
         dead_letters = DeadLetterRouter(
-            self._routing.republish,
-            declarations.directory.names_of,
-            tasks,
-            cluster.platform.clock.wall_ms,
-            counters,
+            router,
+            self._consuming.dead_letters.store,
+            self._routing,
+            names_of=declarations.directory.names_of,
+            tasks=tasks,
+            wall_ms=cluster.platform.clock.wall_ms,
+            counters=counters,
         )
         transient.dead_letters = self._consuming.dead_letters.exchanges = dead_letters
         views = QueueViews(router, self._consuming.leading, declarations, dead_letters, tasks)
-        self._producing.gate = views.admit
+        self._producing.gate = self._consuming.dead_letters.store.gate = views.admit
         self._queues = NamedQueues(
             router, declarations, views, lambda key, deadline: transient.lookup(key, None, deadline)
         )

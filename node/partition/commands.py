@@ -25,6 +25,7 @@ LEASE_OPTIONS_VERSION = 7
 COMPACTION_VERSION = 8
 GROUPS_VERSION = 8
 DECLARED_QUEUES_VERSION = 9
+ROUTED_LETTERS_VERSION = 10
 
 # Bounds of one partition's state. What happens at each of them stands where it is checked.
 PRODUCER_WINDOW_BATCHES = 64
@@ -127,12 +128,16 @@ class ProducerSequence:
 @dataclass(slots=True)
 class DeadLetterOrigin:
     """Where dead letters come from, and the number of the first of them: numbers rise there, so
-    one that is not above the last is a repeat."""
+    one that is not above the last is a repeat.
+
+    An exchange sends only some numbers to a partition. Bit i of `bits` then stands for
+    `number` + i, and the source has settled all numbers below `number`."""
 
     topic_id: str
     partition: int
     subscription_id: str
     number: int
+    bits: int = 0
 
 
 @dataclass(slots=True)

@@ -569,6 +569,7 @@ class PartitionMachine:
 
     def _set_machine_version(self, command: SetMachineVersion) -> MachineVersionSet:
         check_machine_version(command.machine_version)
+        self.origins.upgrade(self.machine_version, command.machine_version, self.queues)
         self.machine_version = max(self.machine_version, command.machine_version)
         return MachineVersionSet(self.machine_version)
 

@@ -13,6 +13,7 @@ import zstandard
 from node.partition.offset_bits import offsets_of
 from node.records.batches import open_batch, select_records
 from node.records.compression import COMPRESSED, decompressed
+from node.records.deaths import LETTER_PREFIX
 from node.records.ingest import BYTES_LIMIT, CODEC_ZSTD, parse
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2
@@ -101,7 +102,9 @@ def padded(batch: records_pb2.RecordBatch, span: int) -> records_pb2.RecordBatch
 
 def keyed_records(batch: bytes, wanted: int) -> Iterator[tuple[int, bytes, bool]]:
     """Yields the place and key of each `wanted` record with a key, and whether it is a
-    tombstone."""
+    tombstone. It skips the dead letters of a dead-letter topic: each is a failure of its own, and
+    no version of its key."""
+    has_letters = LETTER_PREFIX.encode() in batch  # The broker never compresses them.
     parsed = parse(records_pb2.RecordBatch, decompressed(batch))
     records = parsed.records.records
     indexes = {place: index for index, place in enumerate(parsed.offset_deltas)}
@@ -109,6 +112,8 @@ def keyed_records(batch: bytes, wanted: int) -> Iterator[tuple[int, bytes, bool]
         if indexes and place not in indexes:
             continue  # the entry was repaired from a replica that has applied more
         record = records[indexes[place] if indexes else place]
+        if has_letters and any(one.name.startswith(LETTER_PREFIX) for one in record.headers):
+            continue
         key = record.key
         if key or record.HasField("key"):
             yield place, key, not record.HasField("value")

@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 
 from node.partition.commands import (
     COMPACTION_VERSION,
+    ROUTED_LETTERS_VERSION,
     SELF_FENCING_VERSION,
     Append,
     AssignPartition,
@@ -122,7 +123,8 @@ def encode_append(append: Append) -> bytes:
         body.dead_letter_origin.partition = origin.partition
         body.dead_letter_origin.subscription_id = origin.subscription_id
         body.dead_letter_origin.number = origin.number
-        message.machine_version = 2
+        message.machine_version = ROUTED_LETTERS_VERSION if origin.bits else 2
+        body.dead_letter_origin.bits = bytes_of(origin.bits)
     if append.producer is not None and append.producer.rules:
         body.sequence_rules = append.producer.rules
         message.machine_version = SELF_FENCING_VERSION
@@ -215,8 +217,9 @@ def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> 
 
 
 def _origin(origin: pb.DeadLetterOrigin) -> DeadLetterOrigin:
+    bits = int.from_bytes(origin.bits, "little")
     return DeadLetterOrigin(
-        origin.topic_id, origin.partition, origin.subscription_id, origin.number
+        origin.topic_id, origin.partition, origin.subscription_id, origin.number, bits
     )
 
 

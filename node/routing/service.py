@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
+from typing import cast
 
 from cluster.api import Cluster
+from node.consume.dead_letters.routes import LetterCopy
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.routing_model import ExchangeKind, StoredExchange
 from node.observability.counters import NodeCounters
 from node.produce.publisher import Publisher
 from node.queues.replicated.directory import QueueDirectory
 from node.queues.transient.service import TransientQueues
 from node.routing.barrier import TopologyBarrier
 from node.routing.copies import CopySender, Failures, RoutedMessage
-from node.routing.origin import remove_exchange
-from node.routing.router import ExchangeRouter, Route
+from node.routing.router import ExchangeRouter, Route, RoutedQueue
 from node.routing.topology import RoutingTopology
 from node.rpc.call import HOLD_S, Deadline
 from quorumq.v1.records_pb2 import Record
@@ -38,35 +40,29 @@ class RoutingCore:
         self.barrier = barrier
         self.topology = RoutingTopology(partitions, access, queues, transient.directory, barrier)
         self.router = ExchangeRouter(catalog, queues, transient.directory)
-        self._counters = counters
         self.copies = CopySender(catalog, publisher, transient, counters)
 
-    async def republish(
-        self, namespace: str, exchange: str, letters: Sequence[tuple[Record, Collection[str]]]
-    ) -> Failures:
-        """Routes each record by its subject and headers, to all but the queues named with it.
+    async def route_letter(
+        self, namespace: str, exchange: str, record: Record
+    ) -> Sequence[RoutedQueue]:
+        """Routes a dead letter by its subject and headers. The exchange may be internal or missing.
 
-        The exchange may be internal or missing. The records lose their exchange header. Returns
-        for each why a copy was refused, or raises RequestRefused if it has sent none.
+        Raises RequestRefused.
         """
-        deadline = Deadline(HOLD_S)
-        await self.barrier.catch_up(deadline)
-        messages: dict[int, RoutedMessage] = {}
-        for place, (record, skipped) in enumerate(letters):
-            remove_exchange(record)
-            if (route := self._route(namespace, exchange, record, skipped)) is not None:
-                data = record.SerializeToString()
-                messages[place] = RoutedMessage(route, data, bool(record.dedup_id))
-        failures = await self.copies.store(list(messages.values()), deadline)
-        routed = sum(message.route.is_routed for message in messages.values())
-        self._counters.lost_dead_letters += len(letters) - routed
-        by_place = dict(zip(messages, failures, strict=True))
-        return [by_place.get(place) for place in range(len(letters))]
-
-    def _route(
-        self, namespace: str, exchange: str, record: Record, skipped: Collection[str]
-    ) -> Route | None:
+        if not self.barrier.is_current():
+            await self.barrier.catch_up(Deadline(HOLD_S))
         route = self.router.route(namespace, exchange, (record.subject,), lambda: record.headers)
-        if route is None or not skipped:
-            return route
-        return Route(route.exchange, [one for one in route.destinations if one.name not in skipped])
+        return () if route is None else route.destinations
+
+    async def copy_letters(
+        self, namespace: str, exchange: str, copies: Sequence[LetterCopy]
+    ) -> Failures:
+        """Publishes dead letters to queues that `route_letter` has returned."""
+        stored = StoredExchange(namespace=namespace, name=exchange, kind=ExchangeKind.FANOUT)
+        routes: dict[int, Route] = {}
+        messages = []
+        for data, queues, has_dedup_id in copies:
+            if (route := routes.get(id(queues))) is None:
+                route = routes[id(queues)] = Route(stored, cast("Sequence[RoutedQueue]", queues))
+            messages.append(RoutedMessage(route, data, has_dedup_id))
+        return await self.copies.store(messages, Deadline(HOLD_S))
