@@ -50,7 +50,13 @@ class AdminApi:
         self.get_metadata = query(
             "GetMetadata",
             service.metadata.get_metadata,
-            AccessRule(Action.DESCRIBE, "topics", is_optional=True, via_subscription=True),
+            AccessRule(
+                Action.DESCRIBE,
+                "topics",
+                is_optional=True,
+                via_subscription=True,
+                is_for_sending=True,
+            ),
         )
         self.list_offsets = query(
             "ListOffsets",

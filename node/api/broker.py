@@ -26,7 +26,6 @@ from node.api.rules import AccessRule, denied
 from node.api.security import SecurityApi
 from node.api.sessions import own_session
 from node.api.subscriber import Subscriber, open_subscriber
-from node.api.transient import TransientApi
 from node.auth.logins import LoginStore
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
@@ -67,7 +66,6 @@ class BrokerApi:
         log_reading: LogReadingApi,
         queues: QueueApi,
         routing: RoutingApi,
-        transient: TransientApi,
         consuming: ConsumingApi,
         objects: ObjectApi,
         groups: GroupApi,
@@ -89,7 +87,6 @@ class BrokerApi:
         self.log_reading = log_reading
         self.queues = queues
         self.routing = routing
-        self.transient = transient
         self.consuming = consuming
         self.objects = objects
         self.groups = groups
@@ -101,7 +98,7 @@ class BrokerApi:
         self.open_producer = admission.query(
             "OpenProducer",
             ownership.open,
-            AccessRule(Action.PRODUCE, "topics"),
+            AccessRule(Action.PRODUCE, "topics", is_for_sending=True),
             AccessRule(None, "name"),
             ownership.name_rule,
         )

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from functools import partial
 
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
+from node.api.queue_rights import queue_right
 from node.api.ticket import Ticket
-from node.api.transient import MemoryQueue, consume_right
-from node.auth.permissions import Action, Permission
+from node.auth.permissions import Action
 from node.auth.quotas import PrincipalQuotas, Traffic
 from node.consume.push.source import (
     ConsumerConflict,
@@ -19,8 +18,7 @@ from node.consume.push.source import (
     PushReceiver,
     SourcedMessage,
 )
-from node.consume.push.sources import ReplicatedSources
-from node.queues.replicated.directory import NamedQueue
+from node.queues.handle import QueueHandle
 from node.rpc.call import HOLD_S
 from node.rpc.errors import RequestRefused
 
@@ -104,22 +102,15 @@ class Consumption:
 
 
 class ConsumingApi:
-    """Serves replicated and exclusive queues, which need the right `consume`, and mailboxes."""
+    """Needs the right `consume`, except for a reply mailbox."""
 
-    def __init__(
-        self,
-        sources: ReplicatedSources,
-        count_ready: Callable[[NamedQueue], Awaitable[int]],
-        admission: Admission,
-    ) -> None:
-        self._sources = sources
-        self._count_ready = count_ready
+    def __init__(self, admission: Admission) -> None:
         self._admission = admission
         self._quotas = admission.quotas
 
     async def consume(
         self,
-        queue: NamedQueue | MemoryQueue,
+        queue: QueueHandle,
         receiver: PushReceiver,
         context: RequestContext,
         *,
@@ -130,7 +121,7 @@ class ConsumingApi:
             ticket = await self._admission.admit("Consume", context)
             try:
                 source = await self._source(queue, ticket, receiver.priority)
-                if is_exclusive and _has_single_active_consumer(queue):
+                if is_exclusive and queue.is_single_active:
                     raise ConsumerConflict
             except BaseException:
                 ticket.__exit__()
@@ -146,7 +137,7 @@ class ConsumingApi:
             return consumption
 
     async def take(
-        self, queue: NamedQueue | MemoryQueue, context: RequestContext
+        self, queue: QueueHandle, context: RequestContext
     ) -> tuple[MessageSource, SourcedMessage | None, int]:
         """Returns the next message if there is one, the source through which it must be settled,
         and how many other messages are ready."""
@@ -160,23 +151,8 @@ class ConsumingApi:
                 self._quotas.charge(context.principal, Traffic.CONSUME, message.record.ByteSize())
             return source, message, ready
 
-    async def quiesce(self, queue: NamedQueue) -> None:
-        """Completes this node's settlements and gives back what it has leased ahead, so that a
-        count or a purge that follows is exact."""
-        await self._sources.quiesce(queue.subscription_id)
-
-    async def _source(
-        self, queue: NamedQueue | MemoryQueue, ticket: Ticket, priority: int
-    ) -> MessageSource:
-        if isinstance(queue, MemoryQueue):
-            if not queue.target.is_mailbox:
-                await self._admission.authorize(ticket, None, lambda *_: (consume_right(queue),))
-            return queue
-        needed = Permission(Action.CONSUME, queue.topic, queue.subscription)
-        await self._admission.authorize(ticket, None, lambda *_: (needed,))
-        return self._sources.of(queue, partial(self._count_ready, queue), priority=priority)
-
-
-def _has_single_active_consumer(queue: NamedQueue | MemoryQueue) -> bool:
-    config = queue.config if isinstance(queue, MemoryQueue) else queue.subscription_config
-    return config.single_active_consumer
+    async def _source(self, queue: QueueHandle, ticket: Ticket, priority: int) -> MessageSource:
+        if queue.resource:
+            needed = queue_right(Action.CONSUME, queue.key, queue, ticket.context)
+            await self._admission.authorize(ticket, None, lambda *_: (needed,))
+        return queue.source(priority)

@@ -26,7 +26,7 @@ from node.rpc.errors import RequestRefused
 from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 
-_PRODUCE = AccessRule(Action.PRODUCE)
+_PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
 # A token has 63 bits: a MAC, and then the producer id.
 _ID_BITS, _MAC_BITS = 36, 27
 

@@ -2,140 +2,184 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 
-from node.api.admission import Admission
-from node.api.changes import require
+from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
-from node.api.exchange_rights import dead_letter_rights
+from node.api.queue_rights import forwarding_rights, queue_right, require_on_queue
 from node.auth.permissions import Action, Permission
-from node.consume.queue.config import check_config
 from node.metadata.model import is_short_name, namespace_of
 from node.metadata.names import escape
-from node.queues.replicated.directory import SUBSCRIPTION, NamedQueue
-from node.queues.service import NamedQueues, info_of
-from node.queues.transient.directory import TransientTarget
-from node.queues.transient.inspection import TransientInspector
-from node.queues.transient.owner import QueueLocked
+from node.queues.handle import QueueHandle
+from node.queues.service import NamedQueues
+from node.queues.spec import spec_of
+from node.queues.transient.owner import QueueLocked, QueueOwner
 from node.rpc.errors import RequestRefused
 from node.rpc.paging import page
 from quorumq.v1 import queues_pb2 as pb
 
+__all__ = ["NamedQueueApi", "QueueHandle", "QueueLocked", "QueueOwner"]
+
 _Named = pb.DeclareQueueRequest | pb.GetQueueRequest | pb.DeleteQueueRequest | pb.PurgeQueueRequest
-_AnyQueue = NamedQueue | TransientTarget
 
 
 class NamedQueueApi:
     """Takes the messages of queues.proto. An empty namespace stands for the caller's.
 
-    Declaring and deleting need `admin` on the queue's topic, and purging needs `consume`. `spread`
-    returns when all nodes route by this node's version of the catalog.
+    Declaring and deleting need `admin` on the queue, and purging needs `consume`. An adapter that
+    has exclusive queues passes its connection's `owner`. Using the queue of another connection
+    raises QueueLocked.
     """
 
-    def __init__(
-        self,
-        service: NamedQueues,
-        exclusive: TransientInspector,
-        admission: Admission,
-        spread: Callable[[], Awaitable[object]],
-    ) -> None:
+    def __init__(self, service: NamedQueues, admission: Admission) -> None:
         self._service = service
-        self._exclusive = exclusive
-        self._declarations = service.declarations
-        self._spread = spread
-        self._catalog = admission.catalog
-        self.declare_queue = admission.change("DeclareQueue", self._declare, self._declare_rule)
-        self.get_queue = admission.query("GetQueue", self._get, self._rule(Action.DESCRIBE))
+        self._admission = admission
         self.list_queues = admission.query("ListQueues", self._list, lambda *_: ())
-        self.delete_queue = admission.change("DeleteQueue", self._delete, self._rule(Action.ADMIN))
-        self.purge_queue = admission.change("PurgeQueue", self._purge, self._rule(Action.CONSUME))
+        self.review_exchange = service.review_exchange
+
+    async def declare_queue(
+        self,
+        request: pb.DeclareQueueRequest,
+        context: RequestContext,
+        owner: QueueOwner | None = None,
+    ) -> pb.DeclareQueueResponse:
+        """Declares an exclusive queue if there is an `owner`, and otherwise a replicated one."""
+        operation = "DeclareQueue" if owner is None else "DeclareExclusiveQueue"
+        call = self._admission.change(operation, partial(self._declare, owner), self._declare_rule)
+        return await call(request, context)
+
+    async def get_queue(
+        self, request: pb.GetQueueRequest, context: RequestContext, owner: QueueOwner | None = None
+    ) -> pb.GetQueueResponse:
+        """Without an `owner`, it describes the exclusive queues of any connection."""
+        rule = self._rule(Action.DESCRIBE)
+        call = self._admission.query("GetQueue", partial(self._get, owner), rule)
+        return await call(request, context)
+
+    async def delete_queue(
+        self,
+        request: pb.DeleteQueueRequest,
+        context: RequestContext,
+        owner: QueueOwner | None = None,
+    ) -> pb.DeleteQueueResponse:
+        is_own = owner is not None and any(queue.name == request.name for queue in owner.queues)
+        operation = "DeleteExclusiveQueue" if is_own else "DeleteQueue"
+        rule = self._rule(Action.ADMIN)
+        call = self._admission.change(operation, partial(self._delete, owner), rule)
+        return await call(request, context)
+
+    async def purge_queue(
+        self,
+        request: pb.PurgeQueueRequest,
+        context: RequestContext,
+        owner: QueueOwner | None = None,
+    ) -> pb.PurgeQueueResponse:
+        rule = self._rule(Action.CONSUME)
+        call = self._admission.change("PurgeQueue", partial(self._purge, owner), rule)
+        return await call(request, context)
+
+    # --- for adapters with connections -----------------------------------------------------------
+
+    def new_owner(self, on_lost: Callable[[str], None]) -> QueueOwner:
+        """Returns the owner of one connection's queues, which the adapter must close."""
+        return self._service.transient.new_owner(on_lost)
+
+    async def open(
+        self, name: str, context: RequestContext, owner: QueueOwner
+    ) -> QueueHandle | None:
+        """Returns a queue to consume from, if the caller has any right on it."""
+        request = pb.GetQueueRequest(name=name)
+        with AS_REFUSALS, await self._admission.admit("FindQueue", context) as ticket:
+            await self._admission.authorize(ticket, request, self._rule(Action.DESCRIBE))
+            return await self._find(request, Action.DESCRIBE, context, owner)
+
+    async def owns(self, name: str, context: RequestContext, owner: QueueOwner) -> bool:
+        """Returns whether the owner has an exclusive queue of this name."""
+        target = self._service.transient.find(context.namespace, name)
+        if target is None or target.is_mailbox:
+            return False
+        return (queue := await self.open(name, context, owner)) is not None and queue.is_exclusive
+
+    def open_replies(self, owner: QueueOwner) -> QueueHandle:
+        """Returns a mailbox that ends with its consumer. Its name is an address that anybody can
+        publish to through any node."""
+        return self._service.open_mailbox(owner)
+
+    async def reply_exists(self, address: str) -> bool:
+        """Returns whether a reply address still has its consumer."""
+        return await self._service.transient.has_mailbox(address)
+
+    # --- admitted calls --------------------------------------------------------------------------
 
     async def _declare(
-        self, request: pb.DeclareQueueRequest, context: RequestContext
+        self, owner: QueueOwner | None, request: pb.DeclareQueueRequest, context: RequestContext
     ) -> pb.DeclareQueueResponse:
-        check_config(request.config, request.policy)
-        await self._find(request, Action.ADMIN, context)
-        response = await self._service.declare(_key(request, context), request, context)
-        await self._spread()
-        return response
+        key, check = _key(request, context), partial(require_on_queue, Action.ADMIN, context)
+        return await self._service.declare(
+            key, request.name, spec_of(request), context, owner=owner, check=check
+        )
 
     async def _get(
-        self, request: pb.GetQueueRequest, context: RequestContext
+        self, owner: QueueOwner | None, request: pb.GetQueueRequest, context: RequestContext
     ) -> pb.GetQueueResponse:
         # A second attempt finds a queue that has replaced the one that this node knew.
         for _ in range(2):
-            if (queue := await self._find(request, Action.DESCRIBE, context)) is None:
+            if owner is not None:
+                queue = await self._find(request, Action.DESCRIBE, context, owner)
+            elif (
+                queue := await self._service.inspect(_key(request, context), context)
+            ) is not None:
+                require_on_queue(Action.DESCRIBE, context, queue)
+            if queue is None:
                 break
-            if info := await self._service.describe(queue, context, renew=request.renew):
+            if info := await queue.describe(context, renew=request.renew):
                 return pb.GetQueueResponse(queue=info)
-        if (target := self._exclusive.directory.get(_key(request, context))) is not None:
-            return pb.GetQueueResponse(queue=(await self._exclusive.describe([target]))[0])
         raise _no_queue(request, context)
 
     async def _list(
         self, request: pb.ListQueuesRequest, context: RequestContext
     ) -> pb.ListQueuesResponse:
         namespace = None if request.all_namespaces else _namespace(request.namespace, context)
-        found: list[_AnyQueue] = [*await self._declarations.list(namespace, context)]
-        exclusive = self._exclusive.directory.all()
-        found += (one for one in exclusive if namespace in (None, namespace_of(one.key)))
         visible = [
             queue
-            for queue in found
-            if queue.name.startswith(request.prefix) and context.has(_right(Action.DESCRIBE, queue))
+            for queue in await self._service.list(namespace, context)
+            if queue.name.startswith(request.prefix)
+            and context.has(queue_right(Action.DESCRIBE, queue.key, queue, context))
         ]
         chosen, token = page(
             sorted(visible, key=_place), _place, size=request.page_size, token=request.page_token
         )
-        queues = [one for one in chosen if isinstance(one, NamedQueue)]
-        if request.with_counts:
-            infos = await self._service.describe_all(queues, context)
-        else:
-            infos = list(map(info_of, queues))
-        infos += await self._exclusive.describe(
-            [one for one in chosen if isinstance(one, TransientTarget)]
-        )
-        infos.sort(key=lambda info: (info.namespace, info.name))
+        infos = await self._service.describe_all(chosen, context, with_counts=request.with_counts)
         return pb.ListQueuesResponse(queues=infos, next_page_token=token)
 
     async def _delete(
-        self, request: pb.DeleteQueueRequest, context: RequestContext
+        self, owner: QueueOwner | None, request: pb.DeleteQueueRequest, context: RequestContext
     ) -> pb.DeleteQueueResponse:
-        if (queue := await self._find(request, Action.ADMIN, context, fresh=True)) is None:
-            self._refuse_exclusive(request, context)
-            return pb.DeleteQueueResponse()
-        response = await self._service.delete(queue, request, context)
-        await self._spread()
-        return response
+        check = partial(require_on_queue, Action.ADMIN, context)
+        key = _key(request, context)
+        count = await self._service.delete(key, request, context, owner=owner, check=check)
+        return pb.DeleteQueueResponse(existed=count is not None, deleted_messages=count)
 
     async def _purge(
-        self, request: pb.PurgeQueueRequest, context: RequestContext
+        self, owner: QueueOwner | None, request: pb.PurgeQueueRequest, context: RequestContext
     ) -> pb.PurgeQueueResponse:
-        queue = await self._find(request, Action.CONSUME, context)
-        if queue is None or (count := await self._service.purge(queue, context)) is None:
-            self._refuse_exclusive(request, context)
+        queue = await self._find(request, Action.CONSUME, context, owner)
+        if queue is None or (count := await queue.purge(context)) is None:
             raise _no_queue(request, context)
         return pb.PurgeQueueResponse(purged_messages=count)
 
-    def _refuse_exclusive(self, request: _Named, context: RequestContext) -> None:
-        if self._exclusive.directory.get(_key(request, context)) is not None:
-            raise QueueLocked(request.name)
-
     async def _find(
-        self, request: _Named, action: Action, context: RequestContext, *, fresh: bool = False
-    ) -> NamedQueue | None:
-        """Checks the right again, because admission may not have known the queue's topic."""
-        queue = await self._declarations.find(_key(request, context), context, fresh=fresh)
-        if queue is not None:
-            require(context, [_right(action, queue)])
+        self, request: _Named, action: Action, context: RequestContext, owner: QueueOwner | None
+    ) -> QueueHandle | None:
+        if (queue := await self._service.find(_key(request, context), owner, context)) is not None:
+            require_on_queue(action, context, queue)
         return queue
 
     def _rule(self, action: Action) -> Callable[[_Named, RequestContext], tuple[Permission]]:
         def rule(request: _Named, context: RequestContext) -> tuple[Permission]:
             key = _key(request, context)
-            if (queue := self._declarations.directory.get(key)) is not None:
-                return (_right(action, queue),)
-            return (Permission(action, key, None if action is Action.ADMIN else SUBSCRIPTION),)
+            return (queue_right(action, key, self._service.known(key), context),)
 
         return rule
 
@@ -143,12 +187,8 @@ class NamedQueueApi:
         self, request: pb.DeclareQueueRequest, context: RequestContext
     ) -> Iterator[Permission]:
         yield from self._rule(Action.ADMIN)(request, context)
-        # A policy can replace the exchange or the routing key alone, and can be removed later.
-        effective = pb.QueueConfig()
-        for part in (request.config, request.policy):
-            effective.MergeFrom(part)
-            namespace = _namespace(request.namespace, context)
-            yield from dead_letter_rights(self._catalog, namespace, effective)
+        namespace = _namespace(request.namespace, context)
+        yield from forwarding_rights(self._admission.catalog, namespace, request)
 
 
 def _namespace(name: str, context: RequestContext) -> str:
@@ -162,14 +202,8 @@ def _key(request: _Named, context: RequestContext) -> str:
     return f"{_namespace(request.namespace, context)}/{escape(request.name)}"
 
 
-def _place(queue: _AnyQueue) -> str:
+def _place(queue: QueueHandle) -> str:
     return f"{namespace_of(queue.key)}\0{queue.name}"
-
-
-def _right(action: Action, queue: _AnyQueue) -> Permission:
-    if isinstance(queue, TransientTarget):
-        return Permission(action, queue.key, SUBSCRIPTION)
-    return Permission(action, queue.topic, None if action is Action.ADMIN else queue.subscription)
 
 
 def _no_queue(request: _Named, context: RequestContext) -> RequestRefused:

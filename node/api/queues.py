@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.changes import admitted_change, require
 from node.api.context import RequestContext
 from node.api.named_queues import NamedQueueApi
+from node.api.queue_rights import queue_right, require_on_queue
 from node.auth.permissions import Action, Permission
 from node.metadata.names import escape
-from node.metadata.subscription_settings import effective_config
-from node.queues.replicated.declarations import QueueChange, QueueSpec
-from node.queues.replicated.directory import SUBSCRIPTION
 from node.queues.replicated.directory import NamedQueue as Queue
 from node.queues.service import NamedQueues
-from node.queues.transient.inspection import TransientInspector
+from node.queues.spec import QueueChange, QueueSpec
 from node.rpc.errors import RequestRefused
 from node.v1.objects_pb2 import AuditedQueue
 from quorumq.v1.admin_pb2 import SubscriptionConfig
+from quorumq.v1.queues_pb2 import DeleteQueueRequest
 
-__all__ = ["Queue", "QueueApi", "QueueChange", "QueueSpec", "effective_config"]
+__all__ = ["Queue", "QueueApi", "QueueChange", "QueueSpec"]
 
 
 class QueueApi(NamedQueueApi):
@@ -33,16 +33,10 @@ class QueueApi(NamedQueueApi):
     The name of a missing queue counts as a topic name.
     """
 
-    def __init__(
-        self,
-        service: NamedQueues,
-        exclusive: TransientInspector,
-        admission: Admission,
-        spread: Callable[[], Awaitable[object]],
-    ) -> None:
-        super().__init__(service, exclusive, admission, spread)
+    def __init__(self, service: NamedQueues, admission: Admission) -> None:
+        super().__init__(service, admission)
+        self._declarations = service.declarations
         self._directory = service.declarations.directory
-        self._admission = admission
 
     async def find(
         self, name: str, context: RequestContext, *, fresh: bool = False
@@ -82,10 +76,15 @@ class QueueApi(NamedQueueApi):
             yield from _dead_letter_rights(config)
 
         async def run() -> tuple[Queue, bool]:
-            queue, is_new = await self._declarations.declare(key, name, spec, context)
-            require(context, [_describe(queue)])
-            await self._spread()
-            return queue, is_new
+            check = partial(require_on_queue, Action.DESCRIBE, context)
+            response = await self._service.declare(
+                key, name, spec, context, owner=None, check=check
+            )
+            if (queue := self._directory.get(key)) is None:
+                raise RequestRefused(
+                    "OPERATION_CONFLICT", f"queue {key} was deleted", retriable=True
+                )
+            return queue, not response.already_existed
 
         audited = AuditedQueue(
             name=key,
@@ -148,28 +147,22 @@ class QueueApi(NamedQueueApi):
 
     async def delete(self, name: str, context: RequestContext) -> bool:
         """Deletes a queue with what was created for it, and returns False if there was none."""
-        key = _key(name, context)
+        request = DeleteQueueRequest(name=name)
 
         async def run() -> bool:
-            if (queue := await self._declarations.current(key, context)) is None:
-                return False
-            require(context, [Permission(Action.ADMIN, queue.topic)])
-            await self._declarations.delete(queue, context)
-            await self._spread()
-            return True
+            return (await self._delete(None, request, context)).existed
 
         return await admitted_change(
             self._admission,
             "DeleteQueue",
             context,
-            audited=AuditedQueue(name=key),
-            needs=lambda: self._admin_rights(key),
+            audited=AuditedQueue(name=_key(name, context)),
+            needs=lambda: self._rule(Action.ADMIN)(request, context),
             run=run,
         )
 
-    def _describe_rule(self, key: str, _context: RequestContext) -> tuple[Permission]:
-        queue = self._directory.get(key)
-        return (_describe(queue) if queue else Permission(Action.DESCRIBE, key, SUBSCRIPTION),)
+    def _describe_rule(self, key: str, context: RequestContext) -> tuple[Permission]:
+        return (queue_right(Action.DESCRIBE, key, self._service.known(key), context),)
 
     def _admin_rights(self, key: str) -> tuple[Permission]:
         queue = self._directory.get(key)

@@ -28,6 +28,7 @@ class AccessRule:
     # An empty field normally means every topic. If it is optional, it means none.
     is_optional: bool = False
     via_subscription: bool = False  # See Permission.
+    is_for_sending: bool = False  # See Permission.
 
     def qualify(self, request: Message, context: RequestContext) -> None:
         """Adds the caller's namespace to the names in the request."""
@@ -50,7 +51,9 @@ class AccessRule:
         subscription = getattr(request, self.subscription_field) if self.subscription_field else ""
         for name in [value] if isinstance(value, str) else value:
             topic = context.qualify(name)
-            yield Permission(self.action, topic, subscription or None, self.via_subscription)
+            yield Permission(
+                self.action, topic, subscription or None, self.via_subscription, self.is_for_sending
+            )
 
 
 ADMIN_CLUSTER = AccessRule(Action.ADMIN, None)

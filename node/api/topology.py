@@ -70,7 +70,8 @@ class TopologyApi:
     def _find(
         self, name: str, context: RequestContext, *, is_fresh: bool
     ) -> Topic | RequestRefused:
-        may_list = context.may_list(name)
+        needed = Permission(Action.DESCRIBE, name, via_subscription=True, is_for_sending=True)
+        may_list = context.has(needed)
         if may_list and (topic := self._catalog.topic_by_name(name)) is not None:
             return topic
         if not is_fresh:

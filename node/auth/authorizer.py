@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from node.auth import server_named
 from node.auth.permissions import Action, Permission, Principal
+from node.metadata.model import namespace_of
 from node.metadata.security_model import AclRule
 from node.metadata.security_tables import SecurityTables
 
@@ -22,6 +24,41 @@ class Authorizer:
     def allows(self, principal: Principal, permission: Permission) -> bool:
         if principal.is_unrestricted:
             return True
+        topic = permission.topic
+        if topic is not None and server_named.has_owner(topic):
+            return self._allows_owned(principal, permission, topic)
+        for index in self._indexes_of(principal):
+            for rule in index.matching(topic):
+                if _covers(rule, permission):
+                    return True
+        return False
+
+    def rules_of(self, principal: Principal) -> list[AclRule]:
+        """Returns the entries of the principal and of its groups."""
+        names = (principal.name, *principal.groups)
+        return [row.rule for name in names for row in self._catalog.acls_of(name)]
+
+    def _allows_owned(self, principal: Principal, permission: Permission, queue: str) -> bool:
+        """Decides for a server-named queue. Its creator may use it, and anybody may reply to it,
+        as long as they may use something else in the namespace.
+
+        A pattern such as `amq.gen-*` cannot tell one team's queues from another's, so it covers
+        only the principal's own.
+        """
+        namespace, is_owner = namespace_of(queue), server_named.is_owner(principal, queue)
+        is_implied = permission.is_for_sending or (
+            is_owner and permission.action is not Action.ADMIN
+        )
+        patterns = ("", ALL_TOPICS, f"{namespace}/*", queue)
+        for index in self._indexes_of(principal):
+            if is_implied and index.is_user_of(namespace):
+                return True
+            for rule in index.matching(queue):
+                if (is_owner or rule.topic in patterns) and _covers(rule, permission):
+                    return True
+        return False
+
+    def _indexes_of(self, principal: Principal) -> Iterator[_RuleIndex]:
         if self._version != self._catalog.version:
             self._version = self._catalog.version
             self._indexes.clear()
@@ -32,15 +69,7 @@ class Authorizer:
                 if not rows:
                     continue  # Not caching these keeps the cache within the catalog's limits.
                 index = self._indexes[name] = _RuleIndex(row.rule for row in rows)
-            for rule in index.matching(permission.topic):
-                if _covers(rule, permission):
-                    return True
-        return False
-
-    def rules_of(self, principal: Principal) -> list[AclRule]:
-        """Returns the entries of the principal and of its groups."""
-        names = (principal.name, *principal.groups)
-        return [row.rule for name in names for row in self._catalog.acls_of(name)]
+            yield index
 
 
 class _RuleIndex:
@@ -48,11 +77,18 @@ class _RuleIndex:
 
     def __init__(self, rules: Iterable[AclRule]) -> None:
         self._by_pattern: dict[str, list[AclRule]] = {}
+        self._used_namespaces: set[str] = set()  # `*` stands for all
         for rule in rules:
             self._by_pattern.setdefault(rule.topic, []).append(rule)
+            if rule.action is not Action.DESCRIBE:
+                self._used_namespaces.add(namespace_of(rule.topic or ALL_TOPICS))
         self._prefix_lengths = sorted(
             {len(pattern) - 1 for pattern in self._by_pattern if pattern.endswith("*")}
         )
+
+    def is_user_of(self, namespace: str) -> bool:
+        """Returns whether a rule allows more than `describe` on anything in the namespace."""
+        return namespace in self._used_namespaces or "*" in self._used_namespaces
 
     def matching(self, topic: str | None) -> Iterator[AclRule]:
         patterns = [""]

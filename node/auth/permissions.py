@@ -52,13 +52,15 @@ class Permission:
     """Allows an action on a subscription, on a topic or, if `topic` is None, on the cluster.
 
     Topic names include their namespace. With `via_subscription`, a right on any one subscription
-    of the topic suffices.
+    of the topic suffices. `is_for_sending` marks what a producer needs to send a message to the
+    topic by its name, which a responder may do to the server-named queue of another principal.
     """
 
     action: Action
     topic: str | None = None
     subscription: str | None = None
     via_subscription: bool = False
+    is_for_sending: bool = False
 
     def __str__(self) -> str:
         resource = "the cluster" if self.topic is None else f"topic {self.topic[:401]}"

@@ -1,207 +1,200 @@
-"""Declares, describes, purges and deletes queues by their typed settings."""
+"""Finds, lists and declares named queues of both kinds."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 
-from node.consume.queue.config import (
-    config_of,
-    refuse_lifetime,
-    refuse_other_config,
-    subscription_config_of,
-)
+from node.metadata.catalog import TopicCatalog
 from node.metadata.model import namespace_of
-from node.metadata.partition_router import PartitionOperation, PartitionRouter
-from node.metadata.subscription_settings import bad_config
-from node.partition.commands import DECLARED_QUEUES_VERSION
-from node.queues.replicated.declarations import QueueChange, QueueDeclarations, QueueSpec
-from node.queues.replicated.directory import NamedQueue
-from node.queues.replicated.views import BrokerCall, QueueViews
-from node.records.ingest import BYTES_LIMIT
+from node.queues.handle import QueueHandle
+from node.queues.replicated.queue import ReplicatedQueue, ReplicatedServices
+from node.queues.spec import QueueSpec
+from node.queues.transient.directory import TransientTarget
+from node.queues.transient.inspection import TransientInspector
+from node.queues.transient.memory_queue import InMemoryQueue
+from node.queues.transient.owner import QueueLocked, QueueOwner
+from node.queues.transient.queue import ExclusiveQueue
+from node.queues.transient.service import TransientQueues
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_all
-from quorumq.channel import Q, R
 from quorumq.v1 import queues_pb2 as pb
-from quorumq.v1.admin_pb2 import TopicConfig
 
-# Dead-letter exchanges use dedup ids. They repeat only the last 1,000 letters of a queue.
-_DEDUP_IDS_MAX = 20_000
-_DECLARATIONS_MAX = 3  # if the queue is deleted meanwhile
+_DECLARATIONS_MAX = 5  # if other callers create or delete the queue meanwhile
 _LIST_COUNTS_S = 2.0
-_GONE = frozenset({"SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND"})
 
 
 class NamedQueues:
-    """Takes keys as QueueDeclarations does. Its methods raise RequestRefused.
+    """Is the only class that tells the two kinds apart. Its methods raise RequestRefused.
 
-    `check_free` raises if an exclusive queue has the key.
+    A key is an escaped name with its namespace. An `owner` stands for the calling connection, if
+    its protocol has exclusive queues.
     """
 
     def __init__(
         self,
-        router: PartitionRouter,
-        declarations: QueueDeclarations,
-        views: QueueViews,
-        check_free: Callable[[str, Deadline], Awaitable[object]],
+        catalog: TopicCatalog,
+        replicated: ReplicatedServices,
+        transient: TransientQueues,
+        inspector: TransientInspector,
     ) -> None:
-        self._check_free = check_free
-        self.declarations = declarations
-        self._router = router
-        self._views = views
+        self.declarations = replicated.declarations
+        self.transient = transient
+        self._catalog = catalog
+        self._replicated = replicated
+        self._inspector = inspector
+
+    def known(self, key: str) -> QueueHandle | None:
+        """Returns the queue that this node's catalog has."""
+        if (row := self.declarations.directory.get(key)) is not None:
+            return ReplicatedQueue(row, self._replicated)
+        target = self.transient.directory.get(key)
+        return None if target is None else self._exclusive(target)
+
+    async def inspect(self, key: str, call: Call) -> QueueHandle | None:
+        """Returns a queue to describe, which may belong to any connection."""
+        if self.transient.directory.get(key) is None:
+            await self.declarations.find(key, call, fresh=False)
+        return self.known(key)
+
+    async def find(
+        self, key: str, owner: QueueOwner | None, call: Call, *, fresh: bool = False
+    ) -> QueueHandle | None:
+        """Returns a queue for use, and raises QueueLocked if another connection has it.
+
+        It asks the controller only if `fresh` is set or this node does not know the queue.
+        """
+        if (queue := await self._owned(key, owner, call)) is not None:
+            return queue
+        if (row := await self.declarations.find(key, call, fresh=fresh)) is not None:
+            return ReplicatedQueue(row, self._replicated)
+        return await self._owned(key, owner, call)  # The miss has updated this node's catalog.
+
+    def open_mailbox(self, owner: QueueOwner) -> QueueHandle:
+        mailbox = self.transient.open_mailbox(owner)
+        return self._exclusive(mailbox.target, mailbox)
 
     async def declare(
-        self, key: str, request: pb.DeclareQueueRequest, call: Call
+        self,
+        key: str,
+        name: str,
+        spec: QueueSpec,
+        call: Call,
+        *,
+        owner: QueueOwner | None,
+        check: Callable[[QueueHandle], None],
     ) -> pb.DeclareQueueResponse:
-        """Takes a checked request. An equal declaration writes nothing."""
-        await self._router.ensure_cluster_version(DECLARED_QUEUES_VERSION)
+        """Creates a queue unless it exists, which is exclusive if there is an `owner`.
+
+        `check` may refuse the queue before it is used. An equal declaration writes nothing.
+        """
         for _ in range(_DECLARATIONS_MAX):
-            queue, is_new = await self._found_or_created(key, request, call)
-            # This comes first, because an abandoned queue's settings are no obstacle.
-            if (info := await self.describe(queue, call, renew=True)) is None:
+            queue, is_new = None, False
+            if self.known(key) is not None:
+                # Only typed settings are confirmed by the leader, which reveals a deleted queue.
+                queue = await self.find(key, owner, call, fresh=spec.config is None)
+            if queue is None:
+                queue, is_new = await self._create(key, name, spec, call, owner), True
+            if queue is None:
                 continue
-            _refuse_other(queue, request.config)
-            if request.HasField("policy") and request.policy != queue.subscription_config.policy:
-                change = _policy_change(queue, request.policy)
-                await self.declarations.update(key, change, call)
-                info.ClearField("policy")
-                info.MergeFrom(pb.QueueInfo(policy=request.policy))
-            return pb.DeclareQueueResponse(queue=info, already_existed=not is_new)
+            check(queue)
+            if owner is not None and not queue.is_exclusive:
+                if await queue.survives(call):
+                    raise QueueLocked(name)
+                continue
+            if is_new:  # This wait can be long, and must not count as the queue's idle time.
+                await self._replicated.spread()
+            if (info := await queue.confirm(spec, call)) is not None:
+                await self._replicated.spread()
+                return pb.DeclareQueueResponse(queue=info, already_existed=not is_new)
         raise RequestRefused("OPERATION_CONFLICT", f"queue {key} was deleted", retriable=True)
 
-    async def _found_or_created(
-        self, key: str, request: pb.DeclareQueueRequest, call: Call
-    ) -> tuple[NamedQueue, bool]:
-        if (queue := await self.declarations.find(key, call, fresh=False)) is not None:
-            return queue, False
-        await self._check_free(key, Deadline.of(call))
-        subscription = subscription_config_of(request.config, request.policy)
-        topic = self._router.catalog.topic_by_name(key)
-        if topic is not None and topic.partitions > 1:
-            refuse_lifetime(request.config, "config")
-            refuse_lifetime(request.policy, "policy")
-        spec = QueueSpec(
-            subscription_config=subscription,
-            topic_config=TopicConfig(
-                record_bytes_max=BYTES_LIMIT, dedup_window_count=_DEDUP_IDS_MAX
-            ),
-        )
-        return await self.declarations.declare(key, request.name, spec, call)
-
-    async def describe(self, queue: NamedQueue, call: Call, *, renew: bool) -> pb.QueueInfo | None:
-        """Returns the queue with its counts, or None if it has been deleted."""
-        request = pb.GetQueueRequest(name=queue.subscription_id, renew=renew)
-        counts = await self._ask(queue, self._views.count, request, call, Deadline.of(call))
-        return None if counts is None else _with_counts(queue, counts)
-
-    async def count_ready(self, queue: NamedQueue) -> int:
-        """Returns the number of ready messages for a consumer, which is a use of the queue."""
-        if (info := await self.describe(queue, BrokerCall(), renew=True)) is None:
-            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"there is no queue {queue.key}")
-        return info.ready_messages
-
-    async def describe_all(self, queues: Sequence[NamedQueue], call: Call) -> list[pb.QueueInfo]:
-        """Leaves out the counts of a queue that does not answer in time."""
-        deadline = Deadline(min(_LIST_COUNTS_S, Deadline.of(call).left_s()))
-
-        async def count(queue: NamedQueue) -> pb.QueueInfo:
-            request = pb.GetQueueRequest(name=queue.subscription_id)
-            counts = await self._ask(queue, self._views.count, request, call, deadline)
-            return info_of(queue) if counts is None else _with_counts(queue, counts)
-
-        answers = zip(queues, await ask_all(queues, count), strict=True)
-        return [info_of(queue) if isinstance(a, RequestRefused) else a for queue, a in answers]
-
-    async def purge(self, queue: NamedQueue, call: Call) -> int | None:
-        """Returns the number of purged messages, or None if the queue has been deleted."""
-        request = pb.PurgeQueueRequest(name=queue.subscription_id)
-        answers = await self._ask(queue, self._views.purge, request, call, Deadline.of(call))
-        return None if answers is None else sum(answer.purged_messages for answer in answers)
-
     async def delete(
-        self, queue: NamedQueue, request: pb.DeleteQueueRequest, call: Call
-    ) -> pb.DeleteQueueResponse:
-        """Checks the conditions just before the deletion, but not in the same step."""
-        finish = pb.GetQueueRequest(name=queue.subscription_id)
-        counts = await self._ask(queue, self._views.finish, finish, call, Deadline.of(call))
-        if counts is None:
-            return pb.DeleteQueueResponse()
-        info = _with_counts(queue, counts)
-        for condition, is_failed, text in (
-            ("if_unused", request.if_unused and info.consumers, "in use"),
-            ("if_empty", request.if_empty and info.ready_messages, "not empty"),
-        ):
-            if is_failed:
-                message = f"queue {queue.name!r} is {text}"
-                raise RequestRefused("OPERATION_CONFLICT", message, violations=[(condition, text)])
-        await self.declarations.delete(queue, call)
-        return pb.DeleteQueueResponse(existed=True, deleted_messages=info.ready_messages)
-
-    async def _ask(
         self,
-        queue: NamedQueue,
-        operation: PartitionOperation[Q, R],
-        request: Q,
+        key: str,
+        request: pb.DeleteQueueRequest,
         call: Call,
-        deadline: Deadline,
-    ) -> list[R] | None:
-        """Returns the answer of each partition, or None if the queue has been deleted."""
-        await self._router.ensure_cluster_version(DECLARED_QUEUES_VERSION)
-        if (topic := self._router.catalog.topic_by_id(queue.topic_id)) is None:
+        *,
+        owner: QueueOwner | None,
+        check: Callable[[QueueHandle], None],
+    ) -> int | None:
+        """Returns the number of ready messages, or None if there was no such queue."""
+        if (queue := await self._owned(key, owner, call)) is None:
+            await self.declarations.current(key, call)  # Unlike `find`, this needs no partition.
+            queue = await self._owned(key, owner, call) or self.known(key)
+        if queue is None:
             return None
-        answers = []
-        for answer in await self._router.ask_all(topic.group_ids, operation, request, deadline):
-            if isinstance(answer, RequestRefused):
-                if answer.reason in _GONE:
-                    current = await self.declarations.current(queue.key, call)
-                    if current is None or current.subscription_id != queue.subscription_id:
-                        return None
-                raise answer
-            answers.append(answer)
-        return answers
+        check(queue)
+        return await queue.delete(request, call)
 
+    async def list(self, namespace: str | None, call: Call) -> Sequence[QueueHandle]:
+        """Returns the queues of a namespace, or of all for None."""
+        rows = await self.declarations.list(namespace, call)
+        targets = self.transient.directory.all()
+        return [
+            *(ReplicatedQueue(row, self._replicated) for row in rows),
+            *(self._exclusive(t) for t in targets if namespace in (None, namespace_of(t.key))),
+        ]
 
-def info_of(queue: NamedQueue) -> pb.QueueInfo:
-    subscription = queue.subscription_config
-    return pb.QueueInfo(
-        name=queue.name,
-        namespace=namespace_of(queue.key),
-        config=config_of(subscription),
-        policy=subscription.policy if subscription.HasField("policy") else None,
-        topic=queue.topic,
-        subscription=queue.subscription,
-    )
+    async def describe_all(
+        self, queues: Sequence[QueueHandle], call: Call, *, with_counts: bool
+    ) -> Sequence[pb.QueueInfo]:
+        """Asks each node once about its exclusive queues, and leaves out counts that are late."""
+        replicated = [queue for queue in queues if isinstance(queue, ReplicatedQueue)]
+        deadline = Deadline(min(_LIST_COUNTS_S, Deadline.of(call).left_s()))
+        infos = [queue.settings() for queue in replicated]
+        if with_counts:
+            counted = await ask_all(replicated, lambda q: q.count(call, deadline, renew=False))
+            for place, answer in enumerate(counted):
+                if isinstance(answer, pb.QueueInfo):
+                    infos[place] = answer
+        targets = [queue.target for queue in queues if isinstance(queue, ExclusiveQueue)]
+        infos += await self._inspector.describe(targets)
+        return sorted(infos, key=lambda info: (info.namespace, info.name))
 
+    async def review_exchange(self, namespace: str, name: str, call: Call) -> None:
+        """Completes the due deletions of queues that would take an auto-delete exchange with them.
 
-def _with_counts(queue: NamedQueue, partitions: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
-    info = info_of(queue)
-    info.ready_messages = sum(one.ready_messages for one in partitions)
-    info.unacknowledged_messages = sum(one.unacknowledged_messages for one in partitions)
-    info.consumers = max(one.consumers for one in partitions)
-    return info
+        A declaration would otherwise confirm an exchange that is about to disappear. The first
+        queue that survives ends the review, because its binding keeps the exchange.
+        """
+        with suppress(RequestRefused):  # A queue without a leader is not being deleted.
+            for key in self._queues_behind(namespace, name):
+                if (queue := self.known(key)) is not None and await queue.survives(call):
+                    return
 
+    def _queues_behind(self, namespace: str, name: str) -> Iterator[str]:
+        """Yields the keys of the queues that keep an exchange, until something else keeps it."""
+        pending, seen = [name], {name}
+        while pending:
+            exchange = self._catalog.exchange(namespace, pending.pop())
+            if exchange is None:
+                continue
+            if not exchange.is_auto_delete:
+                return
+            for binding in tuple(self._catalog.bindings_from(namespace, exchange.name).values()):
+                if binding.queue_key:
+                    yield binding.queue_key
+                elif binding.destination not in seen:
+                    seen.add(binding.destination)
+                    pending.append(binding.destination)
 
-def _refuse_other(queue: NamedQueue, asked: pb.QueueConfig) -> None:
-    current = pb.QueueConfig()
-    current.CopyFrom(config_of(queue.subscription_config))
-    if not queue.subscription_config.HasField("declared"):
-        current.durable = asked.durable  # Its creator had no such choice.
-    refuse_other_config(queue.name, asked=asked, current=current)
+    async def _create(
+        self, key: str, name: str, spec: QueueSpec, call: Call, owner: QueueOwner | None
+    ) -> QueueHandle | None:
+        """Returns None if another caller has taken the key."""
+        if owner is None:
+            return await self._replicated.create(key, name, spec, call)
+        assert spec.config is not None, "an exclusive queue has typed settings"
+        queue = await self.transient.create(key, name, spec.config, owner, Deadline.of(call))
+        return None if queue is None else self._exclusive(queue.target, queue)
 
+    async def _owned(self, key: str, owner: QueueOwner | None, call: Call) -> QueueHandle | None:
+        queue = await self.transient.lookup(key, owner, Deadline.of(call))
+        return None if queue is None else self._exclusive(queue.target, queue)
 
-def _policy_change(
-    declared: NamedQueue, policy: pb.QueueConfig
-) -> Callable[[NamedQueue], QueueChange]:
-    def change(queue: NamedQueue) -> QueueChange:
-        if queue.subscription_id != declared.subscription_id:
-            raise RequestRefused("OPERATION_CONFLICT", "the queue was replaced", retriable=True)
-        if not queue.subscription_config.HasField("declared"):
-            raise bad_config("policy", "needs a queue that DeclareQueue has created")
-        if queue.partitions > 1:
-            refuse_lifetime(policy, "policy")
-        return QueueChange(
-            subscription_config=subscription_config_of(queue.subscription_config.declared, policy),
-            subscription_fields=("policy", "failed_attempts_max"),
-        )
-
-    return change
+    def _exclusive(
+        self, target: TransientTarget, owned: InMemoryQueue | None = None
+    ) -> ExclusiveQueue:
+        return ExclusiveQueue(target, owned, self.transient, self._inspector)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from node.api.named_queues import QueueLocked
 from node.protocols.amqp.arguments import ALTERNATE_EXCHANGE, ARGUMENT_OF_FIELD, InvalidArgument
-from node.protocols.amqp.errors import not_found, precondition_failed, resource
+from node.protocols.amqp.errors import not_found, precondition_failed, queue_locked, resource
 from node.rpc.errors import RequestRefused
 
 RESERVED_PREFIX = "amq."
@@ -33,6 +34,8 @@ def rabbitmq_texts(kind: str, name: str, namespace: str) -> Iterator[None]:
         yield
     except InvalidArgument as error:
         raise precondition_failed(f"invalid arg '{error.name}' for {what}: {error.why}") from None
+    except QueueLocked:
+        raise queue_locked(name, namespace) from None
     except RequestRefused as refused:
         if refused.reason == _MISSING[kind]:
             raise not_found(kind, name, namespace) from None

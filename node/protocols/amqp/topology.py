@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
+from node.auth import server_named
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.declarations import stripped
 from node.protocols.amqp.exchanges import ExchangeMethods
@@ -49,7 +50,10 @@ class TopologyMethods:
         more: list[Any] = []
         if isinstance(method, m.QueueDeclare):  # Every attempt must use the same generated name.
             name = stripped(method.queue)
-            more.append(name if name or method.passive else self._parts.new_name("amq.gen"))
+            if not name and not method.passive:
+                random_name = self._parts.new_name(server_named.PREFIX)
+                name = server_named.owned_name(random_name, channel.connection.context.principal)
+            more.append(name)
         answer = await patiently(partial(self._handlers[type(method)], channel, method, *more))
         if not getattr(method, "nowait", False):
             channel.send_method(answer)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 
 from google.protobuf.field_mask_pb2 import FieldMask
@@ -20,6 +19,7 @@ from node.metadata.objects import ObjectStore, not_known
 from node.metadata.partition_router import full_name
 from node.metadata.topic_settings import feature_level_of, violations
 from node.queues.replicated.directory import SUBSCRIPTION, NamedQueue, QueueDirectory
+from node.queues.spec import QueueChange, QueueSpec
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from node.v1.objects_pb2 import QueueDefinition
@@ -33,33 +33,6 @@ BATCH_BYTES_MAX = 4 << 20
 
 _QUEUES_PER_TURN = 200
 _NO_TOPIC = t.CreateTopic(name="", partitions=0, replication_factor=0, settings=b"", assignment=())
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueueSpec:
-    """Describes a queue to create. An existing topic or subscription keeps its settings."""
-
-    subscription_config: pb.SubscriptionConfig = field(default_factory=pb.SubscriptionConfig)
-    # These fields override the defaults of a queue's topic.
-    topic_config: pb.TopicConfig = field(default_factory=pb.TopicConfig)
-    attributes: Mapping[str, bytes] = field(default_factory=dict)  # by protocol
-    # By default the topic has the queue's name, and the subscription is called `queue`.
-    topic: str = ""
-    subscription: str = ""
-    # Where a new subscription begins in an existing topic. The default is its end.
-    start: StartPosition = field(default_factory=StartPosition)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class QueueChange:
-    """Describes a change. The `_fields` are update masks, as in AlterTopic."""
-
-    attributes: Mapping[str, bytes] = field(default_factory=dict)  # Other protocols keep theirs.
-    subscription_config: pb.SubscriptionConfig | None = None
-    subscription_fields: Sequence[str] = ()
-    # This is ignored unless the topic was created for the queue.
-    topic_config: pb.TopicConfig | None = None
-    topic_fields: Sequence[str] = ()
 
 
 class QueueDeclarations:
@@ -106,15 +79,14 @@ class QueueDeclarations:
                 queues.append(queue)
         return sorted(queues, key=lambda queue: queue.name)
 
-    async def declare(
-        self, key: str, name: str, spec: QueueSpec, call: Call
-    ) -> tuple[NamedQueue, bool]:
-        """Returns the queue, and whether this call created it. `spec.topic` is a full name."""
+    async def declare(self, key: str, name: str, spec: QueueSpec, call: Call) -> NamedQueue | None:
+        """Returns the new queue, or None after a lost race. `spec.topic` is a full name."""
         deadline = Deadline.of(call)
         stored = await self._objects.write(partial(self._declaration, key, name, spec), deadline)
-        if (queue := await self._opened(key, deadline)) is None:
-            raise RequestRefused("OPERATION_CONFLICT", f"queue {key} was deleted", retriable=True)
-        return queue, stored is not None
+        if stored is None:
+            return None
+        queue = await self._opened(key, deadline)
+        return queue if queue and queue.subscription_id == stored.subscription_id else None
 
     async def update(
         self, key: str, change: Callable[[NamedQueue], QueueChange], call: Call
@@ -180,7 +152,9 @@ class QueueDeclarations:
     ) -> o.DeclareQueue | None:
         if self.directory.get(key) is not None:
             return None
-        if self._catalog.object_by_name(QUEUE_KIND, key) is not None:
+        if (taken := self._catalog.object_by_name(QUEUE_KIND, key)) is not None:
+            if not taken.topic_id:  # An exclusive queue has the key.
+                return None
             raise RequestRefused("ALREADY_EXISTS", f"the object {key} is not a valid queue")
         topic_name, subscription = full_name(spec.topic or key), spec.subscription or SUBSCRIPTION
         topic = self._catalog.topic_by_name(topic_name)

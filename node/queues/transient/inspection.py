@@ -8,6 +8,7 @@ from contextlib import suppress
 from cluster.api import Cluster, PeerError, peer_method
 from node.metadata.model import namespace_of
 from node.queues.transient.directory import TransientTarget
+from node.queues.transient.memory_queue import InMemoryQueue
 from node.queues.transient.service import TransientQueues
 from node.rpc.fan_out import ask_all
 from node.v1 import transient_pb2 as pb
@@ -21,7 +22,6 @@ _ANSWER_S = 1.0
 
 class TransientInspector:
     def __init__(self, cluster: Cluster, queues: TransientQueues) -> None:
-        self.directory = queues.directory
         self._cluster = cluster
         self._queues = queues
         cluster.calls.serve(_DESCRIBE, self._serve)
@@ -56,11 +56,15 @@ class TransientInspector:
         response = pb.TransientDescribeResponse()
         for token in request.tokens:
             if (queue := self._queues.held(token)) is not None:
-                info = QueueInfo(
-                    config=queue.config,
-                    ready_messages=queue.message_count,
-                    unacknowledged_messages=queue.unsettled_count,
-                    consumers=queue.consumer_count,
-                )
-                response.queues.add(token=token, queue=info)
+                response.queues.add(token=token, queue=state_of(queue))
         return response
+
+
+def state_of(queue: InMemoryQueue) -> QueueInfo:
+    """Returns only the settings and the counts."""
+    return QueueInfo(
+        config=queue.config,
+        ready_messages=queue.message_count,
+        unacknowledged_messages=queue.unsettled_count,
+        consumers=queue.consumer_count,
+    )

@@ -162,20 +162,6 @@ class TransientQueues:
                 await self._objects.delete(partial(self._object_of, target), deadline)
         return None
 
-    async def declare(
-        self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
-    ) -> tuple[InMemoryQueue, bool]:
-        """Returns the owner's queue, and whether this call created it."""
-        await self._router.ensure_cluster_version(directory.TRANSIENT_QUEUES_VERSION)
-        is_new = False
-        while (queue := await self.lookup(key, owner, deadline)) is None:
-            if (queue := await self._create(key, name, config, owner, deadline)) is not None:
-                is_new = True
-                break
-        await self._spread()
-        queue.touch()
-        return queue, is_new
-
     async def stop(self, *, within_s: float) -> None:
         """Frees the names of this node's queues, so that clients can redeclare them at once."""
         for queue in self.queues:
@@ -212,10 +198,11 @@ class TransientQueues:
         await self._reaper.await_discarded(_REMOVAL_WAIT_S)
         await self._spread()
 
-    async def _create(
+    async def create(
         self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
     ) -> InMemoryQueue | None:
         """Returns None if another transient queue has taken the name."""
+        await self._router.ensure_cluster_version(directory.TRANSIENT_QUEUES_VERSION)
         if len(self._declared) + self._declaring >= NODE_QUEUES_MAX:
             text = f"this node has {NODE_QUEUES_MAX} exclusive queues, the maximum"
             raise RequestRefused("QUOTA", text, limit=("transient_queues", NODE_QUEUES_MAX))

@@ -4,7 +4,7 @@ import asyncio
 from math import inf
 
 from node.consume.push.source import Disposition
-from quorumq.v1.queues_pb2 import QueueConfig
+from quorumq.v1.queues_pb2 import DeclareQueueRequest
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of
 
@@ -50,21 +50,24 @@ class RecordingReceiver:
 
 class OwningConnection:
     def __init__(self, cluster, node_id, context=ANYONE):
-        self.api = api_of(cluster, node_id).transient
+        self.api = api_of(cluster, node_id).queues
         self.context = context
         self.lost = []
         self.owner = self.api.new_owner(lambda why: self.lost.append(why.split("'")[1]))
 
     async def declare(self, name, **config):
-        queue, _ = await self.api.declare(name, QueueConfig(**config), self.owner, self.context)
-        return queue
+        """Returns the queue's storage."""
+        request = DeclareQueueRequest(name=name, config=config)
+        await self.api.declare_queue(request, self.context, self.owner)
+        return await self.find(name)
 
     async def find(self, name):
-        return await self.api.find(name, self.owner, self.context)
+        queue = await self.api.open(name, self.context, self.owner)
+        return queue and queue.source(0)
 
 
 def service_of(cluster, node_id):
-    return api_of(cluster, node_id).transient._service
+    return api_of(cluster, node_id).queues._service.transient
 
 
 def send(cluster, node_id, name, value):

@@ -5,13 +5,14 @@ from random import Random
 
 import pytest
 
+from node.api.named_queues import QueueLocked
 from node.api.queues import QueueSpec
-from node.api.transient import QueueLocked
 from node.metadata.object_commands import PutObject
 from node.queues.transient import service
 from node.queues.transient.directory import TRANSIENT_QUEUES_VERSION
 from node.rpc.errors import RequestRefused
 from node.v1.transient_pb2 import TransientQueueDefinition
+from quorumq.v1.queues_pb2 import DeleteQueueRequest, PurgeQueueRequest
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
 from tests.simulation.api.secured import refused, secured
 from tests.simulation.transient.harness import (
@@ -46,7 +47,7 @@ async def test_a_name_belongs_to_one_connection_until_it_closes(cluster):
         owner = successor
     owner.owner.close()
     await owner.owner.released()
-    assert not owner.api._service.directory.all()
+    assert not owner.api._service.transient.directory.all()
     assert not any(service_of(cluster, n).queues for n in cluster.nodes)
 
 
@@ -61,7 +62,10 @@ async def test_replicated_and_exclusive_queues_share_their_names(cluster):
         await queues.declare("exclusive", QueueSpec(), ANYONE)
     assert [one.name for one in await queues.list(ANYONE)] == ["replicated"]
     await send(cluster, 1, "exclusive", b"")
-    assert await connection.api.delete(queue, ANYONE) == 1
+    request = DeleteQueueRequest(name=queue.name)
+    assert (
+        await connection.api.delete_queue(request, ANYONE, connection.owner)
+    ).deleted_messages == 1
     assert (await queues.declare("exclusive", QueueSpec(), ANYONE))[1]
 
 
@@ -174,9 +178,12 @@ async def test_the_name_of_an_exclusive_queue_needs_rights(setup):
             await connection.declare(name, **config)
     await setup.revoke("ann", "admin default/mine*")
     await asyncio.sleep(1)
-    for call in (connection.api.purge, connection.api.delete):
+    for call, request in (
+        (connection.api.purge_queue, PurgeQueueRequest(name=queue.name)),
+        (connection.api.delete_queue, DeleteQueueRequest(name=queue.name)),
+    ):
         with refused("PERMISSION_DENIED"):
-            await call(queue, context)
+            await call(request, context, connection.owner)
     with refused("PERMISSION_DENIED"):
         await connection.find("mine")
 
@@ -186,7 +193,7 @@ def test_a_thousand_queues_get_their_messages_and_go_with_their_node():
     async def scenario(cluster):
         connection, names, queues = OwningConnection(cluster, 3), [], []
         for _ in range(20):
-            names += (more := [connection.api.new_name() for _ in range(50)])
+            names += (more := [f"q{len(names) + n}" for n in range(50)])
             queues += await asyncio.gather(*map(connection.declare, more))
         assert not any(await asyncio.gather(*(send(cluster, 1, name, b"") for name in names)))
         assert {queue.message_count for queue in queues} == {1}

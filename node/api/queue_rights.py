@@ -1,0 +1,48 @@
+"""States the permissions on named queues, which ACL entries name like topics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from node.api.changes import require
+from node.api.context import RequestContext
+from node.api.exchange_rights import dead_letter_rights
+from node.auth import server_named
+from node.auth.permissions import Action, Permission
+from node.metadata.tables import TopicTables
+from node.queues.handle import QueueHandle
+from node.queues.replicated.directory import SUBSCRIPTION
+from quorumq.v1 import queues_pb2 as pb
+
+
+def queue_right(
+    action: Action, key: str, queue: QueueHandle | None, context: RequestContext
+) -> Permission:
+    """Returns what an action needs. The key of a missing queue counts as a topic name.
+
+    The creator of a server-named queue declares and deletes it with the right `consume`, which it
+    has without an entry. With `admin` it could also add partitions and subscriptions.
+    """
+    topic, subscription = (queue.resource, queue.subscription) if queue else (key, SUBSCRIPTION)
+    if action is not Action.ADMIN:
+        return Permission(action, topic, subscription)
+    if server_named.is_owner(context.principal, topic):
+        return Permission(Action.CONSUME, topic, subscription)
+    return Permission(action, topic)
+
+
+def require_on_queue(action: Action, context: RequestContext, queue: QueueHandle) -> None:
+    """Checks a right again, because admission may not have known the queue's topic."""
+    if context.authorizer is not None:
+        require(context, [queue_right(action, queue.key, queue, context)])
+
+
+def forwarding_rights(
+    catalog: TopicTables, namespace: str, request: pb.DeclareQueueRequest
+) -> Iterator[Permission]:
+    """Yields what a declaration needs for the dead-letter exchanges of its config and policy."""
+    # A policy can replace the exchange or the routing key alone, and can be removed later.
+    effective = pb.QueueConfig()
+    for part in (request.config, request.policy):
+        effective.MergeFrom(part)
+        yield from dead_letter_rights(catalog, namespace, effective)

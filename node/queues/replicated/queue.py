@@ -1,0 +1,247 @@
+"""Implements the queue interface for a subscription of a replicated topic."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from node.consume.push.source import MessageSource
+from node.consume.push.sources import ReplicatedSources
+from node.consume.queue.config import (
+    config_of,
+    refuse_lifetime,
+    refuse_other_config,
+    subscription_config_of,
+)
+from node.metadata.model import namespace_of
+from node.metadata.partition_router import PartitionOperation, PartitionRouter
+from node.metadata.subscription_settings import bad_config, effective_config
+from node.partition.commands import DECLARED_QUEUES_VERSION
+from node.queues.handle import check_deletion
+from node.queues.replicated.auto_delete import AutoDeleteSource
+from node.queues.replicated.declarations import QueueDeclarations
+from node.queues.replicated.directory import NamedQueue
+from node.queues.replicated.views import BrokerCall, QueueViews
+from node.queues.spec import QueueChange, QueueSpec
+from node.rpc.call import Call, Deadline
+from node.rpc.errors import RequestRefused
+from quorumq.channel import Q, R
+from quorumq.v1 import queues_pb2 as pb
+
+_GONE = frozenset({"SUBSCRIPTION_NOT_FOUND", "TOPIC_NOT_FOUND"})
+# A deletion without conditions waits this long for the queue's leaders, which outlasts an election.
+_LAST_COUNT_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicatedServices:
+    """Holds what all replicated queues of a node use.
+
+    `spread` returns when all nodes route by this node's version of the catalog.
+    """
+
+    router: PartitionRouter
+    declarations: QueueDeclarations
+    views: QueueViews
+    sources: ReplicatedSources
+    spread: Callable[[], Awaitable[object]]
+
+    async def create(
+        self, key: str, name: str, spec: QueueSpec, call: Call
+    ) -> ReplicatedQueue | None:
+        """Returns None if another caller has taken the key."""
+        if spec.config is not None:
+            await self.router.ensure_cluster_version(DECLARED_QUEUES_VERSION)
+            topic = self.router.catalog.topic_by_name(key)
+            if topic is not None and topic.partitions > 1:
+                refuse_lifetime(spec.config, "config")
+                refuse_lifetime(spec.subscription_config.policy, "policy")
+        row = await self.declarations.declare(key, name, spec, call)
+        return None if row is None else ReplicatedQueue(row, self)
+
+
+class ReplicatedQueue:
+    """Implements `QueueHandle`. The leaders of the queue's partitions have its counts."""
+
+    is_exclusive = False
+
+    def __init__(self, row: NamedQueue, services: ReplicatedServices) -> None:
+        self.name = row.name
+        self.key = row.key
+        self.resource = row.topic
+        self.subscription = row.subscription
+        self._row = row
+        self._services = services
+
+    @property
+    def is_single_active(self) -> bool:
+        return self._row.subscription_config.single_active_consumer
+
+    @property
+    def shows_delivery_count(self) -> bool:
+        config = effective_config(self._row.subscription_config)
+        return config.shows_delivery_count or config.HasField("delivery_limit")
+
+    def source(self, priority: int) -> MessageSource:
+        source = self._services.sources.of(self._row, self._count_ready, priority=priority)
+        if self._row.subscription_config.declared.auto_delete:
+            return AutoDeleteSource(source, lambda: self.survives(BrokerCall()))
+        return source
+
+    def settings(self) -> pb.QueueInfo:
+        """Describes the queue without its counts."""
+        return _info_of(self._row)
+
+    async def count(self, call: Call, deadline: Deadline, *, renew: bool) -> pb.QueueInfo | None:
+        """Asks the leaders, which first delete the queue if it is no longer wanted."""
+        request = pb.GetQueueRequest(name=self._row.subscription_id, renew=renew)
+        counts = await self._ask(self._services.views.count, request, call, deadline)
+        return None if counts is None else _with_counts(self._row, counts)
+
+    async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:
+        if renew:  # Monitoring must not interrupt the leasing ahead.
+            await self._quiesce()
+        return await self.count(call, Deadline.of(call), renew=renew)
+
+    async def confirm(self, spec: QueueSpec, call: Call) -> pb.QueueInfo | None:
+        row = self._row
+        if spec.config is None and not self._may_be_unwanted():
+            return _info_of(row)
+        if row.subscription_config.declared.auto_delete:
+            await self._quiesce()  # The last consumer may just have left this node.
+        # This comes first, because an abandoned queue's settings are no obstacle.
+        info = await self.count(call, Deadline.of(call), renew=True)
+        if info is None or spec.config is None:
+            return info
+        _refuse_other(row, spec.config)
+        if spec.policy is not None and spec.policy != row.subscription_config.policy:
+            await self._services.declarations.update(
+                row.key, _policy_change(row, spec.policy), call
+            )
+            info.ClearField("policy")
+            info.MergeFrom(pb.QueueInfo(policy=spec.policy))
+        return info
+
+    async def purge(self, call: Call) -> int | None:
+        await self._quiesce()
+        request = pb.PurgeQueueRequest(name=self._row.subscription_id)
+        answers = await self._ask(self._services.views.purge, request, call, Deadline.of(call))
+        return None if answers is None else sum(answer.purged_messages for answer in answers)
+
+    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
+        """Checks the conditions just before the deletion, but not in the same step."""
+        info: pb.QueueInfo | None = _info_of(self._row)
+        if request.if_unused or request.if_empty:
+            info = await self._finish(call, Deadline.of(call))
+        else:
+            # A queue that has lost its majority, or is not open yet, can be deleted nevertheless.
+            deadline = Deadline(min(_LAST_COUNT_S, Deadline.of(call).left_s() / 2))
+            with suppress(RequestRefused):
+                info = await self._finish(call, deadline)
+        if info is not None:
+            check_deletion(request, info)
+            await self._services.declarations.delete(self._row, call)
+        await self._services.spread()
+        return None if info is None else info.ready_messages
+
+    async def survives(self, call: Call) -> bool:
+        if not self._may_be_unwanted():
+            return True
+        if await self.count(call, Deadline.of(call), renew=False) is not None:
+            return True
+        await self._services.spread()
+        return False
+
+    def _may_be_unwanted(self) -> bool:
+        config = effective_config(self._row.subscription_config)
+        return config.auto_delete or config.idle_expiry_ms > 0
+
+    async def _quiesce(self) -> None:
+        """Completes this node's settlements and gives back what it has leased ahead, so that a
+        count or a purge that follows is exact."""
+        await self._services.sources.quiesce(self._row.subscription_id)
+
+    async def _count_ready(self) -> int:
+        """Returns the number of ready messages for a consumer, which is a use of the queue."""
+        call = BrokerCall()
+        if (info := await self.count(call, Deadline.of(call), renew=True)) is None:
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"there is no queue {self.key}")
+        return info.ready_messages
+
+    async def _finish(self, call: Call, deadline: Deadline) -> pb.QueueInfo | None:
+        """Lets the queue's dead letters leave, and counts it for the last time."""
+        try:
+            async with asyncio.timeout_at(deadline.at):
+                await self._quiesce()
+        except TimeoutError:
+            raise RequestRefused("NO_LEADER", "the queue's leader has not answered") from None
+        request = pb.GetQueueRequest(name=self._row.subscription_id)
+        counts = await self._ask(self._services.views.finish, request, call, deadline)
+        return None if counts is None else _with_counts(self._row, counts)
+
+    async def _ask(
+        self, operation: PartitionOperation[Q, R], request: Q, call: Call, deadline: Deadline
+    ) -> list[R] | None:
+        """Returns the answer of each partition, or None if the queue has been deleted."""
+        router = self._services.router
+        await router.ensure_cluster_version(DECLARED_QUEUES_VERSION)
+        if (topic := router.catalog.topic_by_id(self._row.topic_id)) is None:
+            return None
+        answers = []
+        for answer in await router.ask_all(topic.group_ids, operation, request, deadline):
+            if isinstance(answer, RequestRefused):
+                if answer.reason in _GONE:
+                    current = await self._services.declarations.current(self.key, call)
+                    if current is None or current.subscription_id != self._row.subscription_id:
+                        return None
+                raise answer
+            answers.append(answer)
+        return answers
+
+
+def _info_of(queue: NamedQueue) -> pb.QueueInfo:
+    subscription = queue.subscription_config
+    return pb.QueueInfo(
+        name=queue.name,
+        namespace=namespace_of(queue.key),
+        config=config_of(subscription),
+        policy=subscription.policy if subscription.HasField("policy") else None,
+        topic=queue.topic,
+        subscription=queue.subscription,
+    )
+
+
+def _with_counts(queue: NamedQueue, partitions: Sequence[pb.QueueInfo]) -> pb.QueueInfo:
+    info = _info_of(queue)
+    info.ready_messages = sum(one.ready_messages for one in partitions)
+    info.unacknowledged_messages = sum(one.unacknowledged_messages for one in partitions)
+    info.consumers = max(one.consumers for one in partitions)
+    return info
+
+
+def _refuse_other(queue: NamedQueue, asked: pb.QueueConfig) -> None:
+    current = pb.QueueConfig()
+    current.CopyFrom(config_of(queue.subscription_config))
+    if not queue.subscription_config.HasField("declared"):
+        current.durable = asked.durable  # Its creator had no such choice.
+    refuse_other_config(queue.name, asked=asked, current=current)
+
+
+def _policy_change(
+    declared: NamedQueue, policy: pb.QueueConfig
+) -> Callable[[NamedQueue], QueueChange]:
+    def change(queue: NamedQueue) -> QueueChange:
+        if queue.subscription_id != declared.subscription_id:
+            raise RequestRefused("OPERATION_CONFLICT", "the queue was replaced", retriable=True)
+        if not queue.subscription_config.HasField("declared"):
+            raise bad_config("policy", "needs a queue that DeclareQueue has created")
+        if queue.partitions > 1:
+            refuse_lifetime(policy, "policy")
+        return QueueChange(
+            subscription_config=subscription_config_of(queue.subscription_config.declared, policy),
+            subscription_fields=("policy", "failed_attempts_max"),
+        )
+
+    return change

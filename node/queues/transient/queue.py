@@ -1,0 +1,86 @@
+"""Implements the queue interface for a queue that belongs to one connection."""
+
+from __future__ import annotations
+
+from node.consume.push.source import MessageSource
+from node.consume.queue.config import refuse_other_config
+from node.queues.handle import check_deletion
+from node.queues.replicated.directory import SUBSCRIPTION
+from node.queues.spec import QueueSpec
+from node.queues.transient.directory import TransientTarget
+from node.queues.transient.inspection import TransientInspector, state_of
+from node.queues.transient.memory_queue import InMemoryQueue
+from node.queues.transient.owner import QueueLocked
+from node.queues.transient.service import TransientQueues
+from node.rpc.call import Call, Deadline
+from quorumq.v1 import queues_pb2 as pb
+
+
+class ExclusiveQueue:
+    """Implements `QueueHandle`. Only the handle of the queue's own connection has `owned`. Any
+    other can describe the queue, and raises QueueLocked otherwise."""
+
+    is_exclusive = True
+    subscription = SUBSCRIPTION
+    shows_delivery_count = False
+
+    def __init__(
+        self,
+        target: TransientTarget,
+        owned: InMemoryQueue | None,
+        service: TransientQueues,
+        inspector: TransientInspector,
+    ) -> None:
+        self.target = target
+        self.name = target.name
+        self.key = target.key
+        self.resource = "" if target.is_mailbox else target.key
+        self._owned = owned
+        self._service = service
+        self._inspector = inspector
+
+    @property
+    def is_single_active(self) -> bool:
+        return self._own().config.single_active_consumer
+
+    def source(self, priority: int) -> MessageSource:
+        return self._own()
+
+    async def describe(self, call: Call, *, renew: bool) -> pb.QueueInfo | None:
+        if (owned := self._owned) is not None:
+            if owned.is_closed:
+                return None
+            if renew:
+                owned.touch()
+        return (await self._inspector.describe([self.target]))[0]
+
+    async def confirm(self, spec: QueueSpec, call: Call) -> pb.QueueInfo | None:
+        assert spec.config is not None, "an exclusive queue has typed settings"
+        if (info := await self.describe(call, renew=True)) is not None:
+            refuse_other_config(self.name, asked=spec.config, current=self._own().config)
+        return info
+
+    async def purge(self, call: Call) -> int | None:
+        queue = self._own()
+        return None if queue.is_closed else queue.purge()
+
+    async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
+        queue = self._own()
+        info = state_of(queue)
+        info.name = self.name
+        check_deletion(request, info)
+        queue.close()
+        await queue.flush()
+        return info.ready_messages
+
+    async def survives(self, call: Call) -> bool:
+        try:
+            await self._service.lookup(self.key, None, Deadline.of(call))
+        except QueueLocked:
+            return True
+        return False
+
+    def _own(self) -> InMemoryQueue:
+        if self._owned is None:
+            raise QueueLocked(self.name)
+        return self._owned
