@@ -23,7 +23,6 @@ from node.api.objects import ObjectApi
 from node.api.publishing import PublisherApi
 from node.api.queues import QueueApi
 from node.api.routing import RoutingApi
-from node.api.transient import TransientApi
 from node.auth.audit import AuditLog
 from node.auth.authenticator import Authenticator
 from node.auth.credentials import Origin
@@ -49,6 +48,7 @@ from node.produce.publisher import Publisher
 from node.produce.service import ProduceLimits, ProduceService
 from node.protocols.grpc.handlers import direct_origin, grpc_handlers
 from node.queues.replicated.declarations import QueueDeclarations
+from node.queues.replicated.queue import ReplicatedServices
 from node.queues.replicated.views import QueueViews
 from node.queues.service import NamedQueues
 from node.queues.transient.inspection import TransientInspector
@@ -182,9 +182,10 @@ class Services:
         transient.dead_letters = self._consuming.dead_letters.exchanges = dead_letters
         views = QueueViews(router, self._consuming.leading, declarations, dead_letters, tasks)
         self._producing.gate = self._consuming.dead_letters.store.gate = views.admit
-        self._queues = NamedQueues(
-            router, declarations, views, lambda key, deadline: transient.lookup(key, None, deadline)
-        )
+        sources = self._consuming.sources
+        replicated = ReplicatedServices(router, declarations, views, sources, barrier.spread)
+        inspector = TransientInspector(cluster, transient)
+        self._queues = NamedQueues(self._routing.catalog, replicated, transient, inspector)
 
     def _new_publisher(
         self, cluster: Cluster, router: PartitionRouter, options: ServiceOptions
@@ -221,8 +222,7 @@ class Services:
         usage = NamespaceUsage(cluster, router)
         self._tasks.start(usage.run(), name="namespace usage")
         fetching = FetchService(router, self._offsets, self._reading)
-        exclusive = TransientInspector(cluster, self._transient)
-        queues = QueueApi(self._queues, exclusive, admission, self._routing.barrier.spread)
+        queues = QueueApi(self._queues, admission)
         return BrokerApi(
             produce=self._producing,
             producers=ProducerService(cluster, router, counters),
@@ -243,8 +243,7 @@ class Services:
             log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission),
             queues=queues,
             routing=RoutingApi(self._routing, queues, admission, usage, disk),
-            transient=TransientApi(self._transient, admission),
-            consuming=ConsumingApi(self._consuming.sources, self._queues.count_ready, admission),
+            consuming=ConsumingApi(admission),
             objects=ObjectApi(self._objects, admission),
             groups=GroupApi(
                 GroupCoordinator(cluster, router, access, self._objects, self._tasks), admission

@@ -220,7 +220,8 @@ class ExchangePublisher:
                 with suppress(RequestRefused):  # No queue can have this name.
                     key = resource_of(self._namespace, name)
                     queue = self._router.queue(key)
-                    yield Permission(Action.PRODUCE, queue.resource if queue else key)
+                    resource = queue.resource if queue else key
+                    yield Permission(Action.PRODUCE, resource, is_for_sending=True)
 
     def _reply_denial(self, data: bytes) -> RequestRefused | None:
         if b"reply-to" not in data:

@@ -26,7 +26,7 @@ from quorumq.v1.records_pb2 import Record
 
 __all__ = ["PublishApi", "Published", "PublisherApi"]
 
-_PRODUCE = AccessRule(Action.PRODUCE)
+_PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
 
 
 class PublishApi:

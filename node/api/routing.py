@@ -60,6 +60,7 @@ class RoutingApi:
             "DeleteExchange", self._delete, partial(_named_rule, Action.ADMIN)
         )
         self.list_bindings = query("ListBindings", self._list_bindings, AUTHENTICATED)
+        self._review_exchange = queues.review_exchange
         self.declare_queue = queues.declare_queue
         self.get_queue = queues.get_queue
         self.list_queues = queues.list_queues
@@ -120,6 +121,7 @@ class RoutingApi:
         self, request: pb.DeclareExchangeRequest, context: RequestContext
     ) -> pb.DeclareExchangeResponse:
         wanted, catalog = forms.stored_exchange(request, context), self._core.catalog
+        await self._review_exchange(wanted.namespace, wanted.name, context)
         is_new = await self._topology.declare(wanted, Deadline.of(context))
         row = catalog.exchange(wanted.namespace, wanted.name) or wanted
         return pb.DeclareExchangeResponse(

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from node.api.consuming import ConsumerConflict, Disposition, MessageSource
-from node.api.transient import MemoryQueue
+from node.api.named_queues import QueueHandle
 from node.protocols.amqp import errors
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.declarations import REPLY_QUEUE
@@ -206,7 +206,7 @@ class ChannelConsuming:
         self._consumers[tag] = consumer
         connection.state[ChannelConsumer] = connection.state.get(ChannelConsumer, 0) + 1
         if replies is not None:
-            self._reply_consumer, self.reply_address = consumer, replies.address
+            self._reply_consumer, self.reply_address = consumer, replies.name
         if not method.nowait:
             self.channel.send_method(m.BasicConsumeOk(consumer_tag=tag))
         if consumer.ended is None:
@@ -214,13 +214,13 @@ class ChannelConsuming:
         else:
             self._consumer_ended(consumer, consumer.ended)
 
-    def _open_replies(self, method: m.BasicConsume) -> MemoryQueue:
+    def _open_replies(self, method: m.BasicConsume) -> QueueHandle:
         if self._reply_consumer is not None:
             raise errors.precondition_failed("reply consumer already set")
         if not method.no_ack:
             raise errors.precondition_failed("reply consumer cannot acknowledge")
         api = self._parts.api
-        return api.transient.open_replies(owner_of(api, self.channel.connection))
+        return api.queues.open_replies(owner_of(api, self.channel.connection))
 
     async def _cancel(self, method: m.BasicCancel) -> None:
         if (consumer := self._consumers.get(method.consumer_tag)) is not None:

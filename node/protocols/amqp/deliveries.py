@@ -9,8 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from node.api.consuming import Consumption, MessageSource, SourcedMessage
-from node.api.queues import Queue, effective_config
-from node.api.transient import MemoryQueue
+from node.api.named_queues import QueueHandle
 from node.protocols.amqp.errors import precondition_failed
 from node.protocols.amqp.frames import (
     BASIC_CLASS,
@@ -90,7 +89,7 @@ class ChannelConsumer:
         self,
         channel: ChannelLink,
         ledger: DeliveryLedger,
-        queue: Queue | MemoryQueue,
+        queue: QueueHandle,
         tag: str,
         *,
         is_auto_ack: bool,
@@ -105,7 +104,7 @@ class ChannelConsumer:
         self._connection = channel.connection
         self._ledger = ledger
         self._queue_name = queue.name
-        self._shows_count = _shows_delivery_count(queue)
+        self._shows_count = queue.shows_delivery_count
         encoded = tag.encode(errors="surrogateescape")
         self._deliver = _DELIVER + bytes([len(encoded)]) + encoded
 
@@ -165,10 +164,3 @@ class ChannelConsumer:
         self.ended = why
         if self.on_cancelled is not None:
             self.on_cancelled(self, why)
-
-
-def _shows_delivery_count(queue: Queue | MemoryQueue) -> bool:
-    if isinstance(queue, MemoryQueue):
-        return False
-    config = effective_config(queue.subscription_config)
-    return config.shows_delivery_count or config.HasField("delivery_limit")

@@ -13,7 +13,7 @@ from node.protocols.amqp.declarations import (
 )
 from node.protocols.amqp.errors import access_refused, not_found, precondition_failed, resource
 from node.protocols.amqp.parts import AmqpParts, ChannelLink
-from node.protocols.amqp.queue_lookup import find_exclusive
+from node.protocols.amqp.queue_lookup import owns_queue
 from node.protocols.amqp.record_headers import headers_of
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import routing_pb2 as pb
@@ -90,7 +90,7 @@ class ExchangeMethods:
             routing_key=method.routing_key if method.queue or method.routing_key else queue,
             arguments=headers_of(method.arguments),
         )
-        return binding, await find_exclusive(self._api, channel.connection, queue) is not None
+        return binding, await owns_queue(self._api, channel.connection, queue)
 
     async def _bind(self, channel: ChannelLink, binding: pb.Binding, owns: bool = False) -> None:
         context = channel.connection.new_context()
