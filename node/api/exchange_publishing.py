@@ -11,7 +11,7 @@ from functools import partial
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.changes import require
 from node.api.exchange_rights import exchange_right
-from node.api.reply_topics import reply_topic_rule
+from node.api.reply_topics import may_name_reply, reply_topic_rule
 from node.api.rules import denied
 from node.api.ticket import Ticket
 from node.auth.namespace_usage import NamespaceUsage
@@ -224,7 +224,7 @@ class ExchangePublisher:
                     yield Permission(Action.PRODUCE, resource, is_for_sending=True)
 
     def _reply_denial(self, data: bytes) -> RequestRefused | None:
-        if b"reply-to" not in data:
+        if not may_name_reply(data):
             return None
         received = ReceivedProduce(wire.ProduceRequest(), batch_of([data]))
         try:
