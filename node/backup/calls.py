@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from node.metadata.object_model import PROTOCOLS_VERSION
 from node.metadata.routing_model import ROUTING_VERSION
 from node.rpc import backup_methods as methods
 from node.v1 import backup_pb2 as pb
+from node.v1.catalog_pb2 import Topic
 from quorumq import Client
 from quorumq.channel import Method, Q, R
 from quorumq.errors import FeatureNotEnabled
@@ -22,6 +25,28 @@ _FIRST_VERSIONS = {
     "exchanges": ROUTING_VERSION,
     "bindings": ROUTING_VERSION,
 }
+_REFERRED_TO = ("topics", "subscriptions", "exchanges")
+_READS_MAX = 3
+
+
+class Place(NamedTuple):
+    """Identifies a partition."""
+
+    topic_id: str
+    partition: int
+
+    def message(self) -> pb.BackupPlace:
+        return pb.BackupPlace(topic_id=self.topic_id, partition=self.partition)
+
+
+def places_of(topics: Iterable[Topic]) -> dict[Place, Topic]:
+    """Returns the partitions of the topics that are not hidden, each with its topic."""
+    return {
+        Place(topic.topic_id, number): topic
+        for topic in topics
+        if not topic.is_hidden
+        for number in range(topic.partitions)
+    }
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +71,27 @@ class BackupCalls:
             error.message = f"all nodes must run a version with backups ({error.message})"
             raise
 
+    async def steady_catalog(self) -> ClusterCatalog:
+        """Returns the whole catalog without the topics and subscriptions that were deleted while
+        its tables were read. It starts again, a few times, if any were created or deleted."""
+        for _ in range(_READS_MAX):
+            catalog = await self.catalog()
+            later = (await self.catalog(_REFERRED_TO)).rows
+            if all(_numbers(catalog.rows, name) == _numbers(later, name) for name in _REFERRED_TO):
+                return catalog
+        for name in _REFERRED_TO:
+            table, numbers = getattr(catalog.rows, name), _numbers(later, name)
+            remaining = [row for row in table if row.number in numbers]
+            del table[:]
+            table.extend(remaining)
+        return catalog
+
+    async def inspect(
+        self, place: Place, hold: pb.LetterHold = pb.LETTER_HOLD_UNSPECIFIED
+    ) -> pb.InspectPartitionResponse:
+        request = pb.InspectPartitionRequest(place=place.message(), hold=hold)
+        return await self.call(methods.INSPECT_PARTITION, request)
+
     async def catalog(self, tables: tuple[str, ...] = TABLES) -> ClusterCatalog:
         rows = pb.BackupCatalog()
         page = pb.ExportCatalogResponse()
@@ -60,3 +106,7 @@ class BackupCalls:
                 if not request.after:
                     break
         return ClusterCatalog(rows, page.cluster_id, page.machine_version, page.active_nodes)
+
+
+def _numbers(rows: pb.BackupCatalog, table: str) -> set[int]:
+    return {row.number for row in getattr(rows, table)}

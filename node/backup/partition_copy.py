@@ -7,15 +7,17 @@ import hashlib
 import secrets
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from node.backup import manifest
+from node.backup import manifest, reader
 from node.backup.calls import BackupCalls
 from node.backup.errors import BackupFailed
 from node.backup.manifest import Chunk, PartitionFiles
 from node.backup.store import BackupStore
 from node.backup.transfer import Pace, TransferProgress
+from node.partition.machine import PartitionMachine
 from node.rpc import backup_methods as methods
 from node.v1 import backup_pb2 as pb
 from quorumq.errors import QuorumqError
@@ -31,11 +33,21 @@ _PROBES_MAX = 256
 @dataclass(frozen=True, slots=True)
 class CopiedPartition:
     files: PartitionFiles
-    letters_digest: bytes
+    summary: pb.CapturePartitionResponse
 
 
 class _CaptureOutdated(Exception):
     """What the capture refers to can no longer be read."""
+
+
+@contextmanager
+def _unless_lost() -> Iterator[None]:
+    """Ends the block early if the capture has expired or another node has become the leader."""
+    try:
+        yield
+    except QuorumqError as error:
+        if error.reason != "SESSION_EXPIRED":
+            raise
 
 
 class Destination:
@@ -75,8 +87,8 @@ class Destination:
 
 
 class PartitionCopy:
-    """Captures a partition and copies it. After a leader change it starts again with a new capture,
-    which finds the chunks of the earlier attempts in the store."""
+    """Captures a partition and copies it. After a leader change, `run` starts again with a new
+    capture, which finds the chunks of the earlier attempts in the store."""
 
     def __init__(
         self, calls: BackupCalls, destination: Destination, pace: Pace, place: pb.BackupPlace
@@ -89,30 +101,69 @@ class PartitionCopy:
         self._capture_id = ""  # It is empty once the capture has been released.
         self._pinned_s = PINNED_S
         self._release_at = 0.0
-        self._summary = pb.CapturePartitionResponse()
+        self.summary = pb.CapturePartitionResponse()
 
-    async def run(self, *, holds_letters: bool) -> CopiedPartition:
+    async def run(self) -> CopiedPartition:
         for _ in range(_ATTEMPTS_MAX):
-            try:
-                return await self._attempt(holds_letters)
-            except _CaptureOutdated:
-                self._pinned_s = float("inf")
-                await self._release()
-            except QuorumqError as error:
-                if error.reason != "SESSION_EXPIRED":
-                    raise
-        raise BackupFailed(
+            with _unless_lost():
+                await self.capture(holds_letters=False)
+                try:
+                    return await self._copy()
+                except _CaptureOutdated:
+                    self._pinned_s = float("inf")
+                    await self.release()
+        raise self._unavailable()
+
+    async def capture(self, *, holds_letters: bool) -> None:
+        """Fixes the partition on its leader, until `finish` or `release`."""
+        for _ in range(_ATTEMPTS_MAX):
+            self._capture_id = secrets.token_hex(16)
+            request = pb.CapturePartitionRequest(
+                place=self._place, capture_id=self._capture_id, holds_letters=holds_letters
+            )
+            with _unless_lost():
+                self.summary = await self._calls.call(methods.CAPTURE_PARTITION, request)
+                return
+        raise self._unavailable()
+
+    async def finish(self) -> CopiedPartition | None:
+        """Copies exactly what `capture` has fixed. Returns None if that capture was lost."""
+        self._pinned_s = float("inf")
+        with _unless_lost(), suppress(_CaptureOutdated):
+            return await self._copy()
+        await self.release()
+        return None
+
+    async def read_state(self) -> PartitionMachine:
+        """Returns the partition's present state, and stores nothing."""
+        for _ in range(_ATTEMPTS_MAX):
+            await self.capture(holds_letters=False)
+            pieces = None
+            with _unless_lost(), suppress(_CaptureOutdated):
+                pieces = [await self._read_piece(n) for n in range(len(self.summary.pieces))]
+            await self.release()
+            if pieces is not None:
+                return await asyncio.to_thread(reader.parse_state, b"".join(pieces))
+        raise self._unavailable()
+
+    async def keep_alive(self) -> None:
+        """Uses the capture, so that it does not expire while it waits to be copied."""
+        if self._capture_id:
+            request = pb.InspectPartitionRequest(
+                place=self._place, capture_id=self._capture_id, offsets=[0]
+            )
+            with suppress(QuorumqError):  # `finish` notices a lost capture.
+                await self._calls.call(methods.INSPECT_PARTITION, request)
+
+    def _unavailable(self) -> BackupFailed:
+        return BackupFailed(
             "UNAVAILABLE",
             f"partition {self._place.partition} of topic {self._place.topic_id} kept changing its"
             " leader; run the command again to continue",
         )
 
-    async def _attempt(self, holds_letters: bool) -> CopiedPartition:
-        self._capture_id = secrets.token_hex(16)
-        request = pb.CapturePartitionRequest(
-            place=self._place, capture_id=self._capture_id, holds_letters=holds_letters
-        )
-        summary = self._summary = await self._calls.call(methods.CAPTURE_PARTITION, request)
+    async def _copy(self) -> CopiedPartition:
+        summary = self.summary
         state = [await self._copy_piece(number) for number in range(len(summary.pieces))]
         self._release_at = asyncio.get_running_loop().time() + self._pinned_s
         ranges = list(zip(summary.ranges[::2], summary.ranges[1::2], strict=True))
@@ -122,16 +173,20 @@ class PartitionCopy:
             while (offset := max(offset, chunks[-1].end if chunks else 0)) < end:
                 chunk = stored.containing(offset)
                 chunks.append(chunk or await self._copy_chunk(offset, stored.gap_end(offset, end)))
-        await self._release()
+        await self.release()
         records = sum(end - first for first, end in ranges) - summary.compacted_records
         files = PartitionFiles(state, [chunk.name for chunk in chunks], records)
-        return CopiedPartition(files, summary.letters_digest)
+        return CopiedPartition(files, summary)
 
     async def _copy_piece(self, number: int) -> str:
-        piece = self._summary.pieces[number]
+        piece = self.summary.pieces[number]
         name = manifest.blob_name(piece.size, piece.sha256)
-        if name in self._destination.names:
-            return name
+        if name not in self._destination.names:
+            await self._destination.put(name, await self._read_piece(number))
+        return name
+
+    async def _read_piece(self, number: int) -> bytes:
+        piece = self.summary.pieces[number]
         request = pb.ExportStateRequest(
             place=self._place, capture_id=self._capture_id, piece=number
         )
@@ -145,8 +200,7 @@ class PartitionCopy:
             await self._pace.spend(len(part))
         if hashlib.sha256(data).hexdigest() != piece.sha256:
             raise _CaptureOutdated  # Two leaders have each taken a capture with this id.
-        await self._destination.put(name, data)
-        return name
+        return data
 
     async def _reusable_chunks(self, ranges: list[tuple[int, int]]) -> list[Chunk]:
         """Returns the stored chunks that belong to the partition's present history.
@@ -184,7 +238,7 @@ class PartitionCopy:
                 first, first_ms = batches[0].base_offset, batches[0].append_time_ms
             for batch in batches:
                 last_ms = batch.append_time_ms
-                if batch.base_offset > offset or last_ms > self._summary.wall_time_ms:
+                if batch.base_offset > offset or last_ms > self.summary.wall_time_ms:
                     raise _CaptureOutdated
                 offset = batch.base_offset + batch.record_count
             data += page
@@ -198,17 +252,17 @@ class PartitionCopy:
 
     async def _read(self, offset: int, end: int) -> bytes:
         if asyncio.get_running_loop().time() > self._release_at:
-            await self._release()
+            await self.release()
         request = pb.ExportRecordsRequest(
             place=self._place,
             capture_id=self._capture_id,
             first_offset=offset,
             end_offset=end,
-            compaction_serial=self._summary.compaction_serial,
+            compaction_serial=self.summary.compaction_serial,
         )
         return (await self._calls.call(methods.EXPORT_RECORDS, request)).batches
 
-    async def _release(self) -> None:
+    async def release(self) -> None:
         capture_id, self._capture_id = self._capture_id, ""
         if capture_id:
             request = pb.InspectPartitionRequest(

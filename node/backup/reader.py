@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from google.protobuf.message import DecodeError
 
-from node.backup import manifest
+from node.backup import inventory, manifest
 from node.backup.errors import BackupDamaged, BackupFailed
 from node.backup.manifest import Manifest, PartitionFiles
 from node.backup.store import BackupStore
@@ -56,18 +56,20 @@ def check_unambiguous(store: BackupStore, newest: Manifest, topics: list[str]) -
 
 
 def read_catalog(store: BackupStore, backup: Manifest) -> pb.BackupCatalog:
+    """Raises BackupDamaged if the backup lacks something that the cluster's catalog held."""
     try:
         catalog = pb.BackupCatalog.FromString(manifest.read_checked(store, backup.catalog))
     except DecodeError as error:
         raise BackupDamaged(f"{backup.catalog} is not a catalog: {error}") from error
-    listed = [(topic.name, topic.topic_id, len(topic.partitions)) for topic in backup.topics]
-    if listed != [(topic.name, topic.topic_id, topic.partitions) for topic in catalog.topics]:
-        raise BackupDamaged("the manifest and the catalog list different topics")
+    inventory.check_complete(backup, catalog)
     return catalog
 
 
 def read_state(store: BackupStore, files: PartitionFiles) -> PartitionMachine:
-    packed = b"".join(manifest.read_checked(store, name) for name in files.state)
+    return parse_state(b"".join(manifest.read_checked(store, name) for name in files.state))
+
+
+def parse_state(packed: bytes) -> PartitionMachine:
     try:
         return PartitionMachine.restored(0, unpack_segments(packed))
     except NewerMachineVersion as error:

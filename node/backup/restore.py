@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from node.backup import reader
 from node.backup.calls import BackupCalls, ClusterCatalog
 from node.backup.errors import BackupFailed
-from node.backup.manifest import Manifest, PartitionFiles, TopicFiles
+from node.backup.manifest import Manifest, TopicFiles
 from node.backup.store import BackupStore
 from node.backup.topology import restored_bindings
 from node.backup.transfer import Pace, TransferProgress, for_each
@@ -121,6 +121,11 @@ class BackupRestore:
             if there is None:
                 self._choose_replication(row, target.active_nodes)
                 self._choose_retention(row)
+                if row.pending_partitions:
+                    self.warnings.append(
+                        f"{row.name} gets {row.partitions} partitions, because the change to"
+                        f" {row.pending_partitions} had not finished when the backup ended"
+                    )
             elif there.restored_by == restore_mark(self._restore_id, row.topic_id):
                 row.replication_factor = there.replication_factor
             else:
@@ -238,8 +243,7 @@ class BackupRestore:
     ) -> None:
         async def restore(item: tuple[RestoredTopic, Translation, int]) -> None:
             topic, translation, number = item
-            place = pb.BackupPlace(topic_id=topic.topic_id, partition=number)
-            await self._import_partition(place, topic.files.partitions[number], translation)
+            await self._import_partition(topic, number, translation)
             self._progress.partitions_done += 1
 
         by_id = {row.subscription_id: row for row in self._catalog.subscriptions}
@@ -252,8 +256,10 @@ class BackupRestore:
         await for_each(items, restore, _AT_ONCE)
 
     async def _import_partition(
-        self, place: pb.BackupPlace, files: PartitionFiles, translation: Translation
+        self, topic: RestoredTopic, partition: int, translation: Translation
     ) -> None:
+        place = pb.BackupPlace(topic_id=topic.topic_id, partition=partition)
+        files = topic.files.partitions[partition]
         status = await self._send(pb.ImportPartitionRequest(place=place))
         if status.is_complete:
             return
@@ -266,7 +272,9 @@ class BackupRestore:
                 await asyncio.to_thread(_drop_compacted, machine, batches)
             for page in _pages(batches, _PAGE_BATCHES):
                 await self._send_batches(place, page)
-        state = await asyncio.to_thread(translation.translate_state, machine)
+        added_by = [g for g in topic.row.growths if len(g.boundary_offsets) <= partition]
+        older_below = added_by[-1].next_subscription if added_by else 0
+        state = await asyncio.to_thread(translation.translate_state, machine, older_below)
         for number, at in enumerate(range(0, len(state), _PAGE_BYTES)):
             part = state[at : at + _PAGE_BYTES]
             await self._pace.spend(len(part))

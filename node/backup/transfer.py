@@ -11,6 +11,7 @@ from cluster.tasks import TaskGroup
 
 T = TypeVar("T")
 
+CALLS_AT_ONCE = 16  # for calls that move no records
 # A node spends about as long on a batch as on this many bytes.
 _BATCH_COST_BYTES = 2 << 10
 

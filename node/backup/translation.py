@@ -44,9 +44,12 @@ class Translation:
             columns.subscription_id = self.subscription_ids.get(old_id, old_id)
             batch.columns = columns.SerializeToString()
 
-    def translate_state(self, machine: PartitionMachine) -> bytes:
-        """Returns the state for FinishImport. The machine cannot be used afterwards."""
-        self._begin_new_subscriptions(machine)
+    def translate_state(self, machine: PartitionMachine, older_below: int = 0) -> bytes:
+        """Returns the state for FinishImport. The machine cannot be used afterwards.
+
+        Subscriptions with numbers below `older_below` existed before the partition was added.
+        """
+        self._begin_new_subscriptions(machine, older_below)
         self._translate_queues(machine)
         self._translate_positions(machine)
         self._translate_producers(machine)
@@ -61,13 +64,14 @@ class Translation:
             if data is not None and not name.startswith(_DROPPED_SEGMENTS)
         )
 
-    def _begin_new_subscriptions(self, machine: PartitionMachine) -> None:
-        """Starts subscriptions that were created after the partition had been captured."""
+    def _begin_new_subscriptions(self, machine: PartitionMachine, older_below: int) -> None:
+        """Starts the subscriptions that the partition had not opened when it was captured."""
         for number, row in enumerate(self.subscriptions):
             old_id = row.subscription_id
             if machine.queues.get(old_id) is not None or machine.positions.get(old_id) is not None:
                 continue
-            position = machine.live_offset(_start_offset(machine, row))
+            start = 0 if row.number < older_below else _start_offset(machine, row)
+            position = machine.live_offset(start)
             if row.kind == SUBSCRIPTION_KIND_QUEUE:
                 machine.queues.open(old_id, position, index=2 * _FIRST_QUEUE_NUMBER + number)
             else:

@@ -12,8 +12,8 @@ import click
 
 from cluster.controller.model import REPLICATION_FACTOR_MAX
 from cluster.tasks import TaskGroup
-from node.backup import manifest, reader
-from node.backup.calls import BackupCalls
+from node.backup import inventory, manifest, reader
+from node.backup.calls import BackupCalls, ClusterCatalog
 from node.backup.create import BackupCreation
 from node.backup.errors import BackupFailed
 from node.backup.locations import open_store
@@ -32,6 +32,7 @@ from quorumq import Client
 
 _DEFAULT_RATE = 32 << 20
 _LOWEST_RATE = 1 << 20  # Captures would expire between two slower pages.
+_COMPARISON_CONNECT_S = 3.0  # `verify` must not wait long for a cluster that it can do without.
 _EXIT_CODES = {
     "USAGE": failures.USAGE,
     "STORE_FAILED": failures.OTHER,
@@ -83,16 +84,17 @@ def create_backup(
     Only what STORE lacks is transferred, so running the command again resumes it.
     """
 
-    async def work(client: Client) -> tuple[Manifest, int]:
+    async def work(client: Client) -> tuple[Manifest, BackupCreation]:
         pace = Pace(_DEFAULT_RATE if rate is None else rate)
         async with _showing_progress() as progress:
             creation = BackupCreation(BackupCalls(client), store, pace, progress)
-            return await creation.run(), creation.written_bytes
+            return await creation.run(), creation
 
     with _as_command_failure():
         store = open_store(location, s3_endpoint, may_be_new=True)
-        backup, written_bytes = run(ctx, work)
-    _show(ctx, {**_summary(backup), "written_bytes": written_bytes})
+        backup, creation = run(ctx, work)
+    result = {**_summary(backup), "written_bytes": creation.written_bytes}
+    _show_with_omissions(ctx, result, creation.left_out)
 
 
 @command.command("list")
@@ -130,11 +132,15 @@ def list_backups(
 @command.command("verify")
 @_store_options
 @_backup_option
+@click.option("--offline", is_flag=True, help="Do not compare the backup with a cluster.")
 @click.pass_context
 def verify_backup(
-    ctx: click.Context, location: str, s3_endpoint: str | None, backup_id: str | None
+    ctx: click.Context, location: str, s3_endpoint: str | None, backup_id: str | None, offline: bool
 ) -> None:
-    """Read a whole backup and check it. This needs no cluster."""
+    """Read a whole backup and check that it is intact and complete.
+
+    This needs no cluster. If the backup's cluster is reachable, its catalog is compared too.
+    """
 
     async def work() -> None:
         async with _showing_progress() as progress:
@@ -144,7 +150,30 @@ def verify_backup(
         store = open_store(location, s3_endpoint)
         backup = reader.find_backup(store, backup_id, [])
         asyncio.run(work())
-    _show(ctx, {**_summary(backup), "intact": True})
+        catalog = reader.read_catalog(store, backup)
+        live = None if offline else _live_catalog(ctx, backup)
+        if live is not None:
+            inventory.check_against_cluster(backup, catalog, live.rows)
+    result = {**_summary(backup), "intact": True, "compared_with_cluster": live is not None}
+    _show_with_omissions(ctx, result, inventory.left_out(catalog))
+
+
+def _live_catalog(ctx: click.Context, backup: Manifest) -> ClusterCatalog | None:
+    """Returns None, with a warning, unless the backup's own cluster answers."""
+    try:
+        live = run(
+            ctx,
+            lambda client: BackupCalls(client).steady_catalog(),
+            connect_timeout_s=_COMPARISON_CONNECT_S,
+        )
+    except failures.CommandFailed as error:
+        obstacle = error.message
+    else:
+        if live.cluster_id == backup.cluster_id:
+            return live
+        obstacle = f"the servers belong to cluster {live.cluster_id}"
+    failures.warn(f"the backup was not compared with its cluster {backup.cluster_id}: {obstacle}")
+    return None
 
 
 @command.command("restore")
@@ -341,6 +370,13 @@ def _summary(backup: Manifest) -> dict[str, Any]:
 def _show(ctx: click.Context, item: dict[str, Any]) -> None:
     output = Output(settings_of(ctx).output)
     output.one(_for_people(item) if output.form == "table" else item)
+
+
+def _show_with_omissions(ctx: click.Context, item: dict[str, Any], left_out: list[str]) -> None:
+    for omission in left_out:
+        failures.warn(f"not in the backup: {omission}")
+    is_table = Output(settings_of(ctx).output).form == "table"
+    _show(ctx, {**item, "left_out": len(left_out) if is_table else left_out})
 
 
 def _show_restored(ctx: click.Context, topics: list[RestoredTopic]) -> None:

@@ -41,14 +41,20 @@ def target_of(ctx: click.Context) -> ClusterTarget:
     return target
 
 
-def run(ctx: click.Context, work: Callable[[Client], Awaitable[T]], *, changes: bool = False) -> T:
+def run(
+    ctx: click.Context,
+    work: Callable[[Client], Awaitable[T]],
+    *,
+    changes: bool = False,
+    connect_timeout_s: float = _CONNECT_TIMEOUT_S,
+) -> T:
     """`changes`: without an answer it may have been done. SIGTERM ends it as Ctrl-C does. Raises
     CommandFailed, click.Abort."""
     settings = settings_of(ctx)
 
     async def connected(target: ClusterTarget) -> T:
         try:
-            client = await target.connect(timeout_s=min(settings.timeout_s, _CONNECT_TIMEOUT_S))
+            client = await target.connect(timeout_s=min(settings.timeout_s, connect_timeout_s))
         except TlsMismatch:
             raise
         except Unavailable as error:

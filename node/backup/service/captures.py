@@ -17,8 +17,9 @@ from node.rpc.errors import RequestRefused, bad_request, refused_of
 from node.storage.checkpoints import CheckpointStore
 from node.v1 import backup_pb2 as pb
 
-# A capture pins write buffers and deleted data, so captures are few and short-lived.
-CAPTURES_MAX = 16
+# A capture pins deleted data, so captures are short-lived. A backup needs many only at its end,
+# when it takes them together and they pin the same data.
+CAPTURES_MAX = 1_024
 IDLE_S_MAX = 60.0
 # A piece ends with the segment that takes it beyond this size. A larger segment is a piece of its
 # own, so that the unchanged blocks of a large state are recognized by the next backup.
@@ -163,6 +164,7 @@ def _summarize(machine: PartitionMachine, summary: pb.CapturePartitionResponse) 
     summary.compacted_records, _ = machine.compacted.above(machine.first_offset)
     summary.compaction_serial = machine.compacted.serial
     summary.wall_time_ms = machine.wall_time_ms
+    summary.next_offset = machine.next_offset
     summary.letters_digest = letters_digest(machine)
 
 

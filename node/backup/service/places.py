@@ -10,9 +10,10 @@ from node.v1 import backup_pb2 as pb
 
 async def group_of(access: CatalogAccess, place: pb.BackupPlace, deadline: Deadline) -> int:
     """Raises RequestRefused if the topic or the partition does not exist."""
-    if access.catalog.topic_by_id(place.topic_id) is None:
-        await access.current(deadline)
     topic = access.catalog.topic_by_id(place.topic_id)
+    if topic is None or place.partition >= topic.partitions:
+        await access.current(deadline)
+        topic = access.catalog.topic_by_id(place.topic_id)
     if topic is None:
         raise topic_deleted()
     if place.partition >= topic.partitions:
