@@ -48,7 +48,8 @@ class ConsistentCut:
         self.copied: dict[Place, CopiedPartition] = {}
         self._calls = calls
         self._progress = progress
-        self._new_copy = lambda place: PartitionCopy(calls, destination, pace, place.message())
+        self._destination = destination
+        self._pace = pace
         self._unnumbered = UnnumberedLetters(calls, self._new_copy)
         # The partition epoch that the topic had reached before each partition's latest capture.
         self._epochs: dict[Place, int] = {}
@@ -74,6 +75,9 @@ class ConsistentCut:
         await self._copy_new_partitions(catalog)
         return catalog
 
+    def _new_copy(self, place: Place) -> PartitionCopy:
+        return PartitionCopy(self._calls, self._destination, self._pace, place.message())
+
     async def _converge(self) -> ClusterCatalog:
         for number in range(_ROUNDS_MAX):
             catalog = await self._calls.steady_catalog()
@@ -83,7 +87,7 @@ class ConsistentCut:
             outdated = {
                 place: topic
                 for place, topic in places.items()
-                if place in suspects or self._is_outdated(place, topic, found.get(place))
+                if place in suspects or self._is_outdated(place, topic, found.get(place), number)
             }
             if outdated:
                 holds_all = number >= _HOLD_ALL_FROM_ROUND
@@ -98,14 +102,16 @@ class ConsistentCut:
         raise _kept_changing(outdated.values(), is_upgrading=bool(suspects))
 
     def _is_outdated(
-        self, place: Place, topic: Topic, now: pb.InspectPartitionResponse | None
+        self, place: Place, topic: Topic, now: pb.InspectPartitionResponse | None, round_number: int
     ) -> bool:
-        if now is None:
-            return False  # The topic was deleted after the catalog had been read.
         if place in self._lost:
             return True
         if self._epochs.get(place, topic.partition_epoch) < topic.partition_epoch:
             return True
+        if now is None:
+            # The topic has just been deleted, which another round will report. If topics are being
+            # deleted all the time, the backup keeps its copy of this one instead.
+            return place in self._epochs and round_number < _ROUNDS_MAX // 2
         latest = self._open.get(place) or self.copied.get(place)
         then = latest.summary if latest else pb.CapturePartitionResponse()
         return now.letters_digest != then.letters_digest or now.letters_end > then.next_offset

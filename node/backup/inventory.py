@@ -122,16 +122,15 @@ def _existing_at(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) 
     subscriptions = [
         row for row in live.subscriptions if existed(_SUBSCRIPTION, row.number, row.created_at_ms)
     ]
-    subscribed = {row.topic for row in subscriptions}
+    # A restored topic has the creation time of its original, so it needs further evidence.
+    older = {row.topic for row in subscriptions}
+    older.update(row.number for row in live.topics if row.number <= last.get(_TOPIC, 0))
     return BackupCatalog(
         topics=(
             row
             for row in live.topics
             if existed(_TOPIC, row.number, row.created_at_ms)
-            # A restored topic has the creation time of its original.
-            and (
-                not row.restored_by or row.number in subscribed or row.number <= last.get(_TOPIC, 0)
-            )
+            and (not row.restored_by or row.number in older)
         ),
         subscriptions=subscriptions,
         objects=(
@@ -192,18 +191,17 @@ def _items(rows: BackupCatalog) -> _Items:
 def _dead_letter_targets(rows: BackupCatalog) -> Iterator[tuple[int, str]]:
     """Yields the number of each subscription whose target is among the rows, and that target."""
     topics = {row.name for row in rows.topics}
-    queues = {_name_of(row) for row in rows.objects if row.kind == QUEUE_KIND}
+    queues = topics | {_name_of(row) for row in rows.objects if row.kind == QUEUE_KIND}
     exchanges = {f"{row.namespace}/{row.name}" for row in rows.exchanges}
     routed = dead_letter_exchanges(rows)
     for row in rows.subscriptions:
-        config = SubscriptionConfig.FromString(row.settings)
-        if row.number not in routed:
-            name = config.dead_letter_topic
+        if (route := routed.get(row.number)) is None:
+            name = SubscriptionConfig.FromString(row.settings).dead_letter_topic
             name, known = name if "/" in name else f"default/{name}", topics
-        elif config.dead_letter_exchange == DEFAULT_EXCHANGE:
-            name, known = f"{routed[row.number][0]}/{config.dead_letter_routing_key}", queues
+        elif route.exchange == DEFAULT_EXCHANGE:
+            name, known = f"{route.namespace}/{route.routing_key}", queues
         else:
-            name, known = "/".join(routed[row.number]), exchanges
+            name, known = f"{route.namespace}/{route.exchange}", exchanges
         if name in known:
             yield row.number, name
 

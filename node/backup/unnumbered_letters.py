@@ -14,8 +14,8 @@ from node.backup.calls import BackupCalls, Place, places_of
 from node.backup.partition_copy import PartitionCopy
 from node.backup.topology import dead_letter_exchanges
 from node.backup.transfer import for_each
-from node.metadata.object_model import QUEUE_KIND
 from node.v1.backup_pb2 import BackupCatalog
+from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE
 from quorumq.errors import TopicNotFound
 
 _SENDERS_AT_ONCE = 4  # Each needs a capture, of which an older node keeps only 16.
@@ -52,5 +52,5 @@ class UnnumberedLetters:
         earlier, self._senders = self._senders, senders
         if earlier == senders:
             return set()
-        queues = {row.topic_id for row in rows.objects if row.kind == QUEUE_KIND}
-        return set(places_of(topic for topic in rows.topics if topic.topic_id in queues))
+        queues = {row.topic for row in rows.subscriptions if row.kind == SUBSCRIPTION_KIND_QUEUE}
+        return set(places_of(topic for topic in rows.topics if topic.number in queues))

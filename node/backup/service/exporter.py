@@ -188,6 +188,7 @@ class BackupExporter:
         else:
             await local.group.read_index()
             response.letters_digest = letters_digest(local.store.machine)
+            response.letters_end = local.store.machine.letters_end
         return response
 
     @contextmanager

@@ -1,0 +1,1 @@
+"""Tests backups of simulated clusters."""
