@@ -118,6 +118,9 @@ class PartitionMachine:
         self.compaction = CompactionProgress()
         self.queues = Queues(self.holes, self.compacted)
         self.origins = DeadLetterOrigins()
+        # No dead letter or redriven record lies at or above this offset. Backups need it because
+        # `origins` forgets deleted senders. It is not checkpointed, and no command depends on it.
+        self.letters_end = 0
         self.redrives = Redrives()
         self.imports = StateImport()
         self.fence = SlotMapFence()
@@ -323,6 +326,7 @@ class PartitionMachine:
             )
         if append.origin is not None:
             self.origins.appended(append.origin, count)
+            self.letters_end = base_offset + count
             if append.features & ADDRESSED:
                 self.redrives.returned(base_offset, base_offset + count)
         self.next_offset = base_offset + count
@@ -624,6 +628,7 @@ class PartitionMachine:
         if not machine.dedup.is_whole():
             raise UnknownFormat("a checkpoint that lacks dedup ids")
         machine.redrives.restored(machine.first_offset)
+        machine.letters_end = machine.next_offset
         return machine
 
     def _encode_core(self) -> bytes:
