@@ -15,7 +15,6 @@ from node.consume.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
 from node.metadata import model as topic_model
 from node.metadata.subscription_settings import LEASED_RECORDS_MAX
 from node.partition import commands
-from node.partition.dedup import RECORDS_MAX as DEDUP_RECORDS_MAX
 from node.records import ingest
 from node.records.batches import SPLIT_RECORDS_MAX
 from node.records.ingest import BYTES_LIMIT
@@ -44,7 +43,7 @@ LIMITS = {
     "batch_bytes_max": BYTES_LIMIT,
     "records_per_batch_max": ingest.RECORDS_MAX,
     "records_per_batch_with_delays_max": ingest.SCHEDULED_RECORDS_MAX,
-    "records_per_batch_with_dedup_ids_max": DEDUP_RECORDS_MAX,
+    "records_per_batch_with_dedup_ids_max": ingest.RECORDS_MAX,
     "records_per_request_without_partition_max": SPLIT_RECORDS_MAX,
     "headers_per_record_max": ingest.HEADERS_MAX,
     "headers_per_batch_max": ingest.HEADERS_PER_BATCH_MAX,

@@ -3,7 +3,7 @@
 commands.py   what can be said, and what is answered
 machine.py    applies one command after the other
 producers.py  who produced what last: sequences, epochs, the window of known batches
-dedup.py      ids of stateless callers
+dedup.py      ids of stateless callers; append_runs.py divides a batch that has several
 positions.py  how far stream subscriptions are
 queues.py     queue subscriptions; queue.py implements one, with its input in queue_turn.py and its
               data structures in queue_rows.py and offset_bits.py

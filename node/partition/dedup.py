@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import struct
 from array import array
+from collections.abc import Sequence
 from functools import partial
 
 from node.partition.commands import Appended, CommandRefused, DedupOverflow, Reason, Settings
 from node.partition.state import FORMAT_VERSION, FrozenSegment, UnknownFormat, check_version
 
-RECORDS_MAX = 1_000  # in a batch with ids: each may be a command of its own
+# A batch with ids becomes commands of at most this many records, which bounds the time of an apply.
+COMMAND_RECORDS_MAX = 5_000
 
 _PREFIX = b"dedup/"
 _BLOCK_IDS = 1_024
@@ -128,20 +130,66 @@ class DedupWindow:
         self._numbers[dedup_id] = number
         self.next = number + 1
 
+    def accepts_all(self, ids: Sequence[bytes], settings: Settings) -> bool:
+        """Returns True if every record has a new id and the window certainly holds them all."""
+        room = settings.dedup_window_count
+        if settings.dedup_overflow is DedupOverflow.REFUSE:
+            room -= self.count
+        distinct = set(ids)
+        return (
+            len(distinct) == len(ids) <= room
+            and b"" not in distinct
+            and self._numbers.keys().isdisjoint(ids)
+        )
+
+    def appended_all(
+        self,
+        ids: Sequence[bytes],
+        settings: Settings,
+        *,
+        offset: int,
+        append_time_ms: int,
+        log_time_ms: int,
+    ) -> None:
+        """Remembers ids that `accepts_all` let pass, for consecutive records from `offset` on."""
+        is_evicting = settings.dedup_overflow is DedupOverflow.EVICT_OLDEST
+        room = settings.dedup_window_count - len(ids) if is_evicting else self.count
+        self._drop(settings, log_time_ms, room=room, count_max=len(ids) + _DROPPED_AT_ONCE_MAX)
+        self._numbers.update(zip(ids, range(self.next, self.next + len(ids)), strict=True))
+        done = 0
+        while done < len(ids):
+            block_number, at = divmod(self.next, _BLOCK_IDS)
+            if not at:
+                self._blocks[block_number] = _Block()
+            block, count = self._blocks[block_number], min(_BLOCK_IDS - at, len(ids) - done)
+            block.ids += ids[done : done + count]
+            block.offsets.extend(range(offset + done, offset + done + count))
+            block.append_times_ms += array("Q", (append_time_ms,)) * count
+            block.log_times_ms += array("Q", (log_time_ms,)) * count
+            self._dirty[block_number] = None
+            self.next, done = self.next + count, done + count
+
     def is_whole(self) -> bool:
         """Whether the restored blocks are those that the bounds speak of."""
         kept_from = self.first - self.first % _BLOCK_IDS
         return sum(len(block.ids) for block in self._blocks.values()) == self.next - kept_from
 
-    def _drop(self, settings: Settings, log_time_ms: int, *, room: int) -> None:
+    def _drop(
+        self,
+        settings: Settings,
+        log_time_ms: int,
+        *,
+        room: int,
+        count_max: int = _DROPPED_AT_ONCE_MAX,
+    ) -> None:
         """Forget the oldest ids while they are more than `room`, or over by age."""
-        for _ in range(_DROPPED_AT_ONCE_MAX):
+        for _ in range(count_max):
             if self.first == self.next:
                 return
             block_number, at = divmod(self.first, _BLOCK_IDS)
             block = self._blocks[block_number]
-            is_over = _is_over(block.log_times_ms[at], settings, log_time_ms)
-            if self.count <= room and not is_over:
+            has_room = self.next - self.first <= room
+            if has_room and not _is_over(block.log_times_ms[at], settings, log_time_ms):
                 return
             dedup_id = block.ids[at]
             # An id that was over while still here may have come again under a higher number.

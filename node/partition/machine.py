@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import replace
 
+from node.partition.append_runs import add_answer, runs_of
 from node.partition.commands import (
     ADDRESSED,
     CANCELLED_MAX,
@@ -21,6 +22,7 @@ from node.partition.commands import (
     MACHINE_VERSION_MIN,
     Append,
     Appended,
+    AppendedInPart,
     AssignPartition,
     CancelRecords,
     Command,
@@ -306,14 +308,41 @@ class PartitionMachine:
             self.wall_time_ms = stamp.wall_time_ms
 
     def _append(self, index: int, append: Append) -> Outcome:
+        base_offset = self.next_offset
+        if append.dedup_ids:
+            reply, skipped = self._assign_runs(append)
+        else:
+            reply, skipped = self._assign_offsets(append), 0
+        if self.next_offset == base_offset:
+            return reply, ()
+        if append.grants and not skipped:  # They refer to places in the whole batch.
+            self._grant(append, base_offset)
+        start_bytes, now_ms = self.stored_bytes_ever, self.wall_time_ms
+        self.stored_bytes_ever = start_bytes + len(append.batch)
+        created_min_ms, created_max_ms = _created_range(append, now_ms)
+        effect = RecordsAppended(
+            index,
+            base_offset,
+            self.next_offset - base_offset,
+            now_ms,
+            created_min_ms,
+            created_max_ms,
+            start_bytes,
+            len(append.batch),
+            append.features,
+            append.columns,
+            skipped,
+        )
+        return reply, (effect,)
+
+    def _assign_offsets(self, append: Append) -> Appended | CommandRefused:
         """Repeats are answered before expected_next_offset is looked at: the first try of the very
         same request may be what moved it."""
         answer = self._answer_if_stale(append) if self.fence.epoch else None
         answer = answer or self._answer_without_storing(append)
         if answer is not None:
-            return answer, ()
+            return answer
         count, base_offset, now_ms = append.record_count, self.next_offset, self.wall_time_ms
-        start_bytes = self.stored_bytes_ever
         if append.producer is not None:
             self._count_sequence(append.producer, append, base_offset, now_ms)
         if append.dedup_id:
@@ -330,23 +359,35 @@ class PartitionMachine:
             if append.features & ADDRESSED:
                 self.redrives.returned(base_offset, base_offset + count)
         self.next_offset = base_offset + count
-        if append.grants:
-            self._grant(append, base_offset)
-        self.stored_bytes_ever = start_bytes + len(append.batch)
-        created_min_ms, created_max_ms = _created_range(append, now_ms)
-        effect = RecordsAppended(
-            index,
-            base_offset,
-            count,
-            now_ms,
-            created_min_ms,
-            created_max_ms,
-            start_bytes,
-            len(append.batch),
-            append.features,
-            append.columns,
-        )
-        return Appended(base_offset, count, now_ms), (effect,)
+        return Appended(base_offset, count, now_ms)
+
+    def _assign_runs(self, append: Append) -> tuple[Reply, int]:
+        """Returns the reply to an Append with `dedup_ids`, and the records that it has skipped."""
+        ids, base_offset, now_ms = append.dedup_ids, self.next_offset, self.wall_time_ms
+        assert len(ids) == append.record_count, f"{len(ids)} ids for {append.record_count} records"
+        if (
+            append.producer is None
+            and self.fence.check(append.partition_epoch) is None
+            and self.dedup.accepts_all(ids, self.settings)
+        ):
+            self.dedup.appended_all(
+                ids,
+                self.settings,
+                offset=base_offset,
+                append_time_ms=now_ms,
+                log_time_ms=self.log_time_ms,
+            )
+            self.next_offset += len(ids)
+            return Appended(base_offset, len(ids), now_ms), 0
+        runs: list[tuple[int, Appended | CommandRefused]] = []
+        for run in runs_of(append):
+            add_answer(runs, run.record_count, self._assign_offsets(run))
+        place = skipped = 0
+        for count, answer in runs:
+            if isinstance(answer, CommandRefused) or answer.duplicate:
+                skipped |= run_bits(place, count)
+            place += count
+        return AppendedInPart(runs) if skipped else runs[0][1], skipped
 
     def _answer_if_stale(self, append: Append) -> Appended | CommandRefused | None:
         """Answers a batch that an older slot map routed, and changes nothing. STALE_PARTITIONS

@@ -14,12 +14,18 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 
 from node.metadata.model import Topic
+from node.metadata.object_model import PROTOCOLS_VERSION
 from node.metadata.topic_settings import settings_of
 from node.partition import commands
-from node.partition.commands import Append, ProducerSequence
-from node.records.batches import split_by_dedup_id
+from node.partition.append_runs import run_places
+from node.partition.commands import SHARED_DEDUP_VERSION, Append, ProducerSequence
+from node.partition.dedup import COMMAND_RECORDS_MAX
+from node.records.compression import COMPRESSED, decompressed
 from node.records.ingest import BatchRefused, ingest
 from node.v1 import wire_pb2 as wire
+
+# Before SHARED_DEDUP_VERSION each id takes a command. This many are made in one turn of the loop.
+_DIVIDED_RECORDS_MAX = 1_000
 
 
 class State(Enum):
@@ -57,6 +63,7 @@ class ProducedBatch:
         "finished",
         "group_id",
         "in_doubt",
+        "is_paced",
         "leader_term",
         "partition",
         "partition_epoch",
@@ -83,7 +90,7 @@ class ProducedBatch:
         expected_next_offset: int | None = None,
         request_id: int = 0,
         leader_term: int = 0,
-        append: Append | None = None,
+        is_paced: bool = False,
         in_doubt: bool = False,
         result_count: int = 0,
         partition_epoch: int = 0,
@@ -103,7 +110,8 @@ class ProducedBatch:
         self.answer_by = answer_by
         self.begun_at = begun_at
         self.state = State.QUEUED
-        self.append = append
+        self.append: Append | None = None
+        self.is_paced = is_paced  # It waits until no other batch is under way.
         self.attempt = 0
         self.in_doubt = in_doubt
         self._is_repeatable: bool | None = None  # not known yet
@@ -113,32 +121,33 @@ class ProducedBatch:
         assert state in _NEXT[self.state], f"a batch goes from {self.state} to {state}"
         self.state = state
 
-    def check(self, *, allows_protocol_data: bool) -> list[Append]:
-        """The commands that store it: one, unless records have dedup ids. Raises BatchRefused."""
-        if self.append is not None:
-            return [self.append]
-        whole, dedup_ids = self._ingest(allows_protocol_data=allows_protocol_data)
-        appends = [whole]
-        if dedup_ids:
-            limits, has_producer = settings_of(self.topic).limits, self.producer is not None
-            appends = split_by_dedup_id(whole, dedup_ids, limits, has_producer=has_producer)
-        if self.producer is not None:
-            producer_id, epoch = self.producer.producer_id, self.producer.epoch
-            sequence, rules = self.producer.base_sequence, self.producer.rules
-            for append in appends:
-                append.producer = ProducerSequence(producer_id, epoch, sequence, rules)
-                sequence += append.record_count
-        if len(appends) == 1:
-            self.append = whole = appends[0]
-            whole.expected_next_offset = self.expected_next_offset
-        return appends
+    def check(self, machine_version: int) -> list[range]:
+        """Sets `append` if one command stores the batch. Otherwise returns the places of the parts
+        to divide it into. Raises BatchRefused."""
+        whole, ids = self._ingest(allows_protocol_data=machine_version >= PROTOCOLS_VERSION)
+        count, is_shared = whole.record_count, machine_version >= SHARED_DEDUP_VERSION
+        if count > 1 and any(ids):
+            step = COMMAND_RECORDS_MAX if is_shared else _DIVIDED_RECORDS_MAX
+            if count > step:
+                return [range(first, min(first + step, count)) for first in range(0, count, step)]
+            if not is_shared:
+                return list(run_places(ids))
+            whole.dedup_ids = tuple(ids)
+            if whole.features & COMPRESSED:  # Readers cut the skipped records out.
+                whole.batch = decompressed(bytes(whole.batch))
+                whole.features &= ~COMPRESSED
+        elif ids:
+            whole.dedup_id = ids[0]
+        whole.producer, whole.expected_next_offset = self.producer, self.expected_next_offset
+        self.append = whole
+        return []
 
     def is_repeatable(self) -> bool:
         """Whether storing it again, after it may have been stored, changes nothing."""
         if self.producer is not None:
             return True
         if self.append is not None:
-            return bool(self.append.dedup_id)
+            return all(self.append.dedup_ids or (self.append.dedup_id,))
         if self._is_repeatable is None:
             # Asked of all that is under way when a leader is lost, so nothing is split for it.
             try:

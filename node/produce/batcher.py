@@ -14,7 +14,6 @@ from node.metadata.partition_router import topic_deleted
 from node.metadata.producer_ids import ProducerIds
 from node.metadata.tables import TopicTables
 from node.metadata.topic_settings import settings_of
-from node.partition.dedup import RECORDS_MAX
 from node.produce.batch import Budget
 from node.produce.overflow import Overflow, overflow_of
 from node.produce.publications import RECORD_OVERHEAD_BYTES, Outcome, PendingRecord, PublishedRecord
@@ -26,6 +25,7 @@ from node.rpc.errors import RequestRefused, refused_of
 from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 
+RECORDS_MAX = 1_000
 BATCH_BYTES_MAX = 1 << 20  # unless one record is larger
 
 # The partition has stored no copy of the batch, and no longer follows this producer's sequence.
@@ -45,7 +45,7 @@ class PartitionBatcher:
 
     A batch can be repeated after a failover, because it has the batcher's producer identity, or
     because each of its records has a dedup id. The two kinds are not mixed: records with ids are
-    stored one by one, and refusing one would break the sequence of those behind it.
+    checked one by one, and refusing one would break the sequence of those behind it.
     """
 
     def __init__(

@@ -50,7 +50,7 @@ class KeyedRequest:
     timer: asyncio.TimerHandle | None = None  # set while it waits for a newer slot map
 
     def answered(self, places: Sequence[int], response: wire.ProduceResponse) -> None:
-        """Records with dedup ids are stored one by one, so a share may be stale in part."""
+        """Records with dedup ids are checked one by one, so a share may be stale in part."""
         self.unanswered -= 1
         if response.error.reason == REASON_STALE_PARTITIONS:
             self.stale += places

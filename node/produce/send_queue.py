@@ -18,15 +18,16 @@ from functools import partial
 
 from cluster.api import Leadership, ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import Engine
-from node.metadata.object_model import PROTOCOLS_VERSION
 from node.metadata.partition_router import PartitionRouter, topic_deleted
 from node.observability.counters import NodeCounters
 from node.partition import commands
-from node.partition.commands import Append, Appended
+from node.partition.append_runs import run_places, sequence_at
+from node.partition.commands import Appended, AppendedInPart
 from node.produce.batch import Budget, ProducedBatch, State
 from node.produce.links import Links
 from node.produce.overflow import AppendGate, overflow_of
-from node.produce.split_answer import SplitAnswer, results_of
+from node.produce.split_answer import SplitAnswer, combined_answer
+from node.records.batches import divide
 from node.records.ingest import BatchRefused
 from node.replica import codec
 from node.replica.local import LocalReplica
@@ -37,9 +38,11 @@ from quorumq.errors import TRY_AGAIN, QuorumqError, Unreachable, unfinished
 from quorumq.v1 import errors_pb2 as pb
 
 _RETRY_S = 0.02
-# What leaves in one turn of the loop. A request with dedup ids becomes a thousand batches, and more
-# may have waited for a leader: other work must have its turn meanwhile.
+# What leaves in one turn of the loop. Many batches may have waited for a leader, and other work
+# must have its turn meanwhile.
 SENT_AT_ONCE_MAX = 100
+# The parts of a divided batch that are this large go one at a time, and are applied in turns apart.
+_PACED_RECORDS_MIN = 1_000
 _SENT_BYTES_AT_ONCE = 1 << 20
 # Copies that are with a former leader may have their answers on the way: so long they are awaited
 # once another one leads. Of one that is dead the connection breaks, and one that hands over answers
@@ -183,7 +186,7 @@ class SendQueue:
         """False if it has to wait; then `pump` is called again by what it waits for."""
         node_id = self._router.node_id
         leadership, local = self._leadership()
-        if self._under_way and leadership != self._sent_to:
+        if self._under_way and (batch.is_paced or leadership != self._sent_to):
             return False
         if batch.leader_term and self._router.elected_term(self.group_id) != batch.leader_term:
             text = f"node {node_id} does not lead the partition in term {batch.leader_term}"
@@ -249,12 +252,12 @@ class SendQueue:
                 self._router.catalog.counters.machine_version, local.store.machine.machine_version
             )
             try:
-                appends = batch.check(allows_protocol_data=version >= PROTOCOLS_VERSION)
+                parts = batch.check(version)
             except BatchRefused as error:
                 self._fail(batch, refused_of(error).error)
                 return True
-            if len(appends) > 1:
-                self._split(batch, appends)
+            if parts:
+                self._split(batch, parts)
                 return True
         assert batch.append is not None
         if batch.attempt:
@@ -266,7 +269,10 @@ class SendQueue:
                 self._try_again_soon()
                 return False
         except RequestRefused as refused:
-            self._fail(batch, refused.error)
+            if append.dedup_ids:  # A full queue still accepts repeats, so each run is asked for.
+                self._split(batch, list(run_places(append.dedup_ids)))
+            else:
+                self._fail(batch, refused.error)
             return True
         append.grants = local.store.grants(append) if local.store.granters else ()
         try:
@@ -280,12 +286,8 @@ class SendQueue:
         future.add_done_callback(partial(self._proposed, batch, attempt))
         return True
 
-    def _split(self, batch: ProducedBatch, appends: list[Append]) -> None:
-        """Each command goes its own way from here on: one may be stored and the next one lost."""
-        places, first = [], 0
-        for append in appends:
-            places.append(range(first, first + append.record_count))
-            first += append.record_count
+    def _split(self, batch: ProducedBatch, places: list[range]) -> None:
+        """Each part goes its own way from here on: one may be stored and the next one lost."""
         whole = SplitAnswer(
             places, request_id=batch.request_id, answer=batch.answer, finished=batch.finished
         )
@@ -295,9 +297,9 @@ class SendQueue:
                 partition=batch.partition,
                 partition_epoch=batch.partition_epoch,
                 group_id=self.group_id,
-                batch=bytes(append.batch),
-                append=append,
-                producer=append.producer,
+                batch=data,
+                is_paced=number > 0 and len(places[number]) >= _PACED_RECORDS_MIN,
+                producer=sequence_at(batch.producer, places[number].start),
                 leader_term=batch.leader_term,
                 in_doubt=batch.in_doubt,
                 answer=partial(whole.answered, number),
@@ -305,7 +307,7 @@ class SendQueue:
                 answer_by=batch.answer_by,
                 begun_at=batch.begun_at,
             )
-            for number, append in enumerate(appends)
+            for number, data in enumerate(divide(batch.batch, places))
         ]
         del self._queued[batch]
         batch.enter(State.DONE)
@@ -321,7 +323,7 @@ class SendQueue:
             return  # answered, or sent again, meanwhile
         if error is None:
             reply = future.result()
-            if isinstance(reply, Appended):
+            if isinstance(reply, Appended | AppendedInPart):
                 self._stored(batch, reply)
             else:
                 assert isinstance(reply, commands.CommandRefused), f"{reply!r} to an append"
@@ -437,19 +439,36 @@ class SendQueue:
         error = RequestRefused("OUTCOME_UNKNOWN", why, retriable=batch.is_repeatable()).error
         self._finish(batch, self._failure(batch, error))
 
-    def _stored(self, batch: ProducedBatch, appended: Appended) -> None:
+    def _stored(self, batch: ProducedBatch, reply: Appended | AppendedInPart) -> None:
         append, counters = batch.append, self._counters
         assert append is not None
+        runs = reply.runs if isinstance(reply, AppendedInPart) else [(append.record_count, reply)]
+        ids = append.dedup_ids or (append.dedup_id,)
+        places, responses, first, stored = [], [], 0, 0
+        for count, answer in runs:
+            if isinstance(answer, Appended):
+                responses.append(self._success(batch, answer))
+                if not answer.duplicate:
+                    stored += count
+                elif hits := sum(map(bool, ids[first : first + count])):
+                    counters.dedup_id_hits += hits
+                else:
+                    counters.producer_duplicates += 1
+            else:
+                responses.append(self._refusal(batch, of_reply(answer).error))
+            places.append(range(first, first + count))
+            first += count
         counters.produce_requests += 1
         counters.produce_seconds.observe(self._loop.time() - batch.begun_at)
-        if not appended.duplicate:
-            counters.produce_records += append.record_count
-            counters.produce_bytes += len(append.batch)
-        elif append.dedup_id:
-            counters.dedup_id_hits += 1
-        else:
-            counters.producer_duplicates += 1
-        response = wire.ProduceResponse(
+        counters.produce_records += stored
+        counters.produce_bytes += len(append.batch) * stored // append.record_count
+        self._finish(
+            batch,
+            combined_answer(places, responses, batch.request_id) if any(ids) else responses[0],
+        )
+
+    def _success(self, batch: ProducedBatch, appended: Appended) -> wire.ProduceResponse:
+        return wire.ProduceResponse(
             request_id=batch.request_id,
             partition=batch.partition,
             base_offset=appended.base_offset,
@@ -458,16 +477,16 @@ class SendQueue:
             duplicate=appended.duplicate,
             leader=self._leader(self._sent_to),
         )
-        if append.dedup_id:
-            response.results.extend(results_of(response, 1))
-        self._finish(batch, response)
 
     def _fail(self, batch: ProducedBatch, error: pb.Error) -> None:
+        self._finish(batch, self._refusal(batch, error))
+
+    def _refusal(self, batch: ProducedBatch, error: pb.Error) -> wire.ProduceResponse:
         # A queue that is full now may still accept an earlier copy that arrives late.
         if batch.in_doubt and (reason_of(error) not in _OF_ALL_COPIES or overflow_of(error)):
             retriable = batch.is_repeatable()
             error = RequestRefused("OUTCOME_UNKNOWN", error.message, retriable=retriable).error
-        self._finish(batch, self._failure(batch, error))
+        return self._failure(batch, error)
 
     def _failure(self, batch: ProducedBatch, error: pb.Error) -> wire.ProduceResponse:
         # The leader is always told: a client that came here because the former one is dead must

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 
 from node.v1 import wire_pb2 as wire
 
@@ -93,11 +94,23 @@ def _with_results(
     shares: Sequence[Sequence[int]], responses: Sequence[wire.ProduceResponse]
 ) -> wire.ProduceResponse:
     """In the order of the request."""
+    if all(response.results for response in responses) and _are_consecutive(shares):
+        joined = wire.ProduceResponse()
+        for response in responses:
+            joined.MergeFrom(response)
+        for field in ("duplicate", "leader"):
+            joined.ClearField(field)
+        return joined
     in_order = [b""] * sum(map(len, shares))
     for response, places in zip(responses, shares, strict=True):
         for place, result in zip(places, _encoded_results(response, len(places)), strict=True):
             in_order[place] = result
     return wire.ProduceResponse.FromString(b"".join(in_order))
+
+
+def _are_consecutive(shares: Sequence[Sequence[int]]) -> bool:
+    """Returns whether the shares follow each other in the request. Each one's places ascend."""
+    return all(before[-1] < after[0] for before, after in pairwise(shares))
 
 
 def _encoded_results(response: wire.ProduceResponse, count: int) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""Taking a batch apart: by partition, by dedup id, or to what a reader takes (contract "Records").
+"""Taking a batch apart: by partition, by command, or to what a reader takes (contract "Records").
 
 The records stay opaque bytes. A batch that needs no cut is never rebuilt.
 """
@@ -12,15 +12,13 @@ from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
-from node.partition.commands import Append, Reason
+from node.partition.commands import Reason
 from node.records.ingest import (
+    BYTES_LIMIT,
     FEATURES,
-    BatchLimits,
     BatchRefused,
-    check_dedup_records,
     check_layout,
     decompress,
-    ingest,
     parse,
     refuse_unknown,
 )
@@ -83,14 +81,12 @@ def split_by_partition(
             " the partition",
         )
     places: dict[int, list[int]] = {}
-    has_ids = False
     for place, record in enumerate(opened.records.records):
         try:
             fields = wire.MergedRecords.FromString(record)
         except DecodeError as error:
             raise BatchRefused(Reason.MALFORMED_BATCH, f"record {place}: {error}") from error
         dedup_ids = fields.dedup_id
-        has_ids = has_ids or any(dedup_ids)
         if fields.HasField("key"):
             partition = partition_of_slot(zlib.crc32(fields.key) % hash_slots)
         elif dedup_ids:
@@ -98,8 +94,6 @@ def split_by_partition(
         else:
             partition = keyless_partition
         places.setdefault(partition, []).append(place)
-    if has_ids:
-        check_dedup_records(opened.record_count)
     if len(places) <= 1:
         whole = next(iter(places), keyless_partition)
         return [PartitionShare(whole, batch, range(opened.record_count))]
@@ -113,31 +107,14 @@ def split_by_partition(
     return shares
 
 
-def split_by_dedup_id(
-    append: Append, dedup_ids: Sequence[bytes], limits: BatchLimits, *, has_producer: bool
-) -> list[Append]:
-    """What `ingest` returned, as the commands that store it: each record with a dedup id becomes a
-    command by itself, runs of others stay together. The commands are in order. Their batches are
-    ingested anew: 10 µs each, and what is known of them is exact."""
-    if append.record_count == 1 or not any(dedup_ids):
-        append.dedup_id = dedup_ids[0] if dedup_ids else b""
-        return [append]
-    opened = open_batch(bytes(append.batch), limits.batch_bytes_max)
-    parts: list[Append] = []
-    # It speaks of the whole batch, so only the last command brings it: the others may be lost.
-    first, opened.producer_state = 0, b""
-    for place in range(append.record_count):
-        is_last = place + 1 == append.record_count
-        if not is_last and not dedup_ids[place] and not dedup_ids[place + 1]:
-            continue
-        if is_last:
-            opened.producer_state = append.producer_state
-        batch = select_records(opened, range(first, place + 1))
-        part, _ = ingest(batch, limits, has_producer=has_producer)
-        part.dedup_id = dedup_ids[first]
-        parts.append(part)
-        first = place + 1
-    return parts
+def divide(batch: bytes | memoryview, parts: Sequence[range]) -> list[bytes]:
+    """Returns an uncompressed batch for each of the ranges, which cover the batch in order."""
+    opened = open_batch(batch, BYTES_LIMIT)
+    # It speaks of the whole batch, so only the last part brings it: the others may be lost.
+    state, opened.producer_state = opened.producer_state, b""
+    found = [select_records(opened, places) for places in parts[:-1]]
+    opened.producer_state = state
+    return [*found, select_records(opened, parts[-1])]
 
 
 def cut(batch: bytes, *, first: int, last: int, uncompressed_bytes_max: int) -> bytes:

@@ -25,7 +25,6 @@ from node.partition.commands import (
     Append,
     Reason,
 )
-from node.partition.dedup import RECORDS_MAX as DEDUP_RECORDS_MAX
 from node.v1 import command_pb2 as command
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2
@@ -135,8 +134,8 @@ def ingest(
 ) -> tuple[Append, Sequence[bytes]]:
     """Check a quorumq.v1.RecordBatch as a producer sent it. Returns the command that stores it,
     not stamped yet, and the records' dedup ids: none, or one for each record (b"" = it has none);
-    then node.produce.batches.split_by_dedup_id must come next. `has_producer`: the request carries
-    a producer identity. Raises BatchRefused."""
+    the caller puts them into the command. `has_producer`: the request carries a producer identity.
+    Raises BatchRefused."""
     merged = parse(wire.MergedRecordBatch, batch)
     features = _check_envelope(merged, limits, has_producer=has_producer)
     text, records, opaque = _take_records(merged, batch, limits)
@@ -169,8 +168,6 @@ def ingest(
     if any(content.dedup_id):
         _check_text(content.dedup_id, DEDUP_ID_BYTES_MAX, "dedup_id")
         append.features |= _required("dedup_id", limits)
-        if limits.checks_headers:  # the broker stores its own as one
-            check_dedup_records(append.record_count)
         dedup_ids = _dedup_ids(opaque)
     is_adapted = has_protocol_data or not limits.checks_headers
     append.features |= _schedule_features(content, limits, is_adapted=is_adapted)
@@ -221,16 +218,6 @@ def decompress(compressed: bytes, uncompressed_bytes: int, bytes_max: int) -> by
     if len(body) != uncompressed_bytes:
         raise _malformed(f"uncompressed_bytes is {uncompressed_bytes}, the body has {len(body)}")
     return body
-
-
-def check_dedup_records(record_count: int) -> None:
-    """Of a batch, or of a request without partition, in which a record has a dedup id."""
-    if record_count > DEDUP_RECORDS_MAX:
-        raise BatchRefused(
-            Reason.BATCH_TOO_LARGE,
-            f"{record_count} records in a batch with dedup ids, {DEDUP_RECORDS_MAX} are allowed,"
-            " because each id is stored by a command of its own: send smaller batches",
-        )
 
 
 def check_layout(batch: wire.MergedRecordBatch | wire.OpaqueRecordBatch) -> None:
@@ -462,8 +449,5 @@ def _check_text(values: Sequence[str], bytes_max: int, what: str) -> None:
 
 
 def _dedup_ids(opaque: Opaque) -> list[bytes]:
-    ids = []
-    for record in opaque().records:
-        values = parse(wire.MergedRecords, record).dedup_id
-        ids.append(values[-1].encode() if values else b"")
-    return ids
+    records = parse(records_pb2.RecordList, opaque().SerializeToString()).records
+    return [record.dedup_id.encode() for record in records]

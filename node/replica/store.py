@@ -52,6 +52,7 @@ from node.partition.holes import Hole
 from node.partition.machine import PartitionMachine
 from node.partition.retention import BatchPlace
 from node.records.ingest import FEATURES
+from node.records.skipped import batch_without, columns_without
 from node.replica import codec
 from node.storage import keys
 from node.storage.finished_entries import FinishedEntries
@@ -62,6 +63,9 @@ _COMMAND, _CONFIGURATION = EntryKind.COMMAND, EntryKind.CONFIGURATION
 
 # What a row's opaque columns begin with: bytes stored before the batch, its bytes, its features.
 _ROW_HEAD = struct.Struct("<QIQ")
+# With this among the features, the head is followed by a length and the bits of skipped records.
+_HAS_SKIPPED = 1 << 63
+_SKIPPED_BYTES = struct.Struct("<I")
 
 # With nearly as many producers as there may be, those idle for this long have to go.
 _PRESSED_EXPIRY_MS = 3_600_000
@@ -449,7 +453,7 @@ class PartitionStore:
         index, why = row.entry_index, "it is not stored"
         try:
             if (entry := self._log.entry(index)) is not None:
-                return codec.batch_of(entry.data)
+                return stored_batch(row, entry.data)
         except CorruptEntry as error:
             why = str(error)
         what = f"what is stored of offsets {row.base_offset} to {row.next_offset - 1} is damaged"
@@ -529,21 +533,39 @@ class PartitionStore:
 
 
 def row_bytes(row: RecordRow) -> int:
-    """Bytes of the row's batch."""
+    """Bytes of the row's batch, with any records that were skipped."""
     return int(_ROW_HEAD.unpack_from(row.columns)[1])
 
 
 def row_features(row: RecordRow) -> int:
     """Feature bits of the row's batch, completed by the leader that ingested it."""
-    return int(_ROW_HEAD.unpack_from(row.columns)[2])
+    return int(_ROW_HEAD.unpack_from(row.columns)[2]) & ~_HAS_SKIPPED
 
 
 def row_columns(row: RecordRow) -> bytes:
     """The Columns message of the row's batch, empty if no feature needed one."""
-    return row.columns[_ROW_HEAD.size :]
+    return row.columns[_skipped_slice(row).stop :]
+
+
+def stored_batch(row: RecordRow, entry_data: bytes | memoryview) -> bytes:
+    """Returns the row's records from its entry, which may also hold skipped ones."""
+    batch, skipped = codec.batch_of(entry_data), row.columns[_skipped_slice(row)]
+    return batch_without(batch, int.from_bytes(skipped, "little")) if skipped else batch
+
+
+def _skipped_slice(row: RecordRow) -> slice:
+    if not _ROW_HEAD.unpack_from(row.columns)[2] & _HAS_SKIPPED:
+        return slice(_ROW_HEAD.size, _ROW_HEAD.size)
+    start = _ROW_HEAD.size + _SKIPPED_BYTES.size
+    return slice(start, start + _SKIPPED_BYTES.unpack_from(row.columns, _ROW_HEAD.size)[0])
 
 
 def _row(appended: RecordsAppended) -> RecordRow:
+    features, columns = appended.features, appended.columns
+    if skipped := appended.skipped:
+        bits = codec.bytes_of(skipped)
+        columns = columns_without(columns, appended.record_count, skipped)
+        features, columns = features | _HAS_SKIPPED, _SKIPPED_BYTES.pack(len(bits)) + bits + columns
     return RecordRow(
         appended.base_offset,
         appended.index,
@@ -551,8 +573,7 @@ def _row(appended: RecordsAppended) -> RecordRow:
         appended.append_time_ms,
         appended.created_min_ms,
         appended.created_max_ms,
-        _ROW_HEAD.pack(appended.start_bytes, appended.batch_bytes, appended.features)
-        + appended.columns,
+        _ROW_HEAD.pack(appended.start_bytes, appended.batch_bytes, features) + columns,
     )
 
 

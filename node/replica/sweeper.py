@@ -21,7 +21,7 @@ from node.records.sparse import batch_count, shrunk
 from node.replica import codec
 from node.replica.local import LocalReplica, LocalReplicas
 from node.replica.pacing import ROW_WORK, WorkPace, work_of
-from node.replica.store import row_bytes
+from node.replica.store import row_bytes, stored_batch
 from node.storage.log_sizes import STORED_OVERHEAD_BYTES
 from node.storage.record_index import OFFSET_MAX, RecordRow
 
@@ -148,7 +148,7 @@ def _next_rows(
 
 def _without(entry: Entry, row: RecordRow, removed: int) -> Entry | None:
     """Returns the entry without the removed records, or None if a rewrite is not worthwhile."""
-    batch = codec.batch_of(entry.data)
+    batch = stored_batch(row, entry.data)
     survivors = row.record_count - removed.bit_count()
     if batch_count(batch) == survivors:
         return None

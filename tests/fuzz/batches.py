@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 import zstandard
 
+from node.partition.append_runs import run_places
 from node.partition.commands import Append, Reason
 from node.records import batches
 from node.records.compression import decompressed
@@ -83,8 +84,8 @@ def _check_ingest(data: bytes) -> list[pb.Record] | None:
         _check_record(record, append)
     _check_columns(append, records)
     _check_cuts(data, records)
-    parts = batches.split_by_dedup_id(append, dedup_ids, _LIMITS, has_producer=True)
-    assert [record for part in parts for record in _records(bytes(part.batch))] == records
+    parts = batches.divide(data, list(run_places(dedup_ids or [b""] * len(records))))
+    assert [record for part in parts for record in _records(part)] == records
     return records
 
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from cluster.raft.state import RaftOptions
+from node.partition.commands import SHARED_DEDUP_VERSION
 from node.produce.send_queue import SENT_AT_ONCE_MAX
 from node.rpc.produce_request import received_call
 from quorumq import methods
@@ -137,23 +138,33 @@ def test_what_comes_early_to_a_new_leader_is_not_overtaken_when_it_is_ready() ->
         play(scenario, seed=seed)
 
 
-def play_throttled(scenario: Scenario) -> None:
-    """A partition takes three commands of 1,000 bytes that are not committed, and no fourth."""
+async def started(cluster: SimCluster, machine_version: int) -> None:
+    for node in cluster.nodes.values():
+        node.machine_version_max = machine_version
+    await cluster.start()
+    await cluster.create_topic("default/t", partitions=1)
+    await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
 
+
+def play_at(scenario: Scenario, machine_version: int, raft: RaftOptions | None = None) -> None:
     async def whole(random: object) -> None:
         cluster = SimCluster(random)  # type: ignore[arg-type]
-        cluster.set_raft_options(RaftOptions(uncommitted_bytes_max=2_500))
-        await cluster.start()
-        await cluster.create_topic("default/t", partitions=1)
-        await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
+        cluster.set_raft_options(raft or RaftOptions())
+        await started(cluster, machine_version)
         await scenario(cluster)
         await cluster.close()
 
     run_simulation(whole, seed=1)
 
 
+def play_throttled(scenario: Scenario) -> None:
+    """A partition takes three commands of 1,000 bytes that are not committed, and no fourth."""
+    for machine_version in (SHARED_DEDUP_VERSION - 1, SHARED_DEDUP_VERSION):
+        play_at(scenario, machine_version, RaftOptions(uncommitted_bytes_max=2_500))
+
+
 def mixed(*names: str) -> records_pb2.RecordBatch:
-    """Records with dedup ids, but for those whose name begins with `plain`: each is a command."""
+    """Records with dedup ids, but for those whose name begins with `plain`."""
     records = [
         records_pb2.Record(
             value=name.encode() + bytes(1_000), dedup_id="" if name.startswith("plain") else name
@@ -240,4 +251,4 @@ def test_many_commands_go_to_the_log_in_slices() -> None:
         assert counts == [len(ids), 1]
         assert await stored(cluster, GROUP_ID) == [one.encode() for one in [*ids, "later"]]
 
-    play(scenario)
+    play_at(scenario, SHARED_DEDUP_VERSION - 1)

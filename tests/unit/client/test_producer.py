@@ -156,7 +156,7 @@ def test_a_batch_has_at_most_100_000_records() -> None:
 
 
 def test_a_batch_with_dedup_ids_has_at_most_1_000_records() -> None:
-    """Nodes refuse larger ones."""
+    """Older nodes refuse larger ones."""
 
     async def scenario(harness: Harness) -> None:
         topic, producer = await _started(harness)

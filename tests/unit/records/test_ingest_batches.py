@@ -10,8 +10,8 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from node.partition.commands import Append, Reason
-from node.partition.dedup import RECORDS_MAX as DEDUP_RECORDS_MAX
+from node.partition.append_runs import run_places
+from node.partition.commands import Reason
 from node.records import batches
 from node.records.ingest import FEATURES, BatchLimits, BatchRefused, ingest
 from quorumq.v1 import records_pb2
@@ -125,7 +125,7 @@ def test_what_cannot_be_parsed_is_refused_before_it_is_split() -> None:
 
 
 @pytest.mark.parametrize("is_compressed", [False, True])
-def test_records_with_dedup_id_become_commands_of_their_own(is_compressed: bool) -> None:
+def test_a_batch_is_divided_at_each_dedup_id(is_compressed: bool) -> None:
     records = [
         Record(value=b"0", timestamp_ms=10),
         Record(value=b"1"),
@@ -134,10 +134,9 @@ def test_records_with_dedup_id_become_commands_of_their_own(is_compressed: bool)
         Record(value=b"4", timestamp_ms=30),
     ]
     batch = batch_of(*records, is_compressed=is_compressed)
-    whole, dedup_ids = ingest(batch, LIMITS, has_producer=False)
-    parts = batches.split_by_dedup_id(whole, dedup_ids, LIMITS, has_producer=False)
+    parts, ids = zip(*runs_of(batch), strict=True)
     assert [values(part.batch) for part in parts] == [[b"0", b"1"], [b"2"], [b"3"], [b"4"]]
-    assert [part.dedup_id for part in parts] == [b"", b"x", b"y", b""]
+    assert ids == ((), [b"x"], [b"y"], ())
     assert [(p.created_count, p.created_min_ms) for p in parts] == [
         (1, 10),
         (1, 20),
@@ -151,31 +150,20 @@ def test_what_a_producer_says_of_its_batch_comes_with_the_last_command() -> None
     records = [Record(value=b"0", dedup_id="x"), Record(value=b"1", dedup_id="y")]
     batch = RecordBatch.FromString(batch_of(*records))
     batch.producer_state = b"after both"
-    whole, dedup_ids = ingest(batch.SerializeToString(), LIMITS, has_producer=True)
-    parts = batches.split_by_dedup_id(whole, dedup_ids, LIMITS, has_producer=True)
+    parts = [part for part, _ in runs_of(batch.SerializeToString())]
     assert [part.producer_state for part in parts] == [b"", b"after both"]
 
 
-def test_a_batch_without_dedup_ids_stays_whole() -> None:
-    whole, dedup_ids = ingest(batch_of(Record(), Record()), LIMITS, has_producer=False)
-    assert batches.split_by_dedup_id(whole, dedup_ids, LIMITS, has_producer=False) == [whole]
+def runs_of(batch):
+    _, dedup_ids = ingest(batch, LIMITS, has_producer=True)
+    parts = batches.divide(batch, list(run_places(dedup_ids)))
+    return [ingest(part, LIMITS, has_producer=True) for part in parts]
 
 
-def test_a_batch_with_dedup_ids_has_a_limit_of_its_own() -> None:
-    """Each of its records may become a command. One id is enough: where it is does not matter."""
-
-    def commands_of(batch: bytes) -> list[Append]:
-        whole, dedup_ids = ingest(batch, LIMITS, has_producer=False)
-        return batches.split_by_dedup_id(whole, dedup_ids, LIMITS, has_producer=False)
-
-    plain = [Record()] * (DEDUP_RECORDS_MAX - 1)
-    assert len(commands_of(batch_of(*plain, Record(dedup_id="x")))) == 2
-    above = batch_of(*plain, Record(), Record(dedup_id="x"))
-    with pytest.raises(BatchRefused, match="1000 are allowed") as caught:
-        commands_of(above)
-    assert caught.value.reason is Reason.BATCH_TOO_LARGE
-    with pytest.raises(BatchRefused, match="1000 are allowed"):
-        split(above)
+def test_a_batch_with_dedup_ids_has_no_limit_of_its_own() -> None:
+    batch = batch_of(*[Record()] * 1_499, Record(dedup_id="x"))
+    assert [part.record_count for part, _ in runs_of(batch)] == [1_499, 1]
+    assert sum(len(share.places) for share in split(batch)) == 1_500
 
 
 @pytest.mark.parametrize("is_compressed", [False, True])

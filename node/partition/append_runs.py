@@ -1,0 +1,62 @@
+"""Divides an Append with `dedup_ids` into the runs that the machine checks one by one.
+
+A run is one record with an id, or consecutive records without. Before machine version 10 each run
+was a command of its own, so a batch gets the same answers whichever way it is repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from node.partition.commands import Append, Appended, CommandRefused, ProducerSequence
+
+
+def run_places(dedup_ids: Sequence[bytes]) -> Iterator[range]:
+    """Yields the places of each run in the batch."""
+    first, count = 0, len(dedup_ids)
+    for end in range(1, count + 1):
+        if end == count or dedup_ids[first] or dedup_ids[end]:
+            yield range(first, end)
+            first = end
+
+
+def sequence_at(producer: ProducerSequence | None, place: int) -> ProducerSequence | None:
+    """Returns the identity of the part of a batch that begins at `place`."""
+    if producer is None:
+        return None
+    sequence = producer.base_sequence + place
+    return ProducerSequence(producer.producer_id, producer.epoch, sequence, producer.rules)
+
+
+def runs_of(append: Append) -> Iterator[Append]:
+    """Yields each run as a command without a body. Only the last has the producer's state."""
+    for places in run_places(append.dedup_ids):
+        yield Append(
+            append.stamp,
+            b"",
+            len(places),
+            sequence_at(append.producer, places.start),
+            append.producer_state if places.stop == append.record_count else b"",
+            append.dedup_ids[places.start],
+            partition_epoch=append.partition_epoch,
+        )
+
+
+def add_answer(
+    runs: list[tuple[int, Appended | CommandRefused]], count: int, answer: Appended | CommandRefused
+) -> None:
+    """Adds the answer to `count` records, as part of the last one if it continues that."""
+    before, last = runs[-1] if runs else (0, None)
+    if isinstance(last, Appended) and isinstance(answer, Appended):
+        if (last.base_offset + before, last.append_time_ms, last.duplicate) == (
+            answer.base_offset,
+            answer.append_time_ms,
+            answer.duplicate,
+        ):
+            last.record_count += count
+            runs[-1] = before + count, last
+            return
+    elif last == answer:
+        runs[-1] = before + count, answer
+        return
+    runs.append((count, answer))

@@ -1,0 +1,154 @@
+"""Tests batches with many dedup ids, which share an entry from machine version 10 on."""
+
+import asyncio
+
+import pytest
+
+from node.partition.commands import SHARED_DEDUP_VERSION
+from node.partition.dedup import COMMAND_RECORDS_MAX
+from node.replica import codec
+from quorumq import methods
+from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import queues_pb2
+from quorumq.v1.records_pb2 import Record
+from tests.simulation.admin_harness import ask
+from tests.simulation.api.adapters import simulated
+from tests.simulation.api.declared import declared
+from tests.simulation.compaction import harness as compaction
+from tests.simulation.produce.test_produce_order import GROUP_ID, leading, play_at
+from tests.simulation.produce.test_producing import play, produce, stored
+from tests.simulation.reading_harness import batch_of
+
+VERSIONS = [SHARED_DEDUP_VERSION - 1, SHARED_DEDUP_VERSION]
+
+
+def named(names, **fields):
+    """A name is the value and the id of its record. Capital letters have no id."""
+    return [Record(value=n.encode(), dedup_id="" if n.isupper() else n, **fields) for n in names]
+
+
+async def results(cluster, records, node_id=1, compressed=False):
+    batch = batch_of(records, compressed=compressed)
+    response = await produce(cluster, node_id, partition=0, batch=batch)
+    return [(r.offset, r.duplicate) if not r.error.reason else None for r in response.results]
+
+
+@pytest.mark.parametrize("compressed", [False, True])
+@pytest.mark.parametrize("version", VERSIONS)
+def test_repeats_are_skipped_within_one_entry(version, compressed):
+    async def scenario(cluster):
+        await results(cluster, named("ab"))
+        await asyncio.sleep(1)
+        group = cluster.leader(GROUP_ID).group
+        before = group.last_index
+        answers = await results(cluster, named("cXYadcb"), compressed=compressed)
+        assert [offset for offset, _ in answers] == [2, 3, 4, 0, 5, 2, 1]
+        assert [n for n, (_, duplicate) in enumerate(answers) if duplicate] == [3, 5, 6]
+        assert group.last_index - before == (1 if version == SHARED_DEDUP_VERSION else 6)
+        for node in cluster.nodes.values():
+            await node.crash()
+            node.start()
+        assert await results(cluster, named("de")) == [(5, True), (6, False)]
+        assert b"".join(await stored(cluster, GROUP_ID)) == b"abcXYde"
+
+    play_at(scenario, version)
+
+
+@pytest.mark.parametrize(("version", "count"), list(zip(VERSIONS, [1_100, 15_000], strict=True)))
+def test_a_batch_has_no_limit_on_ids(version, count):
+    async def scenario(cluster):
+        names = [f"n{number}" for number in range(count)]
+        assert await results(cluster, named(names), 2) == [(n, False) for n in range(count)]
+        if version == SHARED_DEDUP_VERSION:
+            rows = cluster.leader(GROUP_ID).store.index.rows(0)
+            assert [row.record_count for row in rows] == [COMMAND_RECORDS_MAX] * 3
+            assert await results(cluster, named(names), 3) == [(n, True) for n in range(count)]
+        assert await stored(cluster, GROUP_ID) == [name.encode() for name in names]
+
+    play_at(scenario, version)
+
+
+def test_batches_that_race_through_a_failover_store_each_id_once():
+    async def scenario(cluster):
+        await results(cluster, named("z"))
+        former = leading(cluster)
+        others = [n for n, node in cluster.nodes.items() if node is not former]
+        batches = ["abcd", "dcef", "fgab", "hhga"]
+        calls = asyncio.gather(
+            *(results(cluster, named(one), others[n % 2]) for n, one in enumerate(batches))
+        )
+        while cluster.leader(GROUP_ID).store.machine.next_offset == 1:  # noqa: ASYNC110
+            await asyncio.sleep(0.0001)
+        await former.crash()
+        answers = await calls
+        values = await stored(cluster, GROUP_ID)
+        assert sorted(values) == [name.encode() for name in "abcdefghz"]
+        assert [b"".join(values[n] for n, _ in one).decode() for one in answers] == batches
+
+    play(scenario)
+
+
+def test_a_full_window_refuses_only_new_ids():
+    async def scenario(cluster):
+        config = {"dedup_window_count": 2, "dedup_window_ms": 60_000}
+        config["dedup_overflow"] = admin.DEDUP_OVERFLOW_REFUSE
+        await ask(cluster, 1, methods.ALTER_TOPIC, admin.AlterTopicRequest(name="t", config=config))
+        await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
+        machine = cluster.leader(GROUP_ID).store.machine
+        await cluster.until(lambda: machine.settings.dedup_window_count == 2, "the settings")
+        expected = [(0, False), (1, False), None, (0, True), (2, False)]
+        assert await results(cluster, named("abcaX")) == expected
+        assert await stored(cluster, GROUP_ID) == [b"a", b"b", b"X"]
+
+    play(scenario)
+
+
+def test_compaction_rewrites_an_entry_with_skipped_records():
+    async def scenario(topic):
+        records = [
+            Record(key=key.encode(), value=bytes(500) + name.encode(), dedup_id=name)
+            for key, name in zip("kxlkkm", "aabcde", strict=True)
+        ]
+        await results(topic.cluster, records)
+        topic.written += [records[0], *records[2:]]
+        leader = topic.cluster.leader(topic.group_id)
+        row = leader.store.find(1)
+        size = len(codec.batch_of(leader.log.entry(row.entry_index).data))
+        for _ in range(120):
+            topic.written.append(Record(key=b"z", value=b"filler"))
+            await results(topic.cluster, topic.written[-1:])
+        await topic.becomes([1, 3, 4, topic.end - 1])
+        await topic.cluster.until(lambda: len(leader.store.batch(row)) < size * 0.6, "a rewrite")
+        await topic.becomes([1, 3, 4, topic.end - 1])
+
+    compaction.play(scenario)
+
+
+@simulated
+async def test_a_queue_sees_the_priorities_of_the_stored_records(cluster):
+    queue = await declared(cluster, priority_max=9)
+    await queue.publish(*named("a"))
+    await queue.publish(*named("a", priority=9), *named("b"), *named("c", priority=5))
+    assert await queue.values() == [b"c", b"a", b"b"]
+
+
+@simulated
+async def test_a_waiting_consumer_gets_the_stored_records(cluster):
+    queue = await declared(cluster)
+    async with queue.consumer() as values:
+        await queue.publish(*named("ab"))
+        await queue.publish(*named("acbd"))
+        await cluster.until(lambda: len(values) == 4, "deliveries", within_s=0.1)
+        await queue.publish(*named("ef"))
+        await cluster.until(lambda: len(values) == 6, "deliveries", within_s=0.1)
+        assert b"".join(values) == b"abcdef"
+
+
+@simulated
+async def test_a_full_queue_accepts_repeats_and_what_fits(cluster):
+    overflow = queues_pb2.QUEUE_OVERFLOW_REJECT_PUBLISH
+    queue = await declared(cluster, length_max=4, overflow=overflow)
+    assert await queue.publish(*named("ab")) == [True] * 2
+    assert await queue.publish(*named("abac")) == [True] * 4
+    assert await queue.publish(*named("dead")) == [True, "QUOTA", True, True]
+    assert b"".join(await queue.values()) == b"abcd"
