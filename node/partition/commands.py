@@ -26,6 +26,7 @@ COMPACTION_VERSION = 8
 GROUPS_VERSION = 8
 DECLARED_QUEUES_VERSION = 9
 ROUTED_LETTERS_VERSION = 10
+SHARED_DEDUP_VERSION = 10
 
 # Bounds of one partition's state. What happens at each of them stands where it is checked.
 PRODUCER_WINDOW_BATCHES = 64
@@ -149,7 +150,10 @@ class Append:
     none. `created_count`: how many records carry a timestamp of their own, `created_min_ms` and
     `created_max_ms` are the range of those. `columns` goes to the record index as it is.
     `grants`: leases for consumers that wait for new records, in columns: queue, session, lease_ms,
-    first (relative to the batch), count. One that comes too late is void."""
+    first (relative to the batch), count. One that comes too late is void.
+
+    With `dedup_ids`, one for each record, the batch is stored without its repeated and refused
+    records. It is uncompressed and has no `dedup_id`, `origin` or `expected_next_offset`."""
 
     stamp: Stamp
     batch: bytes | memoryview
@@ -166,6 +170,7 @@ class Append:
     grants: tuple[int, ...] = ()
     origin: DeadLetterOrigin | None = None
     partition_epoch: int = 0  # of the slot map that chose the partition; 0 is not checked
+    dedup_ids: tuple[bytes, ...] = ()  # b"" for a record without id
 
 
 @dataclass(slots=True)
@@ -482,6 +487,14 @@ class CommandRefused:
 
 
 @dataclass(slots=True)
+class AppendedInPart:
+    """Answers an Append with `dedup_ids` of which some records were not stored. `runs` has the
+    length and the answer of each run of records, in the order of the batch."""
+
+    runs: list[tuple[int, Appended | CommandRefused]]
+
+
+@dataclass(slots=True)
 class ProducerOpened:
     """What the partition knows of the producer: the next base_sequence is last_sequence + 1.
     `last_sequence` and `last_offset` are None when it has stored nothing here."""
@@ -615,6 +628,7 @@ class SlotMapFenced:
 
 Reply = (
     Appended
+    | AppendedInPart
     | Imported
     | SlotMapFenced
     | Delivered
@@ -650,6 +664,7 @@ class RecordsAppended:
     batch_bytes: int
     features: int
     columns: bytes
+    skipped: int = 0  # a bit for each record of the batch that was not stored
 
 
 Effect = RecordsAppended | Trimmed | RecordsCompacted

@@ -18,6 +18,7 @@ from node.partition.commands import (
     COMPACTION_VERSION,
     ROUTED_LETTERS_VERSION,
     SELF_FENCING_VERSION,
+    SHARED_DEDUP_VERSION,
     Append,
     AssignPartition,
     CancelRecords,
@@ -128,6 +129,9 @@ def encode_append(append: Append) -> bytes:
     if append.producer is not None and append.producer.rules:
         body.sequence_rules = append.producer.rules
         message.machine_version = SELF_FENCING_VERSION
+    if append.dedup_ids:
+        body.dedup_ids.extend(append.dedup_ids)
+        message.machine_version = SHARED_DEDUP_VERSION
     header = message.SerializeToString()
     # Field 15's tag and length. The length is a varint padded to five bytes, which every protobuf
     # parser reads, so that the batch's place follows from header_bytes alone.
@@ -213,6 +217,7 @@ def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> 
         tuple(body.grants),
         _origin(body.dead_letter_origin) if body.HasField("dead_letter_origin") else None,
         partition_epoch=body.partition_epoch,
+        dedup_ids=tuple(body.dedup_ids[:]),
     )
 
 

@@ -21,9 +21,8 @@ from node.metadata.object_model import StoredObject
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.routing_model import StoredBinding, StoredExchange
 from node.metadata.security_model import StoredAcl, StoredQuota, StoredToken, StoredUser
-from node.replica import codec
 from node.replica.local import LocalReplica
-from node.replica.store import row_bytes, row_columns, row_features
+from node.replica.store import row_bytes, row_columns, row_features, stored_batch
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import bad_request
 from node.storage.record_index import RecordRow
@@ -255,7 +254,7 @@ def _batch(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow)
         if local.store.machine.compacted.skip(row.base_offset) >= row.next_offset:
             return b""  # a checkpoint may delete the entry before the sweep deletes its row
         raise CorruptEntry(f"entry {row.entry_index} is missing", index=row.entry_index)
-    return codec.batch_of(entry.data)
+    return stored_batch(row, entry.data)
 
 
 def _add_batch(page: pb.BackupBatches, row: RecordRow, batch: bytes) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from node.consume.queue.scheduling.backlog import BacklogIndex
@@ -33,6 +33,7 @@ class _Admitted(NamedTuple):
     records: int
     body_bytes: int
     is_exact: bool  # all of these records will be ready
+    dedup_ids: frozenset[bytes]  # of an append that has several
 
 
 class LengthLimit:
@@ -129,12 +130,15 @@ class LengthLimit:
             admitted.pop()
         identity = append.dedup_id or append.producer
         if identity and (
-            _is_stored(store, append) or any(identity == a.identity for a in admitted)
+            _is_stored(store, append)
+            or any(identity == a.identity or append.dedup_id in a.dedup_ids for a in admitted)
         ):
             return True
         sizes = [0] * append.record_count
         if rules.length_bytes_max is not None:
             sizes = [len(record.value) for record in records_in(append)]
+        if append.dedup_ids:
+            sizes = [sizes[place] for place in self._new_places(append)]
         waiting = self.ready_records(backlog) + sum(one.records for one in admitted)
         # Records for which a consumer has credit never become ready.
         waiting -= consumers.proposed_records + consumers.credit
@@ -142,6 +146,8 @@ class LengthLimit:
             append.features & _CONDITIONAL or settings.subject_filter or settings.filter
         )
         overflow = self._overflow(sizes, rules, waiting)
+        if overflow is not None and append.dedup_ids:
+            return Overflow(1, 0)  # Nothing is refused yet: the sender offers each run by itself.
         if overflow is not None and not is_plain:
             places = self._ready_places(append, settings)
             sizes = [sizes[place] for place in places]
@@ -150,8 +156,21 @@ class LengthLimit:
             is_exact = self._is_exact(backlog, append.stamp.wall_time_ms, can_classify=can_classify)
             return overflow if is_exact else False
         is_exact = is_plain and rules.message_ttl_ms is None
-        admitted.append(_Admitted(index, identity, len(sizes), sum(sizes), is_exact))
+        ids = frozenset(filter(None, append.dedup_ids))
+        admitted.append(_Admitted(index, identity, len(sizes), sum(sizes), is_exact, ids))
         return True
+
+    def _new_places(self, append: Append) -> Iterator[int]:
+        """Yields the records of an append with `dedup_ids` that are not repeats."""
+        machine = self._reader.store.machine
+        seen = {dedup_id for one in self._admitted for dedup_id in one.dedup_ids}
+        for place, dedup_id in enumerate(append.dedup_ids):
+            if not dedup_id:
+                yield place
+            elif dedup_id not in seen:
+                seen.add(dedup_id)
+                if not machine.dedup.find(dedup_id, machine.settings, machine.log_time_ms):
+                    yield place
 
     def _is_exact(self, backlog: BacklogIndex, now_ms: int, *, can_classify: bool) -> bool:
         """Returns whether all counted records are ready. If not, the next turns find out."""
