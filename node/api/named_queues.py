@@ -29,7 +29,7 @@ class NamedQueueApi:
 
     Declaring and deleting need `admin` on the queue, and purging needs `consume`. An adapter that
     has exclusive queues passes its connection's `owner`. Using the queue of another connection
-    raises QueueLocked.
+    raises QueueLocked, unless the request has `force`.
     """
 
     def __init__(self, service: NamedQueues, admission: Admission) -> None:
@@ -75,7 +75,7 @@ class NamedQueueApi:
         context: RequestContext,
         owner: QueueOwner | None = None,
     ) -> pb.PurgeQueueResponse:
-        rule = self._rule(Action.CONSUME)
+        rule = self._rule(Action.ADMIN if request.force else Action.CONSUME)
         call = self._admission.change("PurgeQueue", partial(self._purge, owner), rule)
         return await call(request, context)
 
@@ -127,10 +127,8 @@ class NamedQueueApi:
         for _ in range(2):
             if owner is not None:
                 queue = await self._find(request, Action.DESCRIBE, context, owner)
-            elif (
-                queue := await self._service.inspect(_key(request, context), context)
-            ) is not None:
-                require_on_queue(Action.DESCRIBE, context, queue)
+            else:
+                queue = await self._inspect(request, Action.DESCRIBE, context)
             if queue is None:
                 break
             if info := await queue.describe(context, renew=request.renew):
@@ -164,7 +162,10 @@ class NamedQueueApi:
     async def _purge(
         self, owner: QueueOwner | None, request: pb.PurgeQueueRequest, context: RequestContext
     ) -> pb.PurgeQueueResponse:
-        queue = await self._find(request, Action.CONSUME, context, owner)
+        if request.force:
+            queue = await self._inspect(request, Action.ADMIN, context)
+        else:
+            queue = await self._find(request, Action.CONSUME, context, owner)
         if queue is None or (count := await queue.purge(context)) is None:
             raise _no_queue(request, context)
         return pb.PurgeQueueResponse(purged_messages=count)
@@ -173,6 +174,13 @@ class NamedQueueApi:
         self, request: _Named, action: Action, context: RequestContext, owner: QueueOwner | None
     ) -> QueueHandle | None:
         if (queue := await self._service.find(_key(request, context), owner, context)) is not None:
+            require_on_queue(action, context, queue)
+        return queue
+
+    async def _inspect(
+        self, request: _Named, action: Action, context: RequestContext
+    ) -> QueueHandle | None:
+        if (queue := await self._service.inspect(_key(request, context), context)) is not None:
             require_on_queue(action, context, queue)
         return queue
 

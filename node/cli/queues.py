@@ -16,6 +16,9 @@ from node.cli.output import Output, as_dict
 from node.cli.session import confirm, options, run, settings_of, yes_option
 from quorumq.v1 import queues_pb2 as pb
 
+_force_option = click.option(
+    "--force", is_flag=True, help="Also if the queue is exclusive to a connection."
+)
 _COLUMNS = (
     ("namespace", "namespace"),
     ("queue", "name"),
@@ -175,15 +178,14 @@ def describe(ctx: click.Context, name: str, namespace: str) -> None:
 @command.command("purge")
 @click.argument("name", shell_complete=complete_queue)
 @namespace_option
+@_force_option
 @yes_option
 @click.pass_context
-def purge(ctx: click.Context, name: str, namespace: str, yes: bool) -> None:
+def purge(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
     """Discard the ready messages of a queue. Unacknowledged ones stay."""
     confirm(yes, "purging a queue", f"Discard the ready messages of queue {name}?")
 
-    purged = run(
-        ctx, lambda client: client.routing.purge_queue(name, namespace=namespace), changes=True
-    )
+    purged = run(ctx, lambda client: client.routing.purge_queue(name, **given), changes=True)
     Output(settings_of(ctx).output).one({"purged_messages": purged})
 
 
@@ -192,6 +194,7 @@ def purge(ctx: click.Context, name: str, namespace: str, yes: bool) -> None:
 @namespace_option
 @click.option("--if-unused", is_flag=True, help="Fail if the queue has a consumer.")
 @click.option("--if-empty", is_flag=True, help="Fail if a message is ready.")
+@_force_option
 @yes_option
 @click.pass_context
 def delete(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:

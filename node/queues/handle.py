@@ -51,12 +51,13 @@ class QueueHandle(Protocol):
         """Completes an automatic deletion that is due, and returns whether the queue is left."""
 
 
-def check_deletion(request: pb.DeleteQueueRequest, info: pb.QueueInfo) -> None:
-    """Raises RequestRefused OPERATION_CONFLICT if the counts violate a condition of the request."""
+def deletion_refusal(request: pb.DeleteQueueRequest, info: pb.QueueInfo) -> RequestRefused | None:
+    """Returns OPERATION_CONFLICT if the counts violate a condition of the request."""
     for condition, is_failed, text in (
         ("if_unused", request.if_unused and info.consumers, "in use"),
         ("if_empty", request.if_empty and info.ready_messages, "not empty"),
     ):
         if is_failed:
-            message = f"queue {info.name!r} is {text}"
-            raise RequestRefused("OPERATION_CONFLICT", message, violations=[(condition, text)])
+            message = f"queue {request.name!r} is {text}"
+            return RequestRefused("OPERATION_CONFLICT", message, violations=[(condition, text)])
+    return None

@@ -53,7 +53,7 @@ class NamedQueues:
         return None if target is None else self._exclusive(target)
 
     async def inspect(self, key: str, call: Call) -> QueueHandle | None:
-        """Returns a queue to describe, which may belong to any connection."""
+        """Returns a queue for an operator, which may belong to any connection."""
         if self.transient.directory.get(key) is None:
             await self.declarations.find(key, call, fresh=False)
         return self.known(key)
@@ -120,9 +120,10 @@ class NamedQueues:
         check: Callable[[QueueHandle], None],
     ) -> int | None:
         """Returns the number of ready messages, or None if there was no such queue."""
-        if (queue := await self._owned(key, owner, call)) is None:
+        if (queue := await self._owned(key, owner, call) if owner else None) is None:
             await self.declarations.current(key, call)  # Unlike `find`, this needs no partition.
-            queue = await self._owned(key, owner, call) or self.known(key)
+            queue = None if request.force else await self._owned(key, owner, call)
+            queue = queue or self.known(key)
         if queue is None:
             return None
         check(queue)

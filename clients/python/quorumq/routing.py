@@ -130,9 +130,12 @@ class Routing(ServiceCalls):
         pages = self._pages(methods.LIST_QUEUES, request)
         return [found async for page in pages for found in page.queues]
 
-    async def purge_queue(self, name: str, *, namespace: str = "default") -> int:
-        """Discards the ready messages and returns their number. Raises NotFound."""
-        request = queues_pb2.PurgeQueueRequest(name=name, namespace=namespace)
+    async def purge_queue(
+        self, name: str, *, namespace: str = "default", force: bool = False
+    ) -> int:
+        """Discards the ready messages and returns their number. Raises NotFound. An exclusive
+        queue needs `force`."""
+        request = queues_pb2.PurgeQueueRequest(name=name, namespace=namespace, force=force)
         return (await self._call(methods.PURGE_QUEUE, request)).purged_messages
 
     async def delete_queue(
@@ -142,11 +145,12 @@ class Routing(ServiceCalls):
         namespace: str = "default",
         if_unused: bool = False,
         if_empty: bool = False,
+        force: bool = False,
     ) -> queues_pb2.DeleteQueueResponse:
         """Deletes a queue with its messages and bindings. Raises FailedPrecondition if a condition
-        does not hold."""
+        does not hold, or for an exclusive queue without `force`."""
         request = queues_pb2.DeleteQueueRequest(
-            name=name, namespace=namespace, if_unused=if_unused, if_empty=if_empty
+            name=name, namespace=namespace, if_unused=if_unused, if_empty=if_empty, force=force
         )
         return await self._call(methods.DELETE_QUEUE, request)
 

@@ -19,7 +19,7 @@ from node.metadata.model import namespace_of
 from node.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.metadata.subscription_settings import bad_config, effective_config
 from node.partition.commands import DECLARED_QUEUES_VERSION
-from node.queues.handle import check_deletion
+from node.queues.handle import deletion_refusal
 from node.queues.replicated.auto_delete import AutoDeleteSource
 from node.queues.replicated.declarations import QueueDeclarations
 from node.queues.replicated.directory import NamedQueue
@@ -141,7 +141,8 @@ class ReplicatedQueue:
             with suppress(RequestRefused):
                 info = await self._finish(call, deadline)
         if info is not None:
-            check_deletion(request, info)
+            if (refusal := deletion_refusal(request, info)) is not None:
+                raise refusal
             await self._services.declarations.delete(self._row, call)
         await self._services.spread()
         return None if info is None else info.ready_messages

@@ -1,4 +1,4 @@
-"""Describes the exclusive queues of the cluster to operators, by asking their nodes."""
+"""Describes, purges and deletes the exclusive queues of the cluster, by asking their nodes."""
 
 from __future__ import annotations
 
@@ -7,24 +7,33 @@ from contextlib import suppress
 
 from cluster.api import Cluster, PeerError, peer_method
 from node.metadata.model import namespace_of
+from node.metadata.partition_router import PartitionRouter
+from node.queues.handle import deletion_refusal
 from node.queues.transient.directory import TransientTarget
 from node.queues.transient.memory_queue import InMemoryQueue
 from node.queues.transient.service import TransientQueues
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_all
 from node.v1 import transient_pb2 as pb
-from quorumq.v1.queues_pb2 import QueueInfo
+from quorumq.v1.queues_pb2 import DeleteQueueRequest, QueueInfo
 
 _DESCRIBE = peer_method(
     "transient.describe", pb.TransientDescribeRequest, pb.TransientDescribeResponse
 )
+_DISCARD = peer_method("transient.discard", pb.TransientDiscardRequest, pb.TransientDiscardResponse)
 _ANSWER_S = 1.0
+
+REMOTE_DISCARD_VERSION = 10
 
 
 class TransientInspector:
-    def __init__(self, cluster: Cluster, queues: TransientQueues) -> None:
+    def __init__(self, cluster: Cluster, router: PartitionRouter, queues: TransientQueues) -> None:
         self._cluster = cluster
+        self._router = router
         self._queues = queues
         cluster.calls.serve(_DESCRIBE, self._serve)
+        cluster.calls.serve(_DISCARD, self._serve_discard)
 
     async def describe(self, targets: Sequence[TransientTarget]) -> list[QueueInfo]:
         """Leaves out the settings and counts of a queue whose node does not answer soon."""
@@ -46,6 +55,40 @@ class TransientInspector:
         await ask_all(sorted({target.node_id for target in targets}), ask)
         return [infos[target.token] for target in targets]
 
+    async def discard(
+        self, target: TransientTarget, deletion: DeleteQueueRequest | None, deadline: Deadline
+    ) -> QueueInfo | None:
+        """Purges a queue, or deletes it if its counts meet the conditions of `deletion`.
+
+        Returns the counts just before, or None if the queue has ended. Raises RequestRefused.
+        """
+        request = pb.TransientDiscardRequest(token=target.token, delete=deletion)
+        if target.node_id == self._cluster.node_id:
+            response = await self._serve_discard(request)
+        else:
+            await self._router.ensure_cluster_version(REMOTE_DISCARD_VERSION)
+            try:
+                response = await self._cluster.calls.ask(
+                    target.node_id, _DISCARD, request, timeout_s=deadline.left_s()
+                )
+            except PeerError as error:
+                text = f"node {target.node_id}, which holds queue {target.name}, has not answered"
+                raise RequestRefused("OUTCOME_UNKNOWN", text) from error
+        return response.queue if response.HasField("queue") else None
+
+    async def _serve_discard(
+        self, request: pb.TransientDiscardRequest
+    ) -> pb.TransientDiscardResponse:
+        if (queue := self._queues.held(request.token)) is None:
+            return pb.TransientDiscardResponse()
+        before = _state_of(queue)
+        if not request.HasField("delete"):
+            queue.purge()
+        elif deletion_refusal(request.delete, before) is None:
+            queue.close()
+            await queue.flush()
+        return pb.TransientDiscardResponse(queue=before)
+
     async def _ask(self, node_id: int, tokens: list[bytes]) -> pb.TransientDescribeResponse:
         request = pb.TransientDescribeRequest(tokens=tokens)
         if node_id == self._cluster.node_id:
@@ -56,11 +99,11 @@ class TransientInspector:
         response = pb.TransientDescribeResponse()
         for token in request.tokens:
             if (queue := self._queues.held(token)) is not None:
-                response.queues.add(token=token, queue=state_of(queue))
+                response.queues.add(token=token, queue=_state_of(queue))
         return response
 
 
-def state_of(queue: InMemoryQueue) -> QueueInfo:
+def _state_of(queue: InMemoryQueue) -> QueueInfo:
     """Returns only the settings and the counts."""
     return QueueInfo(
         config=queue.config,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from node.consume.push.source import MessageSource
 from node.consume.queue.config import refuse_other_config
-from node.queues.handle import check_deletion
+from node.queues.handle import deletion_refusal
 from node.queues.replicated.directory import SUBSCRIPTION
 from node.queues.spec import QueueSpec
 from node.queues.transient.directory import TransientTarget
-from node.queues.transient.inspection import TransientInspector, state_of
+from node.queues.transient.inspection import TransientInspector
 from node.queues.transient.memory_queue import InMemoryQueue
 from node.queues.transient.owner import QueueLocked
 from node.queues.transient.service import TransientQueues
@@ -17,8 +17,8 @@ from quorumq.v1 import queues_pb2 as pb
 
 
 class ExclusiveQueue:
-    """Implements `QueueHandle`. Only the handle of the queue's own connection has `owned`. Any
-    other can describe the queue, and raises QueueLocked otherwise."""
+    """Implements `QueueHandle`. Only the handle of the queue's own connection has `owned`, without
+    which consuming and declaring raise QueueLocked."""
 
     is_exclusive = True
     subscription = SUBSCRIPTION
@@ -61,16 +61,14 @@ class ExclusiveQueue:
         return info
 
     async def purge(self, call: Call) -> int | None:
-        queue = self._own()
-        return None if queue.is_closed else queue.purge()
+        info = await self._inspector.discard(self.target, None, Deadline.of(call))
+        return None if info is None else info.ready_messages
 
     async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
-        queue = self._own()
-        info = state_of(queue)
-        info.name = self.name
-        check_deletion(request, info)
-        queue.close()
-        await queue.flush()
+        if (info := await self._inspector.discard(self.target, request, Deadline.of(call))) is None:
+            return None
+        if (refusal := deletion_refusal(request, info)) is not None:
+            raise refusal
         return info.ready_messages
 
     async def survives(self, call: Call) -> bool:
