@@ -184,7 +184,7 @@ class Services:
         self._producing.gate = self._consuming.dead_letters.store.gate = views.admit
         sources = self._consuming.sources
         replicated = ReplicatedServices(router, declarations, views, sources, barrier.spread)
-        inspector = TransientInspector(cluster, transient)
+        inspector = TransientInspector(cluster, router, transient)
         self._queues = NamedQueues(self._routing.catalog, replicated, transient, inspector)
 
     def _new_publisher(

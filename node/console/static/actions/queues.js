@@ -81,7 +81,7 @@ export function createQueue() {
 }
 
 /** @param {Api.QueueInfo} queue */
-export function purgeQueue({ name, namespace }) {
+export function purgeQueue({ name, namespace, topic }) {
   openForm({
     title: `Purge ${name}`,
     explanation: "The ready messages are discarded for good. Unacknowledged ones stay.",
@@ -89,14 +89,14 @@ export function purgeQueue({ name, namespace }) {
     submit: "Purge",
     danger: true,
     async run() {
-      const { purged_messages } = await routing("PurgeQueue", { name, namespace });
+      const { purged_messages } = await routing("PurgeQueue", { name, namespace, force: !topic });
       return `Discarded ${plural(purged_messages, "message")}.`;
     },
   });
 }
 
 /** @param {Api.QueueInfo} queue */
-export function deleteQueue({ name, namespace }) {
+export function deleteQueue({ name, namespace, topic }) {
   openForm({
     title: `Delete ${name}`,
     explanation: "The queue, its messages and its bindings are deleted. This cannot be undone.",
@@ -104,7 +104,7 @@ export function deleteQueue({ name, namespace }) {
     submit: "Delete",
     danger: true,
     async run() {
-      await routing("DeleteQueue", { name, namespace });
+      await routing("DeleteQueue", { name, namespace, force: !topic });
       return `Deleted ${name}.`;
     },
   });

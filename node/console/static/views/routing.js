@@ -144,8 +144,8 @@ function queueSettings({ config, policy }) {
 
 /** @param {Api.QueueInfo} queue */
 function queueActions(queue) {
-  if (!queue.topic) return [];
-  const options = { kind: "small", allowed: can("ADMIN", queue.topic) };
+  const resource = queue.topic || `${queue.namespace}/${queue.name}`;
+  const options = { kind: "small", allowed: can("ADMIN", resource) };
   return [
     button("Purge", () => purgeQueue(queue), options),
     button("Delete", () => deleteQueue(queue), options),
