@@ -13,15 +13,19 @@ from contextlib import suppress
 from node.consume.groups.model import NO_OFFSET
 from node.consume.queue.leader.leader_link import FindQueue
 from node.metadata.group_records import using_group
+from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition import commands
 from node.replica.local import LocalReplica
 from node.replica.progress import progress_of
+from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, of_reply
+from node.v1.consume_pb2 import OpenConsumer
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2 as messaging
 
 _REFRESH_S = 0.25
+_ASK_S, _ASKED_MAX = 1.0, 2  # of older partitions, for exclusive use
 
 
 class SubscriptionViews:
@@ -37,6 +41,9 @@ class SubscriptionViews:
         )
         self.describe = router.offer(
             "subscription.describe", pb.DescribeSubscriptionRequest, answer, self._describe
+        )
+        self._exclusive = router.offer(
+            "queue.exclusive", pb.DescribeSubscriptionRequest, OpenConsumer, self._exclusive_here
         )
         self.forget = router.offer(
             "subscription.forget", pb.DeleteSubscriptionRequest, answer, _forget, changes=True
@@ -63,21 +70,64 @@ class SubscriptionViews:
         position = _start_offset(local, request.start)
         catalog = self._router.catalog
         topic, row = catalog.topic(local.topic), catalog.subscription_by_id(subscription_id)
-        mark = None
+        mark, exclusive = None, OpenConsumer()
         if topic is not None and row is not None and topic.was_added_after(local.partition, row):
             position = machine.first_offset
             if using_group(catalog, topic, row) is not None:
                 # The group has committed nothing here, and this mark never replaces a commit.
                 await self._router.ensure_machine_version(local, commands.GROUPS_VERSION)
                 mark = commands.GroupMark(0, 0, NO_OFFSET)
+            elif request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
+                exclusive = await self._inherited_use(local, topic, subscription_id)
         if request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
             await self._router.ensure_machine_version(local, 2)
-            open_queue = commands.OpenQueue(local.store.stamp(), subscription_id, position)
+            open_queue = commands.OpenQueue(
+                local.store.stamp(),
+                subscription_id,
+                position,
+                exclusive.session_id,
+                exclusive.session_timeout_ms,
+                exclusive.consumer_name,
+            )
             local.moves_back()
             await propose(local, open_queue)
             return progress_of(local, subscription_id)
         await _commit(local, subscription_id, position, mark=mark)
         return progress_of(local, subscription_id)
+
+    async def _inherited_use(
+        self, local: LocalReplica, topic: Topic, subscription_id: str
+    ) -> OpenConsumer:
+        """Returns the session that has exclusive use of the queue in older partitions, if any.
+
+        Other consumers could otherwise reach an added partition before that session does.
+        """
+        if self._router.catalog.counters.machine_version < commands.INHERITED_USE_VERSION:
+            return OpenConsumer()
+        request = pb.DescribeSubscriptionRequest(name=subscription_id)
+        for group_id in topic.group_ids[: min(topic.initial_partitions, _ASKED_MAX)]:
+            try:
+                found = await self._router.ask(group_id, self._exclusive, request, Deadline(_ASK_S))
+            except RequestRefused:
+                continue  # The new partition must not depend on the older ones for long.
+            if found.session_id:
+                await self._router.ensure_machine_version(local, commands.INHERITED_USE_VERSION)
+            return found
+        return OpenConsumer()
+
+    async def _exclusive_here(
+        self, local: LocalReplica, request: pb.DescribeSubscriptionRequest
+    ) -> OpenConsumer:
+        _, leader = self._find(local.group_id, request.name)
+        number = leader.queue.session_numbers.get(leader.census.exclusive_session_id)
+        if number is None:
+            return OpenConsumer()
+        session = leader.queue.sessions[number]
+        return OpenConsumer(
+            session_id=session.session_id,
+            session_timeout_ms=session.timeout_ms,
+            consumer_name=session.consumer_name,
+        )
 
     async def _describe(
         self, local: LocalReplica, request: pb.DescribeSubscriptionRequest

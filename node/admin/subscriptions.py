@@ -17,6 +17,7 @@ from node.metadata.model import Subscription, SubscriptionKind, Topic, is_short_
 from node.metadata.partition_router import PartitionRouter, full_name
 from node.partition.commands import LEASE_OPTIONS_VERSION
 from node.read.offsets import Offsets, check_start
+from node.replica.progress import progress_of
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from node.rpc.fan_out import ask_all
@@ -284,6 +285,12 @@ class AdminSubscriptions:
         chosen = chosen_partitions(topic, request.partitions)
         group_ids = [topic.group_ids[partition] for partition in chosen]
         answers = await self._router.ask_all(group_ids, self._views.describe, wanted, within)
+        for at, local in enumerate(
+            map(self._router.local, group_ids) if request.accept_stale else ()
+        ):
+            is_known = local is not None and local.store.machine.queues.get(row.subscription_id)
+            if local is not None and is_known and isinstance(answers[at], RequestRefused):
+                answers[at] = progress_of(local, row.subscription_id)
         members = group_members(self._access.catalog, topic, row)
         owners = {n: member.member_id for member, partitions in members for n in partitions}
         for answer in answers:

@@ -27,6 +27,7 @@ from node.consume.queue.session.pull import PullService, pull_request, sessions_
 from node.consume.queue.session.session import ConsumeSession
 from node.consume.queue.session.settlements import SettlementForwarder
 from node.consume.queue.session.supply_feed import DemandPools
+from node.consume.queue.settings import settings_in_force
 from node.consume.stream.owners import PartitionOwners
 from node.consume.stream.session import StreamSession
 from node.metadata.catalog_access import CatalogAccess
@@ -310,7 +311,7 @@ class ConsumeService:
 
     def _settings_of(self, subscription_id: str) -> QueueSettings | None:
         row = self._router.catalog.subscription_by_id(subscription_id)
-        return None if row is None else queue_settings(row.settings)
+        return None if row is None else settings_in_force(self._router.catalog, row)
 
 
 def _hold_ms(consumer: own.OpenConsumer, subscription: Subscription) -> int:

@@ -22,7 +22,10 @@ from node.partition.commands import (
     DECLARED_QUEUES_VERSION,
     DEPARTED_AHEAD_MAX,
     LEASE_OPTIONS_VERSION,
+    PULL_SESSIONS_MAX,
+    PULL_SESSIONS_VERSION,
     QUEUE_ROWS_MAX,
+    RECLAIM_VERSION,
     SESSIONS_MAX,
 )
 from node.partition.compacted import CompactedOffsets, skip_gaps
@@ -46,11 +49,13 @@ from node.partition.queue_rows import (
 )
 from node.partition.queue_turn import (
     EXPIRE_NOW,
+    LEASE_EXPIRED,
     QueueTurn,
     RecordGroup,
     SessionOpening,
     SettlementOutcome,
     Sorting,
+    reclaim_session_id,
 )
 from node.partition.retry_rows import RetryRows
 from node.partition.suspects import after_loss
@@ -59,7 +64,6 @@ from node.partition.suspects import after_loss
 SETTLED_LEASES_KEPT = 1_024
 DEAD_LETTER_RETRY_MS = 60_000
 
-_LEASE_EXPIRED = "the lease expired"
 _CONSUMER_LOST = "the consumer was lost"
 _RELEASED = "the consumer released the record"
 _NEVER_DELIVERED = History()
@@ -450,13 +454,18 @@ class Queue:
         first = row.base_offset + skipped
         self._lease(Lease(first, bits >> skipped, history, session, expires_at_ms))
 
-    def _lease(self, lease: Lease) -> None:
+    def _hold(self, lease: Lease) -> int:
+        """Adds the lease, and returns its number of records."""
         lease_id = self._new_id()
         self.leases[lease_id] = lease
         self.leases_of[lease.session][lease_id] = None
         count = lease.bits.bit_count()
         self.leased_records += count
         self.held_by[lease.session] += count
+        return count
+
+    def _lease(self, lease: Lease) -> None:
+        count = self._hold(lease)
         self._counts.delivered_records += count
         if lease.history.delivery_count > 1:
             self._counts.redelivered_records += count
@@ -466,11 +475,37 @@ class Queue:
         numbers = iter(turn.extended_ranges if self._machine_version >= 5 else ())
         for entry, first, count in zip(numbers, numbers, numbers, strict=True):
             ranges.setdefault(entry, []).append((first, count))
+        numbers = iter(turn.reclaimed if self._machine_version >= RECLAIM_VERSION else ())
+        reclaimed = dict(zip(numbers, numbers, strict=True))
         numbers = iter(turn.extended)
         return bytes(
-            self._extend(lease_id, lease_ms, ranges.get(entry, ()), log_time_ms)
+            self._reclaim(lease_id, lease_ms, reclaimed[entry], ranges[entry][0][0], log_time_ms)
+            if entry in reclaimed
+            else self._extend(lease_id, lease_ms, ranges.get(entry, ()), log_time_ms)
             for entry, (lease_id, lease_ms) in enumerate(zip(numbers, numbers, strict=True))
         )
+
+    def _reclaim(
+        self, lease_id: int, lease_ms: int, row_id: int, offset: int, log_time_ms: int
+    ) -> SettlementOutcome:
+        """Undoes the expiry of a record. Its new lease is found by the name of its session."""
+        row = self.waiting.get(row_id)
+        if row is None or not (row.history.has_just_expired and (bits := within(row, offset, 1))):
+            return _LEASE_LOST
+        if self._is_too_long(row.history, lease_ms):
+            return SettlementOutcome.LEASE_TOO_LONG
+        session_id = reclaim_session_id(lease_id)
+        if session_id not in self.session_numbers:
+            self._open_session(SessionOpening(session_id, 0))
+        if (session := self.session_numbers.get(session_id)) is None:
+            return _LEASE_LOST
+        self._drop_waiting(row_id, row, bits)
+        self._hold(Lease(offset, 1, row.history.reclaimed(), session, log_time_ms + lease_ms))
+        return _SETTLED
+
+    def _is_too_long(self, history: History, lease_ms: int) -> bool:
+        held_ms = self._now_ms - (history.delivered_at_ms or self._now_ms)
+        return 0 < self._lease_total_ms_max < held_ms + lease_ms
 
     def _extend(
         self, lease_id: int, lease_ms: int, ranges: Sequence[tuple[int, int]], log_time_ms: int
@@ -489,8 +524,7 @@ class Queue:
         if lease_ms == EXPIRE_NOW and self._machine_version >= LEASE_OPTIONS_VERSION:
             self._expire(lease_id, lease, bits)
             return _SETTLED
-        held_ms = self._now_ms - (lease.history.delivered_at_ms or self._now_ms)
-        if 0 < self._lease_total_ms_max < held_ms + lease_ms:
+        if self._is_too_long(lease.history, lease_ms):
             return SettlementOutcome.LEASE_TOO_LONG
         expires_at_ms = log_time_ms + lease_ms if lease_ms else 0
         self.leases[lease_id] = with_deadline(lease, bits, expires_at_ms)
@@ -615,9 +649,9 @@ class Queue:
         self._end_lease(lease_id, lease, bits)
         self._counts.expired_leases += 1
         if held_by_lost:
-            self._take_from_lost(lease, bits, _LEASE_EXPIRED, held_by_lost, is_alone=False)
+            self._take_from_lost(lease, bits, LEASE_EXPIRED, held_by_lost, is_alone=False)
         else:
-            self._fail(lease, bits, 0, _LEASE_EXPIRED)
+            self._fail(lease, bits, 0, LEASE_EXPIRED)
 
     def _take_from_lost(
         self, lease: Lease, bits: int, reason: str, held_records: int, *, is_alone: bool
@@ -722,12 +756,28 @@ class Queue:
 
     # --- sessions --------------------------------------------------------------------------------
 
+    def has_room_for_session(self, timeout_ms: int) -> bool:
+        """Returns whether another session fits. Those of pulls are bounded like their leases."""
+        sessions = self.sessions
+        if len(sessions) < SESSIONS_MAX:
+            return True
+        if self._machine_version < PULL_SESSIONS_VERSION or len(sessions) >= PULL_SESSIONS_MAX:
+            return False
+        return (
+            not timeout_ms or sum(1 for one in sessions.values() if one.timeout_ms) < SESSIONS_MAX
+        )
+
+    def reserve_for(self, opening: SessionOpening) -> None:
+        """Opens the first session of a new queue, with exclusive use."""
+        self._open_session(opening)
+        self.presence[self.session_numbers[opening.session_id]] = SessionPresence(1, True)
+
     def _open_session(self, opening: SessionOpening) -> None:
-        """One that is there already takes the new settings. Beyond SESSIONS_MAX nothing happens:
+        """One that is there already takes the new settings. Without room nothing happens:
         the leader sees that the session is not there."""
         number = self.session_numbers.get(opening.session_id)
         if number is None:
-            if len(self.sessions) >= SESSIONS_MAX:
+            if not self.has_room_for_session(opening.timeout_ms):
                 return
             number, self.next_session = self.next_session, self.next_session + 1
             self.session_numbers[opening.session_id] = number

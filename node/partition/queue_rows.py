@@ -15,6 +15,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from node.partition.offset_bits import run_bits
+from node.partition.queue_turn import LEASE_EXPIRED
 from node.partition.state import FORMAT_VERSION, SegmentReader, UnknownFormat
 
 # Of each record that failed: memory on every replica.
@@ -90,6 +91,22 @@ class History:
         if self.delivery_count > 1:
             return replace(self, delivery_count=self.delivery_count - 1)
         return replace(self, delivery_count=0, first_delivered_at_ms=0, delivered_at_ms=0)
+
+    @property
+    def has_just_expired(self) -> bool:
+        """Whether the latest lease ended by its deadline, and no consumer was lost."""
+        last = self.attempts[-1] if self.attempts and not self.was_lost else None
+        return (
+            last is not None and last.reason == LEASE_EXPIRED and last.at_ms >= self.delivered_at_ms
+        )
+
+    def reclaimed(self) -> History:
+        """Returns the history without its latest failed attempt."""
+        failures = self.failed_attempts - 1
+        failed_at_ms = self.failed_at_ms if failures else 0
+        return replace(
+            self, failed_attempts=failures, failed_at_ms=failed_at_ms, attempts=self.attempts[:-1]
+        )
 
     def failed(self, at_ms: int, reason: str | None) -> History:
         """After one more failed attempt, of which nothing more is kept without a reason."""

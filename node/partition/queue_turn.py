@@ -8,6 +8,13 @@ from enum import IntEnum
 # As a `lease_ms` in QueueTurn.extended, from machine version 7 on: the records expire in that turn.
 # An older machine lets them expire a millisecond later.
 EXPIRE_NOW = 1
+LEASE_EXPIRED = "the lease expired"  # the reason of such a failed attempt
+RECLAIM_PREFIX = "%reclaimed-"
+
+
+def reclaim_session_id(lease_id: int) -> str:
+    """Names the session that holds the records reclaimed from a lease. No pull has such a name."""
+    return f"{RECLAIM_PREFIX}{lease_id}"
 
 
 class SettlementOutcome(IntEnum):
@@ -134,10 +141,13 @@ class QueueTurn:
     `lease_total_ms_max` limits the time from a delivery to its extended deadline, unless it is 0.
     `undelivered` numbers the entries of `returned` whose delivery is not counted.
 
-    The remaining fields are ignored before machine version 9. The `evicted` records are given up
+    The next fields are ignored before machine version 9. The `evicted` records are given up
     for `evicted_reason`, or settled without one. `presence` has three numbers for each entry:
     session, the consumers that it stands for, whether they are exclusive. `had_consumer` is
     remembered. An undelivered lease with an id below `purged_below` is settled, not requeued.
+
+    From machine version 10 on, `reclaimed` marks entries of `extended` that take back one expired
+    record: entry number, and the waiting row that has the record, or 0 if it became a dead letter.
     """
 
     queue: int
@@ -171,3 +181,4 @@ class QueueTurn:
     presence: tuple[int, ...] = ()
     had_consumer: bool = False
     purged_below: int = 0
+    reclaimed: tuple[int, ...] = ()

@@ -39,6 +39,7 @@ from node.partition.queue_rows import (
     encode_rows,
     encode_sessions,
 )
+from node.partition.queue_turn import SessionOpening
 from node.partition.state import (
     FORMAT_VERSION,
     FrozenSegment,
@@ -81,7 +82,12 @@ class Queues:
         return self._queues.get(number)
 
     def open(
-        self, subscription_id: str, position: int, *, index: int
+        self,
+        subscription_id: str,
+        position: int,
+        exclusive: SessionOpening | None = None,
+        *,
+        index: int,
     ) -> QueueOpened | CommandRefused:
         """By the entry at `index`. A queue that is there stays as it is."""
         queue = self.get(subscription_id)
@@ -100,6 +106,8 @@ class Queues:
                 holes=self._holes,
                 compacted=self._compacted,
             )
+            if exclusive is not None:
+                queue.reserve_for(exclusive)
             self._queues[queue.number] = queue
             self._numbers[subscription_id] = queue.number
             self.changes += 1

@@ -34,7 +34,7 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
 
 def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartition:
     machine = local.store.machine
-    now_ms = local.store.stamp().wall_time_ms
+    now_ms = local.store.stamp().wall_time_ms if local.store.leader_term else machine.wall_time_ms
     oldest = local.store.find(queue.settled.floor)
     return pb.SubscriptionPartition(
         partition=local.partition,

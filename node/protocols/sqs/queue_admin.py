@@ -81,9 +81,14 @@ class QueueAdministration:
             if name not in _READABLE:
                 raise queue_attributes.unknown_attribute(name)
         wanted = _READABLE if "All" in names else frozenset(names)
+        names_count = any(name in _COUNTS for name in names)
         attributes = {
             "QueueArn": self._resolver.arn(queue.name),
-            **({} if wanted.isdisjoint(_COUNTS) else await self._counts(queue, call)),
+            **(
+                {}
+                if wanted.isdisjoint(_COUNTS)
+                else await self._counts(queue, call, is_required=names_count)
+            ),
             "CreatedTimestamp": str(queue.queue.created_at_ms // 1000),
             "LastModifiedTimestamp": str(queue.queue.modified_at_ms // 1000),
             **self._writable(queue, call),
@@ -152,17 +157,20 @@ class QueueAdministration:
             policy["deadLetterTargetArn"] = self._resolver.name_in(policy["deadLetterTargetArn"])
         return bool(first == second)
 
-    async def _counts(self, queue: SqsQueue, call: SqsCall) -> dict[str, str]:
+    async def _counts(self, queue: SqsQueue, call: SqsCall, *, is_required: bool) -> dict[str, str]:
         request = pb.DescribeSubscriptionRequest(
             topic=queue.queue.topic,
             name=queue.queue.subscription,
             subscription_id=queue.queue.subscription_id,
             refresh=True,
+            accept_stale=True,
         )
         response = await self._api.admin.describe_subscription(request, call.context)
         visible = in_flight = delayed = 0
         for partition in response.partitions:
             if partition.HasField("error"):  # A count that is too low could stop an autoscaler.
+                if partition.error.retriable and not is_required:
+                    return {}
                 raise RequestRefused.from_error(partition.error)
             visible += max(0, partition.backlog_records - partition.delayed_records)
             in_flight += partition.leased_records

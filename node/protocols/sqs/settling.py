@@ -116,7 +116,8 @@ def _extension_of(entry: Parameters, queue: SqsQueue) -> pb.Settlement | SqsErro
         timeout_s = integer(entry, "VisibilityTimeout", 0, VISIBILITY_S_MAX, queue.visibility_s)
     except SqsError as error:
         return error.with_traceback(None)
-    return pb.Settlement(extend=pb.Extend(lease_ms=1000 * timeout_s), receipts=[handle])
+    extend = pb.Extend(lease_ms=1000 * timeout_s, reclaim=True)
+    return pb.Settlement(extend=extend, receipts=[handle])
 
 
 def _outcome_of(result: pb.SettlementResult) -> pb.SettlementOutcome | SqsError:
@@ -148,7 +149,8 @@ def _extension_result(
     match outcome:
         case SqsError():
             return outcome
-        case pb.SETTLEMENT_OUTCOME_SETTLED:
+        # A late change succeeds even if another receiver or the dead-letter queue has the message.
+        case pb.SETTLEMENT_OUTCOME_SETTLED | pb.SETTLEMENT_OUTCOME_LEASE_LOST:
             return {}
         case pb.SETTLEMENT_OUTCOME_ALREADY_SETTLED:
             reason = "Message does not exist or is not available for visibility timeout change."

@@ -6,9 +6,11 @@ import pytest
 
 from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1.records_pb2 import Record
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.api.adapters import ANYONE
 from tests.simulation.api.declared import declared, numbers
+from tests.simulation.api.test_declared_queues import SharedSession
 from tests.simulation.sqs.harness import Sqs, bodies
 
 
@@ -49,6 +51,51 @@ def test_no_other_way_of_consuming_gets_a_message_until_the_consumer_leaves(is_e
         await consumer.close()
         async with asyncio.timeout(1):
             assert len(await poll) >= 4
+
+    simulate(scenario)
+
+
+def test_exclusive_use_covers_a_partition_that_the_consumer_has_not_reached():
+    async def scenario(cluster):
+        queue = await declared(cluster)
+        queue.avoid_leader()
+        # Unlike a node's session, this one never attaches to added partitions.
+        assert await SharedSession(queue, "owner").attach(1, is_exclusive=True)
+        poll = asyncio.create_task(queue.get(10, wait_ms=60_000))
+        async with queue.consumer() as values:
+            await grow(queue, 3)
+            await queue.publish(*(Record(key=key, value=key) for key in numbers(20)))
+            await others_get_nothing(queue)
+            assert (values, poll.done()) == ([], False)
+        poll.cancel()
+
+    simulate(scenario)
+
+
+def test_an_exclusive_consumer_gets_the_messages_of_added_partitions():
+    async def scenario(cluster):
+        queue = await declared(cluster)
+        await grow(queue, 2)
+        consumer = await cluster.channel(2)
+        await consumer.consume("q", exclusive=True)
+        poll = asyncio.create_task(queue.get(10, wait_ms=5_000))
+        await grow(queue, 4)
+        await queue.publish(*(Record(key=key, value=key) for key in numbers(20)))
+        assert sorted(one.body for one in await consumer.take(20)) == sorted(numbers(20))
+        assert await poll == []
+        await consumer.close()
+        assert sorted(await queue.values()) == sorted(numbers(20))
+
+    simulate(scenario)
+
+
+def test_exclusive_use_is_confirmed_only_when_it_would_survive_the_leader():
+    async def scenario(cluster):
+        queue = await declared(cluster)
+        queue.avoid_leader()
+        await consume_one_at_a_time(cluster, queue.via, exclusive=True)
+        (state,) = cluster.leader(queue.group_id).store.machine.queues
+        assert list(state.presence.values()) == [(1, True)]
 
     simulate(scenario)
 

@@ -226,8 +226,7 @@ def test_a_queue_that_waits_for_a_damaged_record_lets_its_node_rest() -> None:
 
 
 def test_a_consumer_beyond_the_limits_is_told_which(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("node.partition.queue", "node.consume.queue.leader.queue_leader"):
-        monkeypatch.setattr(f"{module}.SESSIONS_MAX", 1)
+    monkeypatch.setattr("node.partition.queue.SESSIONS_MAX", 1)
 
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)

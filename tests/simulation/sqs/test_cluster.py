@@ -48,7 +48,6 @@ async def test_without_a_majority_requests_fail_with_errors_that_sdks_retry(sqs)
         sqs.batch("SendMessage", "jobs", [{"MessageBody": "c"}] * 2),
         sqs.receive("jobs"),
         sqs.batch("DeleteMessage", "jobs", [{"ReceiptHandle": message["ReceiptHandle"]}]),
-        sqs.counts("jobs"),
         sqs.create("other"),
         sqs.send("unknown", "d"),  # It may exist by now.
         return_exceptions=True,

@@ -78,8 +78,9 @@ async def test_a_message_returns_when_its_visibility_timeout_ends(sqs):
     assert second["Attributes"] == first["Attributes"] | {"ApproximateReceiveCount": "2"}
     await asyncio.sleep(3)
     assert await sqs.counts("jobs") == (1, 0, 0)
-    with fails("MessageNotInflight"):
-        await sqs.hide("jobs", second, 5)
+    await sqs.hide("jobs", second, 1)
+    assert await sqs.counts("jobs") == (0, 1, 0)
+    await asyncio.sleep(2)
     await sqs.delete("jobs", first)  # Standard queues accept a late deletion.
     assert await sqs.counts("jobs") == (0, 0, 0)
     with fails("InvalidParameterValue", "Message does not exist"):

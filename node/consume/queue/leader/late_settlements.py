@@ -40,7 +40,7 @@ class LateSettlements:
         queue, settled, acknowledged = self._queue, batch.settled, dict[int, int]()
         for at in range(0, len(settled), 3):
             row_id, first, count = settled[at : at + 3]
-            row_id = settled[at] = self._current_row(row_id, first, count)
+            row_id = settled[at] = self.current_row(row_id, first, count)
             if (row := queue.waiting.get(row_id)) is not None:
                 acknowledged[row_id] = acknowledged.get(row_id, 0) | within(row, first, count)
         ranges_of = Counter(batch.extended_ranges[::3])
@@ -48,11 +48,11 @@ class LateSettlements:
             lease_id, lease_ms = batch.extended[2 * entry : 2 * entry + 2]
             # A former holder may ask for more time, but must not end another consumer's lease.
             if ranges_of[entry] == 1 and lease_ms != EXPIRE_NOW:
-                row_id = self._current_row(lease_id, first, count)
+                row_id = self.current_row(lease_id, first, count)
                 batch.extended[2 * entry] = row_id if row_id in queue.leases else lease_id
         return acknowledged
 
-    def _current_row(self, lease_id: int, first: int, count: int) -> int:
+    def current_row(self, lease_id: int, first: int, count: int) -> int:
         """Returns the newer row that holds the whole run, or else `lease_id`."""
         lease = self._queue.leases.get(lease_id)
         if not (lease_id and count) or (lease is not None and within(lease, first, count)):

@@ -22,6 +22,7 @@ from node.consume.queue.leader.consumer_table import ConsumerTable
 from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.leader.late_settlements import LateSettlements
 from node.consume.queue.leader.lifetime import QueueLifetime
+from node.consume.queue.leader.reclaims import LeaseReclaims, Reclaim
 from node.consume.queue.leader.retry_times import with_due_times
 from node.consume.queue.leader.session_timeouts import SessionTimeouts
 from node.consume.queue.leader.settle_calls import SettleCall, SettleCalls, SettlementBatch
@@ -33,7 +34,7 @@ from node.consume.queue.scheduling.deadlines import Deadlines
 from node.consume.queue.scheduling.scheduler import LeaseScheduler, TurnPlan
 from node.growth.order import QueueHold
 from node.metadata.subscription_settings import QueueSettings
-from node.partition.commands import DECLARED_QUEUES_VERSION, SESSIONS_MAX, Append, Stamp
+from node.partition.commands import DECLARED_QUEUES_VERSION, RECLAIM_VERSION, Append, Stamp
 from node.partition.presence import SessionPresence
 from node.partition.queue import Queue
 from node.partition.queue_rows import Lease
@@ -98,6 +99,7 @@ class QueueLeader:
         self._withdrawals = queue.withdrawals
         self._calls = SettleCalls()
         self._late = LateSettlements(queue)
+        self._reclaims = LeaseReclaims(queue, reader, self._late)
         self._closing: dict[int, bool] = {}  # session numbers; whether the consumer was lost
         self._closed_calls: list[tuple[int, asyncio.Future[bool]]] = []
         self._dead_lettered_below = 0
@@ -411,6 +413,7 @@ class QueueLeader:
                 consumer.give(row_id)
                 consumer.sync(self._store.machine.applied_index, queue.held_by[lease.session])
         elif row_id in queue.dead_letters:
+            self._reclaims.note_dead_letters(queue.dead_letters[row_id])
             self._gave_up()
 
     def _size(self, consumer: AttachedConsumer, lease: Lease) -> int:
@@ -518,8 +521,10 @@ class QueueLeader:
             with_due_times, queue=self.queue, now=now, settings=settings, random=self._random
         )
         said = self._calls.said(due)
+        self._reclaims.redirect(said)
         late_acks = self._late.redirect(said) if settings.accept_late_acks else {}
-        plan = self._schedule(now, settings, index, said.settled, late_acks)
+        reclaims = self._find_reclaims(said) if said.reclaims else []
+        plan = self._schedule(now, settings, index, said.settled, late_acks, reclaims)
         expired = self._lease_ends.over(now.log_time_ms)
         self._rescheduled, self.is_expiring = (*expired, *said.extended[::2]), bool(expired)
         self._note_affected(chain(expired, said.leases()))
@@ -529,6 +534,8 @@ class QueueLeader:
             self._scheduled_at = self._store.machine.next_offset, self.queue.withdrawals
         turn = self._turn(settings, said, plan, expired)
         turn.settles_waiting = bool(late_acks)
+        if reclaims:
+            turn.reclaimed = self._reclaims.column(reclaims, self.backlog.key_order)
         if requeues:
             self._add_retry_rules(turn, settings, said)
         if self._store.machine.machine_version >= DECLARED_QUEUES_VERSION:
@@ -537,6 +544,11 @@ class QueueLeader:
             return turn
         self._calls.turn_ended(b"")
         return None
+
+    def _find_reclaims(self, said: SettlementBatch) -> list[Reclaim]:
+        if self._store.machine.machine_version < RECLAIM_VERSION or self.is_reserved:
+            return []
+        return self._reclaims.find(said)
 
     def _turn(
         self,
@@ -685,6 +697,7 @@ class QueueLeader:
         index: int,
         settled: list[int],
         late_acks: dict[int, int],
+        reclaims: list[Reclaim],
     ) -> TurnPlan:
         self.update_hold()
         consumers = self._consumers
@@ -692,8 +705,15 @@ class QueueLeader:
         calls = [call for call in self._calls.under_way if call in self._renewing]
         consumers.renew_credit(index, [(self._renewing.pop(c), c.request.settled) for c in calls])
         plan = self._scheduler.schedule(
-            selector, now.wall_time_ms, settings, index=index, settled=settled, late_acks=late_acks
+            selector,
+            now.wall_time_ms,
+            settings,
+            index=index,
+            settled=settled,
+            late_acks=late_acks,
+            is_reclaiming=any(one.row_id for one in reclaims),
         )
+        plan.leased_rows.update((one.row_id, None) for one in reclaims if one.row_id)
         self._damage, self._is_removing = plan.damage, bool(plan.dropped or plan.evicted)
         if plan.damage is not None:
             self._damaged(plan.damage)
@@ -738,7 +758,9 @@ class QueueLeader:
         elif consumer.session.session_id in self.queue.session_numbers:
             self._find_session(consumer)
             self.wake()
-        elif consumer.is_opening and len(self.queue.sessions) >= SESSIONS_MAX:
+        elif consumer.is_opening and not self.queue.has_room_for_session(
+            consumer.session.session_timeout_ms
+        ):
             self.detach(consumer)
             consumer.detach(
                 RequestRefused("QUOTA", "the partition has no room for another session")

@@ -11,14 +11,16 @@ class SessionTimeouts:
     """Measures silence in the time that this leader's event loop has run.
 
     A new leader thus gives every session its full timeout. Sessions are scanned only when one may
-    have expired, or when some were opened or closed.
+    have expired, or when some were opened. The scan leaves out the many pulls that hold records,
+    because each of their sessions ends with its last lease.
     """
 
     def __init__(self, queue: Queue) -> None:
         self._queue = queue
         self._heard_at_ms: dict[int, int] = {}  # by session number
         self._now_ms = self._scan_at_ms = 0
-        self._scanned = 0, 0
+        self._watched: dict[int, None] = {}
+        self._next_session = 1
 
     def __len__(self) -> int:
         return len(self._heard_at_ms)
@@ -34,18 +36,28 @@ class SessionTimeouts:
 
     def advance(self, elapsed_ms: int) -> list[int]:
         """Returns the numbers of the expired sessions."""
-        queue, before_ms = self._queue, self._now_ms
+        sessions, heard_at_ms, before_ms = self._queue.sessions, self._heard_at_ms, self._now_ms
         self._now_ms += elapsed_ms
-        sessions = queue.next_session, len(queue.sessions)
-        if self._now_ms < self._scan_at_ms and sessions == self._scanned:
-            return []
-        self._scanned, self._scan_at_ms = sessions, self._now_ms + _EMPTY_SESSION_MS
-        self._heard_at_ms = {n: self._heard_at_ms.get(n, before_ms) for n in queue.sessions}
+        opened = range(self._next_session, self._queue.next_session)
+        self._next_session = opened.stop
+        for number in sessions if len(sessions) < len(opened) else opened:
+            if number in sessions:
+                heard_at_ms.setdefault(number, before_ms)
+                self._watched[number], self._scan_at_ms = None, 0
+        if len(heard_at_ms) > 2 * len(sessions):
+            self._heard_at_ms = {n: at_ms for n, at_ms in heard_at_ms.items() if n in sessions}
+        return self._scan() if self._now_ms >= self._scan_at_ms else []
+
+    def _scan(self) -> list[int]:
+        self._scan_at_ms = self._now_ms + _EMPTY_SESSION_MS
         expired = []
-        for number, session in queue.sessions.items():
-            if session.timeout_ms or not queue.leases_of[number]:
-                ends_at_ms = self._heard_at_ms[number] + (session.timeout_ms or _EMPTY_SESSION_MS)
-                self._scan_at_ms = min(self._scan_at_ms, ends_at_ms)
-                if ends_at_ms < self._now_ms:
-                    expired.append(number)
+        for number in list(self._watched):
+            session = self._queue.sessions.get(number)
+            if session is None or (not session.timeout_ms and self._queue.leases_of[number]):
+                del self._watched[number]
+                continue
+            ends_at_ms = self._heard_at_ms[number] + (session.timeout_ms or _EMPTY_SESSION_MS)
+            self._scan_at_ms = min(self._scan_at_ms, ends_at_ms)
+            if ends_at_ms < self._now_ms:
+                expired.append(number)
         return expired

@@ -53,6 +53,7 @@ class SettlementBatch:
     extended: list[int] = field(default_factory=list)
     extended_ranges: list[int] = field(default_factory=list)
     undelivered: list[int] = field(default_factory=list)
+    reclaims: list[int] = field(default_factory=list)  # numbers of entries in `extended`
 
     @property
     def requeues(self) -> bool:
@@ -106,6 +107,8 @@ class SettleCalls:
                 ranges = list(request.extended_ranges)
                 ranges[::3] = [len(said.extended) // 2 + entry for entry in ranges[::3]]
                 said.extended_ranges += ranges
+            if request.reclaims:
+                said.reclaims += [len(said.extended) // 2 + entry for entry in request.reclaims]
             said.extended += request.extended
         return said
 

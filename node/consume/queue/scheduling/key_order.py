@@ -138,6 +138,12 @@ class KeyOrderPolicy:
                 first = min(first, start + first_bit(live))
         return first if first < offset else None
 
+    def holders(self, key: int) -> set[int] | None:
+        """Returns the leases that hold records of the key, or None if some are not indexed."""
+        if self._new_leases:
+            return None
+        return {one for one in self._held.get(key, {}).values() if one in self._queue.leases}
+
     def followers(self, head_row_id: int, head: int) -> Iterator[tuple[int, int]]:
         """Yields the row and offset of the records that may join the head of a key, in order."""
         key = self._rows[head_row_id].head_keys.get(head)
@@ -253,6 +259,9 @@ class KeyOrderPolicy:
         if None in keys:
             stored = self._reader.find(offsets[0])
             keys = self._reader.keys(stored, [offset - stored.base_offset for offset in offsets])
+            if len(offsets) == 1 and keys[0] is not None:
+                self._revoke_head(keys[0])  # The record may have been reclaimed behind the head.
+                self._changed_keys.append(keys[0])
         by_offset = dict(zip(offsets, keys, strict=True))
         self._leases[lease_id] = _IndexedLease(lease.base_offset, lease.bits, by_offset)
         for offset, key in by_offset.items():

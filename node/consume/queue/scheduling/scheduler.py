@@ -153,10 +153,12 @@ class LeaseScheduler:
         index: int,
         settled: Sequence[int] = (),
         late_acks: Mapping[int, int] | None = None,
+        is_reclaiming: bool = False,
     ) -> TurnPlan:
         """Plans the entry at `index`, which also carries the acknowledgements in `settled`.
 
-        `late_acks` has the bits that these take from waiting rows.
+        `late_acks` has the bits that these take from waiting rows. An entry that `is_reclaiming`
+        records leases none, because the policies have yet to see its effect.
         """
         queue, machine = self._queue, self._store.machine
         backlog = self._current_backlog(settings)
@@ -169,7 +171,8 @@ class LeaseScheduler:
         if self._promised:
             self._promised = min(self._promised, consumers.credit)
         try:
-            if backlog.sync_from_state(now_ms, settled, can_promote=self._can_promote()):
+            is_synced = backlog.sync_from_state(now_ms, settled, can_promote=self._can_promote())
+            if is_synced and not is_reclaiming:
                 for row_id, bits in late_acks.items():
                     backlog.withhold(row_id, bits)
                 if settings.rules is not None and (due := backlog.delay.take_newly_due()):
@@ -179,7 +182,7 @@ class LeaseScheduler:
                 available = backlog.ready.records + new_records
                 leases = self._lease_builder(consumers, settings, index, available)
                 self._fill_plan(leases, now_ms, settings, late_acks)
-            plan.is_partial |= bool(plan.sorted) or backlog.has_work
+            plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
             plan.has_more_work |= plan.is_partial
         except (CorruptRow, CorruptEntry) as error:
             plan.damage, plan.is_partial, plan.has_more_work = error, False, False

@@ -227,6 +227,8 @@ def _add(
                     lease_id=lease_id, first=first, count=count, reason=reason, headers=headers
                 )
             case "extend":
+                if settlement.extend.reclaim:
+                    request.reclaims.append(len(request.extended) // 2)
                 for run in _ranges(settlement, name):
                     request.extended_ranges.extend((len(request.extended) // 2, *run))
                 request.extended.extend((lease_id, *more))
