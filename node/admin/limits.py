@@ -26,6 +26,7 @@ QUEUE_LIMITS = {
     "rows_per_queue_max": commands.QUEUE_ROWS_MAX,
     "keyed_records_ahead_per_queue_max": KEY_GROUPS_MAX,
     "sessions_per_queue_max": commands.SESSIONS_MAX,
+    "pull_sessions_per_queue_max": commands.PULL_SESSIONS_MAX,
     "dead_letters_per_queue_max": commands.DEAD_LETTERS_MAX,
     "cancelled_records_per_queue_max": commands.CANCELLED_MAX,
     "window_records_max": WINDOW_RECORDS_MAX,

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
 from node.partition.holes import Hole
-from node.partition.queue_turn import QueueTurn
+from node.partition.queue_turn import QueueTurn, SessionOpening
 
 # The newest commands this code can apply, and the oldest: a rolling upgrade mixes two neighbours.
 # 2 added queues and shared partitions, 3 dead letters of expired records, 4 `lost_majority`.
@@ -25,6 +25,7 @@ LEASE_OPTIONS_VERSION = 7
 COMPACTION_VERSION = 8
 GROUPS_VERSION = 8
 DECLARED_QUEUES_VERSION = 9
+RECLAIM_VERSION = PULL_SESSIONS_VERSION = INHERITED_USE_VERSION = 10
 ROUTED_LETTERS_VERSION = 10
 SHARED_DEDUP_VERSION = 10
 
@@ -40,6 +41,7 @@ POSITION_METADATA_BYTES_MAX = 4_096
 QUEUES_MAX = 1_000
 QUEUE_ROWS_MAX = 200_000
 SESSIONS_MAX = 10_000
+PULL_SESSIONS_MAX = 200_000
 CANCELLED_MAX = 10_000
 DEPARTED_AHEAD_MAX = 100_000
 DEAD_LETTERS_MAX = 10_000
@@ -326,11 +328,25 @@ class SetMachineVersion:
 
 @dataclass(slots=True)
 class OpenQueue:
-    """Begin a queue subscription at `position`; one that is there already stays as it is."""
+    """Begin a queue subscription at `position`; one that is there already stays as it is.
+
+    From INHERITED_USE_VERSION on, the other fields describe a session that has exclusive use of the
+    queue in the topic's older partitions, and so begins with it here.
+    """
 
     stamp: Stamp
     subscription_id: str
     position: int
+    exclusive_session_id: str = ""
+    session_timeout_ms: int = 0
+    consumer_name: str = ""
+
+    def exclusive_session(self, machine_version: int) -> SessionOpening | None:
+        if machine_version < INHERITED_USE_VERSION or not self.exclusive_session_id:
+            return None
+        return SessionOpening(
+            self.exclusive_session_id, self.session_timeout_ms, self.consumer_name
+        )
 
 
 @dataclass(slots=True)

@@ -231,7 +231,8 @@ class PartitionMachine:
                 reply = self._drop(command.subscription_ids)
             case OpenQueue():
                 position = self._within(command.position)
-                reply = self.queues.open(command.subscription_id, position, index=index)
+                owner = command.exclusive_session(self.machine_version)
+                reply = self.queues.open(command.subscription_id, position, owner, index=index)
             case SeekQueue():
                 reply = self._seek(command)
             case PurgeQueue():

@@ -455,6 +455,7 @@ def add_turn(deliver: pb.Deliver, turn: QueueTurn) -> None:
         presence=turn.presence,
         had_consumer=turn.had_consumer,
         purged_below=turn.purged_below,
+        reclaimed=turn.reclaimed,
         sorted=map(_sorting_message, turn.sorted),
         selected=[
             pb.Selection(
@@ -517,6 +518,7 @@ def decode_turn(turn: pb.QueueTurn) -> QueueTurn:
         tuple(turn.presence),
         turn.had_consumer,
         turn.purged_below,
+        reclaimed=tuple(turn.reclaimed),
     )
 
 
