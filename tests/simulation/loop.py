@@ -23,6 +23,8 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 _DAY_S = 86_400.0
+_NEVER_S = 100 * 365 * _DAY_S
+_TURN_S = 0.000_1
 _HOPS_AT_ONE_INSTANT_MAX = 1_000_000
 _HOPS_PER_COLLECTION = 200_000
 
@@ -186,17 +188,43 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         self.close()
 
 
+class MillisecondLoop(VirtualTimeLoop):
+    """Keeps time as uvloop does, on which real nodes run.
+
+    The clock shows whole milliseconds and delays are rounded to them, so a timer can run before
+    its time. A delay that rounds to zero waits for one turn of the loop only.
+    """
+
+    def time(self) -> float:
+        return self._now_ms() / 1000
+
+    def call_at(self, when, callback, *args, context=None):
+        return self.call_later(when - self.time(), callback, *args, context=context)
+
+    def call_later(self, delay, callback, *args, context=None):
+        if delay_ms := round(min(max(delay, 0), _NEVER_S) * 1000):
+            when = (self._now_ms() + delay_ms) / 1000
+        else:
+            # Code that sets such a timer again and again ends only because real turns take time.
+            when = min(self._now + _TURN_S, (self._now_ms() + 1) / 1000)
+        return super().call_at(when, callback, *args, context=context)
+
+    def _now_ms(self) -> int:
+        return int(self._now * 1000 + 1e-4)
+
+
 def run_simulation(
     main: Callable[[random.Random], Coroutine[Any, Any, T]],
     seed: int,
     *,
     until_s: float = _DAY_S,
+    loop_type: type[VirtualTimeLoop] = VirtualTimeLoop,
 ) -> T:
-    """Run `main(Random(seed))` on a new VirtualTimeLoop and return its result. See its `run`."""
+    """Run `main(Random(seed))` on a new loop of that type and return its result. See its `run`."""
     collected = gc.isenabled()
     gc.disable()
     try:
-        return VirtualTimeLoop().run(main(random.Random(seed)), until_s)
+        return loop_type().run(main(random.Random(seed)), until_s)
     finally:
         if collected:
             gc.enable()
