@@ -23,9 +23,7 @@ COMMITS = {
     "b8c6abc": "b8c6abc1d9870632342587ec6560d485da0c8f59",
     "3060666": "30606661f08f7dd9ef5c1e82390fb057a43eadee",
     "5c4ed57": "5c4ed572359e4fa4f36cfbdda630073ab90a16fb",
-    "93ad4c1": "93ad4c1ce989b8247f21020d16dacf57bdb9eee9",
-    "975d26f": "975d26f316be2deff8aed83eba2feb94ac8650b4",
-    "4639f84": "4639f84558d65932f8eac536ad40cb3dd2fffec4",
+    "a23290fc": "a23290fc041efd7d165aee108d52966bdc026ba1",
 }
 _TIMEOUT_S = 200
 

@@ -1,4 +1,4 @@
-"""Programs, scripts and dashboards written for release 5c4ed57 keep working."""
+"""Programs, scripts and dashboards written for a release keep working."""
 
 from __future__ import annotations
 
@@ -31,8 +31,9 @@ COMMANDS = (
 )
 
 
-async def test_no_public_name_flag_or_setting_was_removed(release: Releases) -> None:
-    before = set(await release("5c4ed57").program("public_names"))
+@pytest.mark.parametrize("commit", ["5c4ed57", "a23290fc"])
+async def test_no_public_name_flag_or_setting_was_removed(release: Releases, commit: str) -> None:
+    before = set(await release(commit).program("public_names"))
     assert {"quorumq.Client.producer takes name", "quorumq read --from", "setting peers"} <= before
     assert sorted(before - set(await CURRENT.program("public_names"))) == []
 
@@ -62,7 +63,7 @@ async def test_the_examples_of_the_release_run_on_the_current_nodes(
 
 
 async def test_no_json_field_or_metric_was_removed(release: Releases) -> None:
-    before, now = await asyncio.gather(observe(release("5c4ed57")), observe(CURRENT))
+    before, now = await asyncio.gather(observe(release("a23290fc")), observe(CURRENT))
     assert len([name for name in before if name.startswith("metric ")]) > 50
     assert sorted(before - now) == []
 
