@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Any, Protocol, Self
 
 from bench.access import BenchAccess, create_user
+from jepsen.log_scan import exceptions_in_file
 
 USER = "bench"  # Scenarios run as this user on a secured cluster.
 _LINE_BYTES_MAX = 1 << 20
@@ -77,7 +78,8 @@ class MeasuredCluster(Protocol):
 
 class LaunchedCluster:
     """Three nodes with a temporary folder each, gone at the end, also when this process is killed:
-    the launcher ends with its standard input."""
+    the launcher ends with its standard input. Leaving the block raises ClusterFailed if a node has
+    logged an unexpected exception."""
 
     def __init__(
         self,
@@ -116,6 +118,10 @@ class LaunchedCluster:
     @property
     def data_dirs(self) -> dict[int, str]:
         return {int(i): node["data_dir"] for i, node in self._status["nodes"].items()}
+
+    @property
+    def log_paths(self) -> dict[int, Path]:
+        return {int(i): Path(node["log"]) for i, node in self._status["nodes"].items()}
 
     @property
     def http_urls(self) -> dict[int, str]:
@@ -184,8 +190,12 @@ class LaunchedCluster:
         process = self._process
         assert process is not None
         assert process.stdin is not None
+        paths = filter(Path.exists, self.log_paths.values())
+        found = [text for path in paths for text in exceptions_in_file(path)]
         process.stdin.close()
         await process.wait()
+        if found and (error is None or isinstance(error, Exception)):
+            raise ClusterFailed(f"nodes logged {len(found)} unexpected exceptions:\n{found[0]}")
 
     async def _ask(self, command: str) -> dict[str, Any]:
         assert self._process is not None

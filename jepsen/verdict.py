@@ -10,6 +10,7 @@ from typing import Any
 from jepsen.checkers.findings import KINDS, Anomaly, Findings
 from jepsen.checkers.judge import judge
 from jepsen.history import read_history
+from jepsen.log_scan import exceptions_in_file
 
 FILE = "verdict.json"
 
@@ -52,6 +53,9 @@ def check(run: Path) -> RunVerdict:
     except (ValueError, KeyError, TypeError) as error:
         findings = Findings()
         findings.doubt(f"the history cannot be read: {error!r}")
+    for path in sorted(run.glob("node-*.log")):
+        for traceback in exceptions_in_file(path):
+            findings.add("exception", traceback)
     if error_text := about.get("error"):
         findings.doubt(f"the run ended early: {error_text}")
     operations: dict[str, dict[str, int]] = {}

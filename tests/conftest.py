@@ -10,6 +10,8 @@ from node.local_node import PORT_SHARE_VARIABLE
 from quorumq.security_options import VARIABLES
 from quorumq.servers import SERVERS_VARIABLE
 
+pytest_plugins = ["tests.node_exceptions"]
+
 
 def pytest_configure() -> None:
     # Container images often disable the bytecode cache. The tests start hundreds of nodes and

@@ -37,6 +37,7 @@ KINDS = {
     "dead-lettered-settled": "A settled record was dead-lettered.",
     "dead-lettered-undelivered": "A record was dead-lettered without a delivery.",
     "dead-lettered-never": "A dead-lettered record is missing from the dead-letter topic.",
+    "exception": "A node logged an exception that is not a failure of its storage.",
 }
 
 

@@ -41,8 +41,8 @@ def catch(names: Sequence[str], *, seconds: float, seed: int) -> int:
 
 def _found(folder: Path) -> str:
     """Only what clients saw counts. Nodes may also fail because the machine has too much to do."""
-    counts = read_verdict(folder).counts
-    return ", ".join(f"{count:,} x {kind}" for kind, count in counts.items())
+    counts = read_verdict(folder).counts.items()
+    return ", ".join(f"{count:,} x {kind}" for kind, count in counts if kind != "exception")
 
 
 def _catch(variant: Variant, *, seconds: float, seed: int) -> tuple[bool, str]:

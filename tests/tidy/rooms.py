@@ -307,7 +307,7 @@ ROOMS = (
     Room(
         "bench",
         ("bench",),
-        ("bench", "quorumq"),
+        ("bench", "jepsen.log_scan", "quorumq"),
         (*GRPC, "aiohttp", "click", "clients.conformance", "rich", "uvloop"),
     ),
     Room(

@@ -115,6 +115,17 @@ def test_a_run_is_unknown_unless_its_faults_fired(
     assert check(tmp_path).verdict == expected
 
 
+def test_an_exception_in_the_log_of_a_node_makes_a_run_invalid(tmp_path: Path) -> None:
+    history = log_history(Random(1), 200)
+    inject(history, "kill", [1])
+    save(history, tmp_path)
+    (tmp_path / "run.json").write_text(json.dumps({"workload": "log", "nemeses": ["kill"]}))
+    event = {"event": "a request failed", "exception": "Traceback (most recent...\nKeyError: 7"}
+    (tmp_path / "node-2.log").write_text(json.dumps(event) + "\n")
+    verdict = check(tmp_path)
+    assert (verdict.verdict, verdict.counts) == ("invalid", {"exception": 1})
+
+
 @pytest.mark.parametrize("workload", ["queue", "groups"])
 def test_settled_records_must_not_reach_a_later_consumer(workload: str) -> None:
     history = QueueScript(3)
