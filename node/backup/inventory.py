@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from node.backup.errors import BackupDamaged
 from node.backup.manifest import Manifest
@@ -73,11 +73,9 @@ def left_out(catalog: BackupCatalog) -> list[str]:
 
 
 def check_complete(backup: Manifest, catalog: BackupCatalog) -> None:
-    """Raises BackupDamaged unless the backup has all that its inventory and its catalog list."""
-    expected = _items(catalog)
-    expected.update(
-        ((item.kind, item.number), item) for item in catalog.inventory.items if not item.omission
-    )
+    """Raises BackupDamaged unless the backup has all that its inventory lists, or else its catalog."""
+    recorded = {(one.kind, one.number): one for one in catalog.inventory.items if not one.omission}
+    expected = recorded or _items(catalog)
     copied = {topic.topic_id: len(topic.partitions) for topic in backup.topics}
     restorable = BackupCatalog()
     restorable.CopyFrom(catalog)
@@ -102,6 +100,22 @@ def check_against_cluster(backup: Manifest, catalog: BackupCatalog, live: Backup
     for item in expected.values():
         item.partitions = 0  # So may the partitions.
     _raise_if_missing(backup, "the cluster", list(_lacking(expected, catalog)))
+
+
+def absent_targets(
+    catalog: BackupCatalog, topics: Collection[int], live: BackupCatalog
+) -> list[str]:
+    """Describes the dead-letter targets that these topics will lack if restored by themselves."""
+    topic_ids = {row.topic_id for row in catalog.topics if row.number in topics}
+    after = BackupCatalog(
+        topics=(*live.topics, *(row for row in catalog.topics if row.number in topics)),
+        objects=(*live.objects, *(row for row in catalog.objects if row.topic_id in topic_ids)),
+        exchanges=live.exchanges,
+    )
+    restored = {row.number for row in catalog.subscriptions if row.topic in topics}
+    absent = restored - {number for number, _ in _dead_letter_targets(catalog, after)}
+    items = _items(catalog)
+    return [_shown(items[_TARGET, n]) for n in sorted(absent) if (_TARGET, n) in items]
 
 
 def _existing_at(backup: Manifest, catalog: BackupCatalog, live: BackupCatalog) -> BackupCatalog:
@@ -183,16 +197,16 @@ def _items(rows: BackupCatalog) -> _Items:
     for row in rows.bindings:
         ends = f"{row.namespace}/{row.source} to {row.destination}"
         add(_BINDING, row.number, f"from {ends} with key {row.routing_key!r}")
-    for number, target in _dead_letter_targets(rows):
+    for number, target in _dead_letter_targets(rows, rows):
         add(_TARGET, number, f"{target} of subscription {names[number]}")
     return {(item.kind, item.number): item for item in items}
 
 
-def _dead_letter_targets(rows: BackupCatalog) -> Iterator[tuple[int, str]]:
-    """Yields the number of each subscription whose target is among the rows, and that target."""
-    topics = {row.name for row in rows.topics}
-    queues = topics | {_name_of(row) for row in rows.objects if row.kind == QUEUE_KIND}
-    exchanges = {f"{row.namespace}/{row.name}" for row in rows.exchanges}
+def _dead_letter_targets(rows: BackupCatalog, among: BackupCatalog) -> Iterator[tuple[int, str]]:
+    """Yields the number of each subscription whose target is in `among`, and that target."""
+    topics = {row.name for row in among.topics}
+    queues = topics | {_name_of(row) for row in among.objects if row.kind == QUEUE_KIND}
+    exchanges = {f"{row.namespace}/{row.name}" for row in among.exchanges}
     routed = dead_letter_exchanges(rows)
     for row in rows.subscriptions:
         if (route := routed.get(row.number)) is None:

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from node.backup import reader
+from node.backup import inventory, reader
 from node.backup.calls import BackupCalls, ClusterCatalog
 from node.backup.errors import BackupFailed
 from node.backup.manifest import Manifest, TopicFiles
@@ -82,7 +82,9 @@ class BackupRestore:
 
     async def run(self) -> list[RestoredTopic]:
         self._catalog = await asyncio.to_thread(reader.read_catalog, self._store, self._backup)
-        topics = self._plan(await self._calls.catalog(("topics",)))
+        target = await self._calls.catalog(("topics", "objects", "exchanges"))
+        self._warn_of_omissions(target)
+        topics = self._plan(target)
         pending = [topic for topic in topics if not topic.was_restored]
         if topics and not pending:
             return topics
@@ -99,6 +101,19 @@ class BackupRestore:
         await self._import_topology(pending, includes_exchanges=is_whole)
         await for_each(pending, self._publish, _AT_ONCE)
         return topics
+
+    def _warn_of_omissions(self, target: ClusterCatalog) -> None:
+        if not self._names:
+            self.warnings += (
+                f"not in the backup: {one}" for one in inventory.left_out(self._catalog)
+            )
+            return
+        numbers = {row.number for row in self._catalog.topics if row.name in self._names}
+        self.warnings += (
+            f"the cluster lacks the {one}. Dead letters wait for a missing topic, but an exchange"
+            " drops those that it cannot route"
+            for one in inventory.absent_targets(self._catalog, numbers, target.rows)
+        )
 
     def _plan(self, target: ClusterCatalog) -> list[RestoredTopic]:
         """Raises BackupFailed if the cluster has something that is in the way."""
