@@ -73,7 +73,7 @@ def left_out(catalog: BackupCatalog) -> list[str]:
 
 
 def check_complete(backup: Manifest, catalog: BackupCatalog) -> None:
-    """Raises BackupDamaged unless the backup has all that its inventory lists, or else its catalog."""
+    """Raises BackupDamaged unless the backup has all that its inventory or catalog lists."""
     recorded = {(one.kind, one.number): one for one in catalog.inventory.items if not one.omission}
     expected = recorded or _items(catalog)
     copied = {topic.topic_id: len(topic.partitions) for topic in backup.topics}

@@ -20,7 +20,7 @@ from quorumq.errors import TopicNotFound
 
 _SENDERS_AT_ONCE = 4  # Each needs a capture, of which an older node keeps only 16.
 
-# For each queue of a partition: its next dead-letter number, and how many letters wait.
+# For each queue that has given up records: its next dead-letter number, and how many wait.
 _Progress = dict[str, tuple[int, int]]
 
 
@@ -45,12 +45,14 @@ class UnnumberedLetters:
                     senders[place] = {
                         queue.subscription_id: (queue.next_dead_letter, queue.dead_letter_records)
                         for queue in machine.queues
+                        if queue.next_dead_letter > 1
                     }
 
         places = places_of(topic for topic in rows.topics if topic.number in sending)
         await for_each(places, read, _SENDERS_AT_ONCE)
         earlier, self._senders = self._senders, senders
-        if earlier == senders:
+        # A sender that is no longer listed may have sent some before its deletion or upgrade.
+        if all(senders.get(place) == earlier.get(place, {}) for place in {*earlier, *senders}):
             return set()
         queues = {row.topic for row in rows.subscriptions if row.kind == SUBSCRIPTION_KIND_QUEUE}
         return set(places_of(topic for topic in rows.topics if topic.number in queues))

@@ -21,6 +21,7 @@ from node.metadata.object_model import StoredObject
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.routing_model import StoredBinding, StoredExchange
 from node.metadata.security_model import StoredAcl, StoredQuota, StoredToken, StoredUser
+from node.partition.commands import ROUTED_LETTERS_VERSION
 from node.replica.local import LocalReplica
 from node.replica.store import row_bytes, row_columns, row_features, stored_batch
 from node.rpc.call import Call, Deadline
@@ -185,10 +186,22 @@ class BackupExporter:
                     row.append_time_ms if row and is_reusable else 0 for row in rows
                 )
         else:
-            await local.group.read_index()
-            response.letters_digest = letters_digest(local.store.machine)
-            response.letters_end = local.store.machine.letters_end
+            response = await self._inspect_letters(local)
         return response
+
+    async def _inspect_letters(self, local: LocalReplica) -> pb.InspectPartitionResponse:
+        if self._access.catalog.counters.machine_version >= ROUTED_LETTERS_VERSION:
+            # A new partition begins at an old version, at which backups must watch its letters.
+            await self._router.ensure_machine_version(local, ROUTED_LETTERS_VERSION)
+        await local.group.read_index()
+        machine = local.store.machine
+        version = machine.machine_version
+        return pb.InspectPartitionResponse(
+            letters_digest=letters_digest(machine),
+            letters_end=machine.letters_end,
+            numbers_letters=version >= ROUTED_LETTERS_VERSION
+            and not any(machine.origins.unnumbered(version, queue) for queue in machine.queues),
+        )
 
     @contextmanager
     def _reading(self, local: LocalReplica, capture_id: str) -> Iterator[EngineSnapshot | None]:

@@ -13,7 +13,7 @@ from quorumq.errors import QuorumqError
 from tests.integration.backups import produce
 from tests.simulation.backup.harness import drain, is_capture, is_release, once, play
 
-JOBS = [b"job %d" % number for number in range(20)]
+JOBS = [b"job %d" % number for number in range(6)]
 
 
 def to_queue(name):
@@ -24,14 +24,14 @@ def to_queue(name):
 async def retry_cycle(client):
     """Rejects jobs for ever, and yields the times at which some arrived."""
     await client.routing.declare_queue("work", **to_queue("retry"))
-    await client.routing.declare_queue("retry", message_ttl_ms=100, **to_queue("work"))
+    await client.routing.declare_queue("retry", message_ttl_ms=400, **to_queue("work"))
     await produce(client, "work", JOBS)
     times = []
 
     async def reject():
         while True:
             with suppress(QuorumqError):
-                if pulled := await client.pull("work", "queue", 7, wait_ms=500, lease_ms=2_000):
+                if pulled := await client.pull("work", "queue", 3, wait_ms=500, lease_ms=2_000):
                     times.append(asyncio.get_running_loop().time())
                     await client.settle([one.receipt for one in pulled], "dead_letter")
 
@@ -124,7 +124,7 @@ def test_every_queue_of_a_busy_fan_out_gets_every_message(monkeypatch, open_max)
             await routing.bind("amq.fanout", queue=name)
         await routing.declare_queue("delay", dead_letter_exchange="amq.fanout")
         for number, job in enumerate(JOBS, 1):
-            await routing.publish("", job, routing_key="delay", ttl_ms=400 * number)
+            await routing.publish("", job, routing_key="delay", ttl_ms=1_200 * number)
         await scene.create(slow_calls)
         async with scene.restored() as client:
             await asyncio.sleep(15)

@@ -64,7 +64,7 @@ async def after_receiver(scene, action):
 
     async def hook(request):
         nonlocal has_begun
-        # A backup may inspect the senders before it copies anything.
+        # Before machine version 10, a backup reads the state of the senders before it copies.
         has_begun |= is_capture(request) and request.place.topic_id == failed_id
         if has_begun:
             await between(request)
