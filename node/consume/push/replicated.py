@@ -87,12 +87,17 @@ class ReplicatedSource:
         finally:
             self._calls -= 1
 
+    async def count_ready(self) -> int:
+        return await self._count_ready()
+
     def settle(self, receipts: Sequence[Any], disposition: Disposition) -> None:
         if (shared := self._shared) is None:
             return
         shared.settle(receipts, disposition)
         if disposition is Disposition.REQUEUE:
             self._give_back(shared)  # These messages come before the buffered ones.
+            if self._rotation.is_single_active:
+                shared.return_arrivals()
         else:
             self._ahead.acks += len(receipts)
         self.changed()

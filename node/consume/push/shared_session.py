@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from node.consume.consumer_stream import WINDOW_RECORDS_MAX
 from node.consume.push.holdings import PartitionHoldings
 from node.consume.push.source import Disposition, SourcedMessage
 from node.consume.queue.session.session import ConsumeSession
+from node.metadata.subscription_settings import LEASED_RECORDS_MAX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
@@ -103,9 +103,14 @@ class SharedSession:
         self._count(-self.buffered_bytes)
         self._return(messages)
 
+    def return_arrivals(self) -> None:
+        """Gives back the records that are on their way from paused partitions, too."""
+        for holdings in self.paused.values():
+            holdings.is_returning = True
+
     def request(self, records: int) -> None:
         """Sets how many records are wanted besides those that consumers hold."""
-        window = min(self.delivered + records, WINDOW_RECORDS_MAX)
+        window = min(self.delivered + records, LEASED_RECORDS_MAX)
         if window != self._window:
             self._may_have_surplus |= window < self._window
             self._window = window

@@ -69,8 +69,9 @@ def _length(value: object) -> int:
 
 
 def _delivery_limit(value: object) -> int | None:
-    """A negative limit means none."""
-    return None if _typed(value, int) < 0 else _number(value, most=_DELIVERY_LIMIT_MAX)
+    """A negative limit means none, and so does one that a queue cannot count up to."""
+    limit: int = _typed(value, int)
+    return limit if 0 <= limit <= _DELIVERY_LIMIT_MAX else None
 
 
 def _name(value: object) -> str:

@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from contextlib import suppress
 from typing import Any
 
+from cluster.tasks import TaskGroupClosing
 from node.api.consuming import ConsumerConflict, Disposition, MessageSource
 from node.api.named_queues import QueueHandle
 from node.protocols.amqp import errors
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.declarations import REPLY_QUEUE
 from node.protocols.amqp.deliveries import (
-    UNACKNOWLEDGED_MAX,
+    NO_PREFETCH_LIMIT,
+    WATCHED_FROM,
     ChannelConsumer,
     DeliveryLedger,
+    NodeDeliveries,
     TakenDeliveries,
 )
 from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
 from node.protocols.amqp.queue_lookup import find_queue, owner_of
+from node.protocols.amqp.stalls import watch_for_stall
 from node.rpc.errors import RequestRefused
 
-CONSUMERS_MAX = 1_000  # per connection
+CONSUMERS_MAX = 10_000  # per connection
+_SETTLED_PER_TURN = 5_000
 # See `_favour_next`.
 _HEAD_START_S, _HEAD_START_EVERY_S = 0.05, 0.5
 
@@ -32,9 +38,10 @@ class AmqpConsuming:
 
     def __init__(self, parts: AmqpParts) -> None:
         self._parts = parts
+        self._deliveries = NodeDeliveries()
 
     def for_channel(self, channel: ChannelLink) -> ChannelConsuming:
-        return ChannelConsuming(self._parts, channel)
+        return ChannelConsuming(self._parts, channel, self._deliveries)
 
     async def close(self) -> None:
         """Has nothing to release, because each channel returns its own messages."""
@@ -43,16 +50,19 @@ class AmqpConsuming:
 class ChannelConsuming:
     """Implements `ConsumingSide`. `reply_address` is set while the channel consumes replies."""
 
-    def __init__(self, parts: AmqpParts, channel: ChannelLink) -> None:
+    def __init__(self, parts: AmqpParts, channel: ChannelLink, node: NodeDeliveries) -> None:
         self.channel = channel
-        self.ledger = DeliveryLedger(self.resume)
+        self.ledger = DeliveryLedger(node, self.resume)
         self.reply_address: str | None = None
         self._parts = parts
         self._consumers: dict[str, ChannelConsumer] = {}
         self._reply_consumer: ChannelConsumer | None = None
         self._unflushed: dict[MessageSource, None] = {}
         self._held: list[tuple[TakenDeliveries, Disposition]] | None = None  # in a transaction
-        self._is_closed = False
+        self._slices: deque[tuple[TakenDeliveries, Disposition]] = deque()  # See `_settle`.
+        self._slices_done = asyncio.Event()
+        self._watched: dict[ChannelConsumer, None] = {}
+        self._is_closed = self._has_new_prefetch = False
         self._head_starts = 0
         self._next_head_start_at = 0.0
 
@@ -126,6 +136,30 @@ class ChannelConsuming:
             self._held.append((taken, disposition))
 
     def _settle(self, taken: TakenDeliveries, disposition: Disposition) -> None:
+        """Spreads a large settlement over turns of the event loop. Later ones follow it."""
+        if not self._slices and len(taken) <= _SETTLED_PER_TURN:
+            self._settle_now(taken, disposition)
+            return
+        for first in range(0, len(taken), _SETTLED_PER_TURN):
+            self._slices.append((taken[first : first + _SETTLED_PER_TURN], disposition))
+        if not self.ledger.is_settling:
+            self.ledger.is_settling = True
+            self._slices_done.clear()
+            self._settle_slice()
+
+    def _settle_slice(self) -> None:
+        count = 0
+        while self._slices and count < _SETTLED_PER_TURN:
+            count += len(self._slices[0][0])
+            self._settle_now(*self._slices.popleft())
+        if self._slices:
+            asyncio.get_running_loop().call_soon(self._settle_slice)
+        else:
+            self.ledger.is_settling = False
+            self._slices_done.set()
+            self.resume()
+
+    def _settle_now(self, taken: TakenDeliveries, disposition: Disposition) -> None:
         ledger = self.ledger
         was_full = 0 < ledger.channel_prefetch <= ledger.unacknowledged
         by_consumer: dict[ChannelConsumer, list[Any]] = {}
@@ -141,7 +175,9 @@ class ChannelConsuming:
         for consumer, receipts in by_consumer.items():
             if consumer.consumption is not None:
                 consumer.unacknowledged -= len(receipts)
+                consumer.settled += len(receipts)
                 ledger.unacknowledged -= len(receipts)
+                ledger.node.unacknowledged -= len(receipts)
                 if not was_full:
                     consumer.consumption.wake()
         if was_full:
@@ -160,6 +196,8 @@ class ChannelConsuming:
             loop.call_later(_HEAD_START_S, self.ledger.end_favour)
 
     async def _flush(self) -> None:
+        if self._slices:
+            await self._slices_done.wait()
         sources, self._unflushed = self._unflushed, {}
         for source in sources:
             await source.flush()
@@ -176,8 +214,12 @@ class ChannelConsuming:
         if method.is_global:
             self.ledger.channel_prefetch = method.prefetch_count
         else:  # As in RabbitMQ, this also lifts the channel's limit.
-            self.ledger.consumer_prefetch = method.prefetch_count or UNACKNOWLEDGED_MAX
+            self.ledger.consumer_prefetch = prefetch = method.prefetch_count or NO_PREFETCH_LIMIT
             self.ledger.channel_prefetch = 0
+            # RabbitMQ leaves running consumers alone, but Celery expects this of other brokers.
+            for consumer in self._consumers.values():
+                consumer.prefetch = prefetch
+            self._has_new_prefetch = True
         self.channel.send_method(m.BasicQosOk())
         self.resume()
 
@@ -193,6 +235,7 @@ class ChannelConsuming:
         priority = _priority(method, name, connection.context.namespace)
         consumer = ChannelConsumer(self.channel, self.ledger, queue, tag, is_auto_ack=method.no_ack)
         consumer.priority, consumer.on_cancelled = priority, self._consumer_ended
+        consumer.on_many_held = self._watch
         try:
             consumption = await self._parts.api.consuming.consume(
                 queue, consumer, connection.new_context(), is_exclusive=method.exclusive
@@ -203,6 +246,7 @@ class ChannelConsuming:
             consumption.cancel()
             return
         consumer.consumption, consumer.source = consumption, consumption.source
+        self._restore_prefetches()
         self._consumers[tag] = consumer
         connection.state[ChannelConsumer] = connection.state.get(ChannelConsumer, 0) + 1
         if replies is not None:
@@ -213,6 +257,31 @@ class ChannelConsuming:
             consumption.wake()
         else:
             self._consumer_ended(consumer, consumer.ended)
+
+    def _restore_prefetches(self) -> None:
+        """A basic.qos that precedes a new consumer was meant for it, so the earlier consumers
+        must not get less than they would on RabbitMQ."""
+        if self._has_new_prefetch:
+            self._has_new_prefetch = False
+            for earlier in self._consumers.values():
+                earlier.prefetch = max(earlier.prefetch, earlier.first_prefetch)
+            self.resume()
+
+    def _watch(self, consumer: ChannelConsumer) -> None:
+        def is_watched() -> bool:
+            is_running = self._consumers.get(consumer.tag) is consumer
+            return is_running and consumer.unacknowledged >= WATCHED_FROM
+
+        async def watch() -> None:
+            try:
+                await watch_for_stall(self.channel, consumer, is_watched)
+            finally:
+                del self._watched[consumer]
+
+        if consumer not in self._watched:
+            with suppress(TaskGroupClosing):
+                self._parts.tasks.start(watch(), name="stall watch")
+                self._watched[consumer] = None
 
     def _open_replies(self, method: m.BasicConsume) -> QueueHandle:
         if self._reply_consumer is not None:

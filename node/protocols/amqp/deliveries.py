@@ -6,6 +6,7 @@ import asyncio
 import struct
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from node.api.consuming import Consumption, MessageSource, SourcedMessage
@@ -26,7 +27,12 @@ from node.protocols.amqp.messages import outgoing
 from node.protocols.amqp.parts import ChannelLink
 from node.rpc.errors import RequestRefused
 
-UNACKNOWLEDGED_MAX = 65_535  # for a consumer without a prefetch count
+NO_PREFETCH_LIMIT = 1 << 62
+# Beyond the largest prefetch count, a consumer gets messages only while the node has room.
+PREFETCH_MAX = 65_535
+NODE_UNACKNOWLEDGED_MAX = 1_000_000
+# A consumer that holds this many messages is watched; see stalls.py.
+WATCHED_FROM = 10_000
 
 _DELIVER, _GET_OK = b"\x00\x3c\x00\x3c", b"\x00\x3c\x00\x47"
 _TAG = struct.Struct(">Q?")  # the delivery tag and `redelivered`
@@ -36,17 +42,27 @@ _TO_HEADER, _TO_BODY = struct.Struct(">cBHIHHQ"), struct.Struct(">cBHI")
 TakenDeliveries = list[tuple[int, tuple["ChannelConsumer", Any]]]
 
 
+@dataclass(slots=True)
+class NodeDeliveries:
+    """Counts the messages that the consumers of all channels have yet to settle."""
+
+    unacknowledged: int = 0
+
+
 class DeliveryLedger:
     """Maps each outstanding delivery tag to its consumer and receipt, but to no content.
 
     `unacknowledged` counts what `channel_prefetch` limits, which leaves out basic.get. While a
-    consumer is `favoured`, the others get none of the channel's room.
+    consumer is `favoured`, the others get none of the channel's room. While `is_settling`, no
+    consumer has room, so that nothing overtakes the messages that are being requeued.
     """
 
-    def __init__(self, resume: Callable[[], None]) -> None:
+    def __init__(self, node: NodeDeliveries, resume: Callable[[], None]) -> None:
+        self.node = node
+        self.is_settling = False
         self.last_tag = 0
         self.outstanding: OrderedDict[int, tuple[ChannelConsumer, Any]] = OrderedDict()
-        self.consumer_prefetch = UNACKNOWLEDGED_MAX
+        self.consumer_prefetch = NO_PREFETCH_LIMIT
         self.channel_prefetch = self.unacknowledged = 0
         self.favoured: ChannelConsumer | None = None
         self._resume = resume
@@ -96,7 +112,9 @@ class ChannelConsumer:
     ) -> None:
         self.tag = tag
         self.is_auto_ack = is_auto_ack
-        self.priority = self.unacknowledged = 0
+        self.priority = self.unacknowledged = self.settled = 0
+        self.prefetch = self.first_prefetch = ledger.consumer_prefetch
+        self.on_many_held: Callable[[ChannelConsumer], None] | None = None
         self.consumption: Consumption | None = None
         self.ended: RequestRefused | None = None
         self.on_cancelled: Callable[[ChannelConsumer, RequestRefused], None] | None = None
@@ -109,12 +127,19 @@ class ChannelConsumer:
         self._deliver = _DELIVER + bytes([len(encoded)]) + encoded
 
     def room(self) -> int:
-        if not self._connection.is_writable:
+        is_beyond = self.unacknowledged >= PREFETCH_MAX
+        if is_beyond and self._ledger.node.unacknowledged >= NODE_UNACKNOWLEDGED_MAX:
+            return 0
+        return self.wanted()
+
+    def wanted(self) -> int:
+        """Returns how many messages the client accepts now."""
+        ledger = self._ledger
+        if ledger.is_settling or not self._connection.is_writable:
             return 0
         if self.is_auto_ack:
-            return UNACKNOWLEDGED_MAX
-        ledger = self._ledger
-        room = ledger.consumer_prefetch - self.unacknowledged
+            return NO_PREFETCH_LIMIT
+        room = self.prefetch - self.unacknowledged
         if ledger.channel_prefetch:
             if ledger.favoured not in (None, self):
                 return 0
@@ -131,7 +156,10 @@ class ChannelConsumer:
         if not self.is_auto_ack:
             ledger.outstanding[tag] = self, receipt
             ledger.unacknowledged += 1
+            ledger.node.unacknowledged += 1
             self.unacknowledged += 1
+            if self.unacknowledged == WATCHED_FROM and self.on_many_held is not None:
+                self.on_many_held(self)
             if ledger.favoured is self:
                 asyncio.get_running_loop().call_soon(ledger.end_favour)
         method = self._deliver + _TAG.pack(tag, count > 1) + address

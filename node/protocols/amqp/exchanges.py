@@ -11,7 +11,14 @@ from node.protocols.amqp.declarations import (
     reserved_text,
     stripped,
 )
-from node.protocols.amqp.errors import access_refused, not_found, precondition_failed, resource
+from node.protocols.amqp.errors import (
+    AmqpError,
+    ReplyCode,
+    access_refused,
+    not_found,
+    precondition_failed,
+    resource,
+)
 from node.protocols.amqp.parts import AmqpParts, ChannelLink
 from node.protocols.amqp.queue_lookup import owns_queue
 from node.protocols.amqp.record_headers import headers_of
@@ -62,11 +69,18 @@ class ExchangeMethods:
         return m.ExchangeDeleteOk()
 
     async def bind_queue(self, channel: ChannelLink, method: m.QueueBind) -> m.QueueBindOk:
-        await self._bind(channel, *await self._queue_binding(channel, method))
+        binding = _queue_binding(channel, method)
+        await self._bind(channel, binding, await self._owns(channel, binding))
         return m.QueueBindOk()
 
     async def unbind_queue(self, channel: ChannelLink, method: m.QueueUnbind) -> m.QueueUnbindOk:
-        await self._unbind(channel, *await self._queue_binding(channel, method))
+        binding = _queue_binding(channel, method)
+        try:
+            await self._unbind(channel, binding, await self._owns(channel, binding))
+        except AmqpError as error:
+            # As in RabbitMQ, another connection's queue matters only if it has the binding.
+            if error.code != ReplyCode.RESOURCE_LOCKED or await self._may_exist(channel, binding):
+                raise
         return m.QueueUnbindOk()
 
     async def bind(self, channel: ChannelLink, method: m.ExchangeBind) -> m.ExchangeBindOk:
@@ -77,20 +91,17 @@ class ExchangeMethods:
         await self._unbind(channel, _exchange_binding(method))
         return m.ExchangeUnbindOk()
 
-    async def _queue_binding(
-        self, channel: ChannelLink, method: m.QueueBind | m.QueueUnbind
-    ) -> tuple[pb.Binding, bool]:
-        """Returns the binding, and whether its queue is an exclusive one of this connection."""
-        queue = channel.queue_name(method.queue)
-        if queue.startswith(REPLY_QUEUE):
-            raise access_refused("cannot bind or unbind to a volatile (direct reply-to) queue")
-        binding = pb.Binding(
-            source=_named_exchange(method.exchange),
-            queue=queue,
-            routing_key=method.routing_key if method.queue or method.routing_key else queue,
-            arguments=headers_of(method.arguments),
+    async def _owns(self, channel: ChannelLink, binding: pb.Binding) -> bool:
+        return await owns_queue(self._api, channel.connection, binding.queue)
+
+    async def _may_exist(self, channel: ChannelLink, binding: pb.Binding) -> bool:
+        context = channel.connection.new_context()
+        request = pb.ListBindingsRequest(
+            namespace=context.namespace, source=binding.source, queue=binding.queue, page_size=1_000
         )
-        return binding, await owns_queue(self._api, channel.connection, queue)
+        page = await self._api.routing.list_bindings(request, context)
+        keys = [one.routing_key for one in page.bindings]
+        return binding.routing_key in keys or bool(page.next_page_token)
 
     async def _bind(self, channel: ChannelLink, binding: pb.Binding, owns: bool = False) -> None:
         context = channel.connection.new_context()
@@ -124,6 +135,18 @@ def _named_exchange(given: str) -> str:
     if not (name := stripped(given)):
         raise access_refused("operation not permitted on the default exchange")
     return name
+
+
+def _queue_binding(channel: ChannelLink, method: m.QueueBind | m.QueueUnbind) -> pb.Binding:
+    queue = channel.queue_name(method.queue)
+    if queue.startswith(REPLY_QUEUE):
+        raise access_refused("cannot bind or unbind to a volatile (direct reply-to) queue")
+    return pb.Binding(
+        source=_named_exchange(method.exchange),
+        queue=queue,
+        routing_key=method.routing_key if method.queue or method.routing_key else queue,
+        arguments=headers_of(method.arguments),
+    )
 
 
 def _exchange_binding(method: m.ExchangeBind | m.ExchangeUnbind) -> pb.Binding:

@@ -199,6 +199,9 @@ class InMemoryQueue:
             await self._resumed.wait()
         raise self._deleted()
 
+    async def count_ready(self) -> int:
+        return len(self._ready)
+
     def settle(self, receipts: Sequence[HeldMessage], disposition: Disposition) -> None:
         if self.is_closed:
             return

@@ -10,7 +10,6 @@ from tests.amqp.parity.scenarios import (
     consume,
     dead_letters_to,
     declare,
-    declare_exclusive,
     get,
     publish,
     reject,
@@ -115,13 +114,6 @@ DIFFERENCES = {
                 [_delivery(1, "b", priority=9), _delivery(2, "a")],
                 [_delivery(1, "a"), _delivery(2, "b", priority=9)],
             )
-        },
-    ),
-    "even if the binding does not exist": KnownDifference(
-        [declare_exclusive(), call(3, "Queue.Unbind", queue="@own", exchange="amq.direct")],
-        {
-            "3 Channel.Close": (None, _close(405, "RESOURCE_LOCKED", 50, 50)),
-            "3 Queue.UnbindOk": ([{}], None),
         },
     ),
     "finds nothing while another node has the active consumer": KnownDifference(

@@ -210,6 +210,7 @@ SCENARIOS: dict[str, list[MethodCall]] = {
         call(3, "Queue.Declare", queue="@own", durable=True, exclusive=True),
         call(3, "Queue.Bind", queue="@own", exchange="amq.topic"),
         call(3, "Queue.Unbind", queue="@own", exchange="amq.direct"),
+        call(3, "Queue.Unbind", queue="@own", exchange="amq.topic"),
         *(call(3, name, queue="@own") for name in ("Queue.Purge", "Queue.Delete", "Basic.Get")),
         consume(3, "@own"),
         call(1, "Connection.Close", **CLOSE),

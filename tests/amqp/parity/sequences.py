@@ -8,8 +8,8 @@ The protocol leaves some orders open, so a sequence keeps to these rules:
   depend on how fast a consumer takes them.
 
 It also avoids the known differences: `basic.qos` is sent only while its channel has no consumer,
-`basic.get` never competes with a single active consumer, only its owner unbinds an exclusive
-queue, and a transaction is rolled back if a queue was deleted during it.
+`basic.get` never competes with a single active consumer, and a transaction is rolled back if a
+queue was deleted during it.
 """
 
 from __future__ import annotations
