@@ -100,8 +100,7 @@ class ExchangeMethods:
             namespace=context.namespace, source=binding.source, queue=binding.queue, page_size=1_000
         )
         page = await self._api.routing.list_bindings(request, context)
-        keys = [one.routing_key for one in page.bindings]
-        return binding.routing_key in keys or bool(page.next_page_token)
+        return _match_of(binding) in map(_match_of, page.bindings) or bool(page.next_page_token)
 
     async def _bind(self, channel: ChannelLink, binding: pb.Binding, owns: bool = False) -> None:
         context = channel.connection.new_context()
@@ -147,6 +146,10 @@ def _queue_binding(channel: ChannelLink, method: m.QueueBind | m.QueueUnbind) ->
         routing_key=method.routing_key if method.queue or method.routing_key else queue,
         arguments=headers_of(method.arguments),
     )
+
+
+def _match_of(binding: pb.Binding) -> tuple[str, dict[str, bytes]]:
+    return binding.routing_key, {one.name: one.value for one in binding.arguments}
 
 
 def _exchange_binding(method: m.ExchangeBind | m.ExchangeUnbind) -> pb.Binding:

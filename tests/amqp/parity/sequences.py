@@ -174,7 +174,6 @@ class StepSource:
 
     def _unbind(self, channel: int) -> Step:
         group, fields = self._random.choice(self._bindings)
-        channel = 1 if fields.get("queue") == "@own" else channel
         return [call(channel, f"{group}.Unbind", **fields)]
 
     def _publish(self, channel: int) -> Step:

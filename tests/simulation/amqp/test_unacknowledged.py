@@ -143,10 +143,12 @@ def test_a_large_delivery_limit_and_a_needless_unbind_are_accepted():
         for _ in range(2):
             await owner.declare("q", {"x-queue-type": "quorum", "x-delivery-limit": 2**31 - 1})
         await owner.declare("mine", exclusive=True)
-        binding = {"queue": "mine", "exchange": "amq.direct"}
-        await owner.call(m.QueueBind(routing_key="bound", **binding))
-        assert await other.call(m.QueueUnbind(routing_key="other", **binding)) == m.QueueUnbindOk()
+        arguments = {"x-match": "any", "n": 1, "a": None, "s": "t", "f": 1.0, "l": [True]}
+        bound = {"queue": "mine", "exchange": "amq.match", "arguments": arguments}
+        await owner.call(m.QueueBind(**bound))
+        for change in ({"routing_key": "other"}, {"arguments": {"n": 2}}, {"exchange": "none"}):
+            assert await other.call(m.QueueUnbind(**bound | change)) == m.QueueUnbindOk()
         with closes("channel", 405):
-            await other.call(m.QueueUnbind(routing_key="bound", **binding))
+            await other.call(m.QueueUnbind(**bound))
 
     simulate(scenario)
