@@ -65,6 +65,9 @@ class MessageSource(Protocol):
     async def take(self) -> tuple[SourcedMessage | None, int]:
         """Returns the next message, which has to be settled, and how many others are ready."""
 
+    async def count_ready(self) -> int:
+        """Returns how many messages wait for a consumer. Raises RequestRefused."""
+
     def settle(self, receipts: Sequence[Any], disposition: Disposition) -> None:
         """Settles messages in the background. It does nothing if the queue is gone."""
 

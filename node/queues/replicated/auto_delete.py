@@ -21,6 +21,7 @@ class AutoDeleteSource:
         self.attach = source.attach
         self.wake = source.wake
         self.take = source.take
+        self.count_ready = source.count_ready
         self.settle = source.settle
         self._source = source
         self._review = review
