@@ -127,8 +127,8 @@ groups:
         annotations:
           summary: "More than a tenth of what consumers get fails. `quorumq lag` shows where it waits to be tried again."
       - alert: QuorumqDeadLetters
-        # Here and in QuorumqRecordsExpire, the second metric is for nodes of earlier releases.
-        expr: round(sum by (job) (increase(quorumq_plain_dead_letters_total[1h]) or increase(quorumq_dead_letters_total[1h]))) > 0
+        # Here and in QuorumqRecordsExpire, the alternatives are for nodes of earlier releases.
+        expr: round(sum by (job) ((increase(quorumq_plain_dead_letters_total[1h]) + increase(quorumq_routed_dead_letters_total[1h])) or increase(quorumq_plain_dead_letters_total[1h]) or increase(quorumq_dead_letters_total[1h]))) > 0
         labels: {severity: ticket}
         annotations:
           summary: "Subscriptions gave up {{ $value | humanize }} records within an hour: `quorumq dlq list` shows why, `quorumq dlq redrive` gives them back. A queue without a dead-letter topic has discarded them."

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from node.admin.dead_letter_census import DeadLetterCensus
 from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, full_name
 from node.metadata.subscription_settings import queue_settings
@@ -41,6 +42,7 @@ async def merge_samples(
             shares.setdefault(share.number, []).append(share)
         await asyncio.sleep(0)
     merged, steps = ClusterSample(), 0
+    census = DeadLetterCensus(router.catalog)
     for topic in list(router.catalog.topics()):
         own_shares = shares.get(topic.number, [])
         merged.topics.append(_topic(router, topic, own_shares))
@@ -53,12 +55,12 @@ async def merge_samples(
         for row in (None, *rows):
             if row is not None:
                 merged.subscriptions.append(_subscription(topic, row, parts.get(row.number, [])))
+                await census.add_source(row, merged.subscriptions[-1])
             steps += 1
             if steps % ITEMS_PER_TURN == 0:
                 await asyncio.sleep(0)
-    targets = {one.dead_letter_topic for one in merged.subscriptions}
     for one in merged.topics:
-        one.is_dead_letter_topic = one.name in targets
+        census.classify(one)
     await asyncio.sleep(0)
     merged.topics.sort(key=_topic_rank)
     await asyncio.sleep(0)
@@ -77,7 +79,7 @@ async def totals_of(
         totals.leaderless_partitions += topic.leaderless_partitions
         totals.under_replicated_partitions += topic.under_replicated_partitions
         totals.stored_bytes += topic.stored_bytes
-        totals.dead_letter_records += topic.record_count * topic.is_dead_letter_topic
+        totals.dead_letter_records += topic.dead_letter_records * topic.is_dead_letter_topic
         if number % ITEMS_PER_TURN == 0:
             await asyncio.sleep(0)
     for number, subscription in enumerate(subscriptions, start=1):
@@ -105,6 +107,7 @@ def _topic(
     )
     for name in _TOPIC_SUMS:
         setattr(merged, name, sum(getattr(share.sums, name) for share in shares))
+    merged.dead_letter_records = merged.record_count - sum(one.settled_records for one in shares)
     return merged
 
 
@@ -137,7 +140,7 @@ def _topic_rank(topic: pb.TopicStatistics) -> tuple[int, int, bool, int, str]:
     return (
         -topic.leaderless_partitions,
         -topic.under_replicated_partitions,
-        not (topic.is_dead_letter_topic and topic.record_count),
+        not (topic.is_dead_letter_topic and topic.dead_letter_records),
         -topic.stored_bytes,
         topic.name,
     )

@@ -9,6 +9,7 @@ from itertools import chain, islice
 
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow
+from node.consume.dead_letters.pending import PendingLetters
 from node.metadata.group_records import group_members
 from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
@@ -66,9 +67,13 @@ class LeaderSampler:
                 sums.under_replicated_partitions += 1
             if local.store.machine.next_offset:
                 sums.appended_records += local.store.machine.next_offset
-                sums.record_count += _present_records(local.store.machine)
+                present = _present_records(local.store.machine)
+                sums.record_count += present
                 with suppress(CorruptRow):  # Reads report and repair a damaged index row.
                     sums.stored_bytes += local.store.stored_bytes()
+                    if present and rows and len(local.store.machine.queues):
+                        pending = PendingLetters(self._router.catalog, local).count()
+                        share.settled_records += max(0, present - pending)
             await self._step()
         for row in rows:
             part = share.subscriptions.add(number=row.number)
@@ -93,6 +98,7 @@ class LeaderSampler:
         sums.consumers = max(sums.consumers, len(queue.sessions))
         sums.given_up_records += queue.next_dead_letter - 1
         sums.retention_dropped_records += queue.dropped.retention
+        sums.expired_records += queue.dropped.ttl
         if queue.settled.floor >= next_offset:
             return 0
         sums.backlog_records += queue.backlog_records(next_offset)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
+from itertools import groupby
 from typing import Any
 
 import click
@@ -14,10 +16,10 @@ from node.cli.operations import operate, wait_option
 from node.cli.output import Output, as_dict, record_dict, shown_time
 from node.cli.read import MESSAGE_BYTES_MAX
 from node.cli.session import confirm, options, parse_place, run, settings_of, yes_option
-from quorumq import Client, Record
+from node.records.deaths import DEATHS_HEADER, LETTER_PREFIX, parse_deaths, reason_of
+from quorumq import Client, Reader, Record
 from quorumq.v1 import admin_pb2 as pb
 
-_PREFIX = "quorumq-dead-letter-"
 _COLUMNS = (
     ("partition", "partition"),
     ("offset", "offset"),
@@ -78,28 +80,32 @@ def command() -> None:
 )
 @click.pass_context
 def list_letters(ctx: click.Context, dead_letter_topic: str, count: int) -> None:
-    """List dead letters with their source and failure reason."""
+    """List unsettled dead letters with their source and failure reason."""
 
     async def work(client: Client) -> tuple[list[dict[str, Any]], int]:
         """Also, how many records are none: somebody produced them to this topic."""
-        found: list[dict[str, Any]] = []
-        others = 0
-        letters = client.reader(
+        reader = partial(
+            client.reader,
             dead_letter_topic,
             follow=False,
             max_message_bytes=MESSAGE_BYTES_MAX,
             timeout_ms=int(settings_of(ctx).timeout_s * 1000),
         )
-        async with letters as reader:
-            async for record in reader:
-                if _is_letter(record):
-                    found.append(_letter_dict(record))
-                else:
-                    others += 1
-                # An ordinary topic, given by mistake, may be too long to be read to its end.
-                if count in (len(found), others):
-                    break
-        return found, others
+        if (listing := await _unsettled(client, dead_letter_topic, count)) is None:
+            return await _read_all(reader(), count)
+        rows, (letters, others) = [], listing
+        for partition, group in groupby(letters, lambda letter: letter.partition):
+            wanted = {letter.offset: letter for letter in group}
+            async with reader(partitions=[partition], start=min(wanted)) as records:
+                last = max(wanted)
+                async for record in records:
+                    if record.offset in wanted and (row := _letter_dict(record)):
+                        source = wanted[record.offset]
+                        row["topic"] = source.source_topic
+                        rows.append(row | {"subscription": source.source_subscription})
+                    if record.offset >= last:
+                        break
+        return rows, others
 
     output = Output(settings_of(ctx).output)
     rows, others = run(ctx, work)
@@ -116,21 +122,73 @@ def list_letters(ctx: click.Context, dead_letter_topic: str, count: int) -> None
     output.items(rows, _COLUMNS)
 
 
-def _is_letter(record: Record) -> bool:
-    return any(header.name.startswith(_PREFIX) for header in record.headers)
+async def _unsettled(
+    client: Client, topic: str, count: int
+) -> tuple[list[pb.ListedDeadLetter], int] | None:
+    """Returns the first dead letters and the number of other records, at most `count` of each.
+
+    Returns None if a partition cannot list them, because it has no leader or an older one.
+    """
+    letters, others, token = list[pb.ListedDeadLetter](), 0, ""
+    while True:
+        page = await client.admin.summarize_dead_letters(
+            topic, max_records=1, page_token=token, list_letters=True
+        )
+        counted = page.ungrouped_records + sum(group.record_count for group in page.groups)
+        if counted != len(page.letters) or any(part.HasField("error") for part in page.scanned):
+            return None
+        letters += page.letters
+        others, token = others + page.other_records, page.next_page_token
+        # An ordinary topic, given by mistake, may be too long to be read to its end.
+        if not token or max(len(letters), others) >= count:
+            return letters[:count], min(others, count)
 
 
-def _letter_dict(record: Record) -> dict[str, Any]:
-    """What the broker noted stands beside the record's own fields."""
+async def _read_all(reader: Reader, count: int) -> tuple[list[dict[str, Any]], int]:
+    """Lists settled dead letters too, and waits for partitions that have no leader."""
+    rows, others = list[dict[str, Any]](), 0
+    async with reader as records:
+        async for record in records:
+            if row := _letter_dict(record):
+                rows.append(row)
+            else:
+                others += 1
+            if count in (len(rows), others):
+                break
+    return rows, others
+
+
+def _letter_dict(record: Record) -> dict[str, Any] | None:
+    """What the broker noted stands beside the record's own fields. None: it is no dead letter."""
+    notes = {
+        header.name.removeprefix(LETTER_PREFIX).replace("-", "_"): header.value
+        for header in record.headers
+        if header.name.startswith(LETTER_PREFIX)
+    } or _death_notes(record)
+    if not notes:
+        return None
     shown = record_dict(record)
     del shown["topic"]
-    for header in record.headers:
-        if header.name.startswith(_PREFIX):
-            name = header.name.removeprefix(_PREFIX).replace("-", "_")
-            shown[{"partition": "source_partition", "offset": "source_offset"}.get(name, name)] = (
-                header.value
-            )
-    return shown
+    renamed = {"partition": "source_partition", "offset": "source_offset"}
+    return shown | {renamed.get(name, name): value for name, value in notes.items()}
+
+
+def _death_notes(record: Record) -> dict[str, Any]:
+    """Describes a record that came through an exchange in the terms of a dead-letter topic."""
+    value = next((one.value for one in record.headers if one.name == DEATHS_HEADER), None)
+    if not isinstance(value, bytes) or (history := parse_deaths(value)) is None:
+        return {}
+    death, origin = history.deaths[0], history.origin
+    notes = {
+        "reason": reason_of(history),
+        "queue": death.queue,
+        "topic": origin.topic or death.queue,
+        "last_at_ms": origin.at_ms or death.first_at_ms,
+    }
+    if origin.topic:
+        notes["subscription"], notes["attempts"] = origin.subscription, origin.failed_attempts
+        notes["partition"], notes["offset"] = origin.partition, origin.offset
+    return notes
 
 
 @command.command("summary")
@@ -145,7 +203,7 @@ def _letter_dict(record: Record) -> dict[str, Any]:
 @click.option("--page-token", default="", help="Continue the summary that printed this token.")
 @click.pass_context
 def summary(ctx: click.Context, dead_letter_topic: str, max_records: int, page_token: str) -> None:
-    """Count dead letters by source and failure reason."""
+    """Count unsettled dead letters by source and failure reason."""
     response = run(
         ctx,
         lambda client: client.admin.summarize_dead_letters(
@@ -208,7 +266,7 @@ def redrive(
     wait: bool,
     **filters: Any,
 ) -> None:
-    """Return dead letters to their source subscriptions.
+    """Return unsettled dead letters to their source subscriptions.
 
     Each record is requeued once with its failure count reset, and is removed from the dead-letter
     topic. Other subscriptions do not receive it. Use `quorumq cluster cancel` to stop a redrive.
@@ -232,7 +290,7 @@ def purge(
     wait: bool,
     **filters: Any,
 ) -> None:
-    """Delete dead letters."""
+    """Delete unsettled dead letters."""
     confirm(yes or dry_run, "deleting dead letters", f"Delete dead letters of {dead_letter_topic}?")
     _move(ctx, dead_letter_topic, filters, dry_run=dry_run, discard=True, wait=wait)
 

@@ -89,7 +89,8 @@ def _subscription(trace: pb.RecordTrace, subscription: pb.SubscriptionTrace) -> 
     for number, delivery in enumerate(subscription.deliveries):
         if number:
             at = f"{shown_time(delivery.append_time_ms)}  " if delivery.append_time_ms else ""
-            yield _field("redriven", f"{at}as {trace.partition}:{delivery.offset}", depth=2)
+            partition = delivery.partition if delivery.HasField("partition") else trace.partition
+            yield _field("redriven", f"{at}as {partition}:{delivery.offset}", depth=2)
         yield from (_field(name, text, depth=2) for name, text in _delivery(delivery))
 
 

@@ -27,12 +27,17 @@ def deaths_of(record: Record) -> DeathHistory | None:
     """Returns None unless the record has passed through a dead-letter exchange."""
     for header in record.headers:
         if header.name == DEATHS_HEADER:
-            try:
-                history = DeathHistory.FromString(header.value)
-            except DecodeError:  # A producer may use the header's name for something else.
-                return None
-            return history if history.deaths else None
+            return parse_deaths(header.value)
     return None
+
+
+def parse_deaths(value: bytes) -> DeathHistory | None:
+    """Returns None unless the value is a history. A producer may use the header's name too."""
+    try:
+        history = DeathHistory.FromString(value)
+    except DecodeError:
+        return None
+    return history if history.deaths else None
 
 
 def reason_of(history: DeathHistory) -> str:

@@ -215,6 +215,18 @@ DELAY_CASES = [
         beside_a_delay_queue("quorumq_plain_dead_letters_total", "quorumq_dead_letters_total"),
     ),
     (
+        "QuorumqDeadLetters",
+        AlertCase(
+            71,
+            [
+                ("quorumq_routed_dead_letters_total", NODE, "0x70 7x100", "0x170"),
+                ("quorumq_plain_dead_letters_total", NODE, "0x170", "0x170"),
+            ],
+            JOB,
+            "7",
+        ),
+    ),
+    (
         "QuorumqRecordsExpire",
         beside_a_delay_queue(
             "quorumq_ttl_discarded_records_total", "quorumq_ttl_dropped_records_total"

@@ -453,15 +453,21 @@ class Admin(ServiceCalls):
             raise
 
     async def summarize_dead_letters(
-        self, dead_letter_topic: str, *, max_records: int = 200_000, page_token: str = ""
+        self,
+        dead_letter_topic: str,
+        *,
+        max_records: int = 200_000,
+        page_token: str = "",
+        list_letters: bool = False,
     ) -> pb.SummarizeDeadLettersResponse:
         """Counts dead letters by reason and origin, largest group first.
 
         It reads pages until it has seen `max_records` records. If the topic has more, the result
-        has a `next_page_token`.
+        has a `next_page_token`. Dead letters that the topic's queue has settled are left out. With
+        `list_letters`, the result also has the position of each dead letter.
         """
         request = pb.SummarizeDeadLettersRequest(
-            dead_letter_topic=dead_letter_topic, page_token=page_token
+            dead_letter_topic=dead_letter_topic, page_token=page_token, list_letters=list_letters
         )
         pages: list[pb.SummarizeDeadLettersResponse] = []
         while True:

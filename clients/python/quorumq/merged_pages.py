@@ -39,6 +39,7 @@ def merged_summary(
     largest_first = sorted(groups.values(), key=lambda group: -group.record_count)
     return pb.SummarizeDeadLettersResponse(
         groups=largest_first,
+        letters=[letter for page in pages for letter in page.letters],
         ungrouped_records=sum(page.ungrouped_records for page in pages),
         other_records=sum(page.other_records for page in pages),
         scanned=_merged_ranges(part for page in pages for part in page.scanned),

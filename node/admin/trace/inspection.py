@@ -7,7 +7,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from node.admin.trace.waits import Subject, is_excluded, queue_waits
-from node.consume.dead_letters.provenance import append_of, details_of, is_from, redrive_of
+from node.consume.dead_letters.provenance import (
+    append_of,
+    details_of,
+    is_from,
+    is_given_up,
+    redrive_of,
+)
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.metadata.catalog import TopicCatalog
 from node.metadata.group_records import group_owner
@@ -115,7 +121,7 @@ class Inspection:
             producer.sequence = append.producer.base_sequence + place
             if named := self._catalog.producer_by_id(producer.producer_id):
                 producer.name = named.name
-        if (redrive := redrive_of(row)) is not None:
+        if (redrive := redrive_of(row)) is not None and not is_given_up(append):
             self._add_redrive(response, *redrive, place)
         elif (letter := details_of(record, append)) is not None:
             self._add_letter(response, *letter)
@@ -134,7 +140,7 @@ class Inspection:
         if notes.source_offsets and topic is not None:
             details = notes.details[notes.details_indexes[place]]
             if is_from(details, topic):
-                origin.offset = notes.source_offsets[place]
+                origin.partition, origin.offset = details.partition, notes.source_offsets[place]
                 return
         response.notes.append(_NO_ORIGINAL)
 

@@ -19,6 +19,7 @@ from node.rpc.call import Deadline
 from node.storage.record_index import RecordRow
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import records_pb2
+from quorumq.v1.queues_pb2 import DeathOrigin
 
 LETTER_BYTES_MAX = 64 << 20
 COPY_BATCHES_MAX = 100_000
@@ -40,6 +41,10 @@ async def find_letter(
     )
     # The broker stores dead letters uncompressed, so most batches are rejected without parsing.
     mark, size, turns = encoded([("offset", request.offset)]), 0, 0
+    if request.is_routed:
+        mark = DeathOrigin(
+            subscription=request.subscription, partition=request.partition, offset=request.offset
+        ).SerializeToString()
     while found := store.read(position, bytes_max=0):
         if size >= LETTER_BYTES_MAX or not within.left_s():
             response.is_partial = True

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from node.admin.scans import PARTITIONS_PER_PAGE, ask_briefly
 from node.admin.trace.operations import TraceOperations, unavailable
 from node.consume.dead_letters.provenance import former_id, is_from
+from node.consume.dead_letters.targets import TargetFinder
 from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import full_name
 from node.metadata.subscription_settings import queue_settings
@@ -19,11 +20,13 @@ from quorumq.v1 import admin_pb2 as pb
 
 SUBSCRIPTIONS_MAX = 50
 REDRIVES_MAX = 10
+LINK_PARTITIONS_MAX = 16  # that are searched for a routed dead letter, or for a copy
 # A dead letter is dated by another leader, whose clock may be behind that of the record's.
 _CLOCK_MARGIN_MS = 60_000
 _SUBSCRIPTIONS_PER_TURN = 500
 
 _Link = tuple[str, int, int, str]  # The topic, partition, offset and subscription of an original.
+_Position = tuple[int, int]  # A partition and an offset.
 
 
 class Tracer:
@@ -35,9 +38,10 @@ class Tracer:
         self._catalog = operations.router.catalog
         self._call = call
         self._deadline = deadline
-        # The offsets of dead letters and copies that were met on the way back to an original.
-        self._known_letters: dict[_Link, int] = {}
-        self._known_copies: dict[_Link, int] = {}
+        self._targets = TargetFinder(self._catalog)
+        # The positions of dead letters and copies that were met on the way back to an original.
+        self._known_letters: dict[_Link, tuple[str, int, int]] = {}
+        self._known_copies: dict[_Link, _Position] = {}
 
     async def trace(
         self, topic: Topic, partition: int, offset: int, subscription: str = ""
@@ -72,9 +76,9 @@ class Tracer:
                 break
             link = topic.name, origin.partition, origin.offset, origin.subscription
             if origin.kind == pb.ORIGIN_KIND_REDRIVE:
-                self._known_copies[link] = trace.offset
+                self._known_copies[link] = trace.partition, trace.offset
             elif trace.presence == pb.RECORD_PRESENCE_STORED:
-                self._known_letters[link] = trace.offset
+                self._known_letters[link] = trace.topic, trace.partition, trace.offset
             found[topic.number] = topic, origin.partition, origin.offset
             trace = (await self._inspect(*found[topic.number], []))[0]
         return list(found.values())
@@ -108,22 +112,26 @@ class Tracer:
     ) -> pb.SubscriptionTrace:
         """Follows a record through its dead letters and copies in one subscription."""
         result = pb.SubscriptionTrace(name=row.name, kind=pb.SubscriptionKind.Name(row.kind))
+        partition = trace.partition
         for redrives in range(REDRIVES_MAX + 1):
-            delivery, copy_offset = inspected.delivery, None
+            delivery, position = inspected.delivery, None
+            if partition != trace.partition:
+                delivery.partition = partition
             if row.kind is SubscriptionKind.STREAM:
                 await self._name_owner(topic, row, delivery)
             elif delivery.state == pb.TRACE_STATE_DEAD_LETTERING:
-                self._explain_transit(row, trace.partition, delivery)
+                self._explain_transit(row, partition, delivery)
             elif inspected.may_be_given_up:
-                copy_offset = await self._find_links(trace, topic, row, inspected)
+                position = await self._find_links(trace, topic, partition, row, inspected)
             if (unknown := delivery.failed_attempts - len(delivery.attempts)) > 0:
                 delivery.notes.append(f"The time and reason of {unknown} failures were not kept.")
             result.deliveries.append(delivery)
-            if copy_offset is None:
+            if position is None:
                 return result
+            partition, copy_offset = position
             if redrives == REDRIVES_MAX:
                 break
-            copy, answers = await self._inspect(topic, trace.partition, copy_offset, [row])
+            copy, answers = await self._inspect(topic, partition, copy_offset, [row])
             inspected = answers[0] if answers else own.Inspected(delivery={"offset": copy_offset})
             if copy.is_partial:
                 trace.is_partial = True
@@ -131,43 +139,40 @@ class Tracer:
         trace.is_partial = True
         note = f"A trace follows {REDRIVES_MAX} redrives. Trace offset {copy_offset} for the rest."
         result.deliveries.add(offset=copy_offset, notes=[note])
+        if partition != trace.partition:
+            result.deliveries[-1].partition = partition
         return result
 
     async def _find_links(
-        self, trace: pb.RecordTrace, topic: Topic, row: Subscription, inspected: own.Inspected
-    ) -> int | None:
-        """Adds the dead letter of a finished record, and returns the offset of its copy if any."""
+        self,
+        trace: pb.RecordTrace,
+        topic: Topic,
+        partition: int,
+        row: Subscription,
+        inspected: own.Inspected,
+    ) -> _Position | None:
+        """Adds the dead letter of a finished record, and returns the position of any copy."""
         delivery, doubts = inspected.delivery, list[str]()
-        link = topic.name, trace.partition, delivery.offset, row.name
-        request = own.LinkRequest(
-            topic=topic.name,
-            topic_id=topic.topic_id,
-            former_topic_id=former_id(topic),
-            partition=trace.partition,
-            offset=delivery.offset,
-            subscription=row.name,
-            subscription_id=row.subscription_id,
-            append_time_ms=delivery.append_time_ms,
-            not_before_ms=max(0, delivery.append_time_ms - _CLOCK_MARGIN_MS),
-            from_offset=self._known_letters.get(link, 0),
-        )
+        link = topic.name, partition, delivery.offset, row.name
+        request = _link_request(topic, partition, row, delivery)
         # A copy is stored before its dead letter leaves, so this order cannot miss both.
         letter = own.LinkResponse()
         if link not in self._known_copies:
-            letter = await self._find_letter(row, request, doubts)
+            letter = await self._find_letter(row, request, self._known_letters.get(link), doubts)
         copy = own.LinkResponse()
         if letter.has_departed or not letter.HasField("details"):
-            request.is_hinted = link in self._known_copies
-            request.from_offset = self._known_copies.get(link, delivery.offset + 1)
-            copy = await self._find_copy(topic.group_ids[trace.partition], request, doubts)
+            known = self._known_copies.get(link)
+            partition, copy = await self._search_copy(topic, request, known, doubts)
         found = copy if copy.HasField("details") else letter
         if found.HasField("details"):
             _add_dead_letter(delivery, found)
+            if request.is_routed and found.details.reason == "expired":
+                delivery.notes.append("It was dead-lettered on expiry, as in a delay queue.")
             if inspected.was_moved:
                 delivery.notes.append("After a seek, it may also have been delivered again.")
         if copy.HasField("details"):
             delivery.state = pb.TRACE_STATE_REDRIVEN
-            return copy.copy_offset
+            return partition, copy.copy_offset
         if letter.has_departed:
             delivery.notes.append("The dead letter was purged or redriven; no copy was found.")
         elif letter.HasField("details"):
@@ -184,21 +189,57 @@ class Tracer:
         return None
 
     async def _find_letter(
-        self, row: Subscription, request: own.LinkRequest, doubts: list[str]
+        self,
+        row: Subscription,
+        request: own.LinkRequest,
+        known: tuple[str, int, int] | None,
+        doubts: list[str],
     ) -> own.LinkResponse:
-        name = _dead_letter_topic(row)
-        if (target := self._catalog.topic_by_name(name)) is None:
-            return own.LinkResponse(has_gaps=bool(name))
-        group_id = target.group_ids[request.partition % target.initial_partitions]
-        operation = self._operations.letter
-        answer = await ask_briefly(self._router, group_id, operation, request, self._deadline)
-        if isinstance(answer, RequestRefused):
-            doubts.append(f"The dead-letter topic's leader did not answer: {unavailable(answer)}.")
-            return own.LinkResponse()
-        if answer.is_partial:
-            doubts.append("The search of the dead-letter topic reached its limit.")
-        answer.dead_letter_topic = name
-        return answer
+        """Returns the first dead letter that it finds, since an exchange may have made several."""
+        names, places = self._targets.targets_of(row), list[tuple[Topic, int]]()
+        if known is not None and known[0] in names:
+            names, request.from_offset = [known[0]], known[2]
+        for target in filter(None, map(self._catalog.topic_by_name, names)):
+            if known is not None and known[0] == target.name:
+                places.append((target, known[1]))
+            elif request.is_routed:
+                places += [(target, partition) for partition in range(target.partitions)]
+            else:
+                places.append((target, request.partition % target.initial_partitions))
+        found = own.LinkResponse(has_gaps=bool(names) and not places)
+        for target, partition in places[:LINK_PARTITIONS_MAX]:
+            group_id, operation = target.group_ids[partition], self._operations.letter
+            answer = await ask_briefly(self._router, group_id, operation, request, self._deadline)
+            if isinstance(answer, RequestRefused):
+                why = unavailable(answer)
+                doubts.append(f"The dead-letter topic's leader did not answer: {why}.")
+                continue
+            if answer.is_partial:
+                doubts.append("The search of the dead-letter topic reached its limit.")
+            if answer.HasField("details"):
+                answer.dead_letter_topic = target.name
+                return answer
+            found.has_gaps |= answer.has_gaps
+        if len(places) > LINK_PARTITIONS_MAX:
+            doubts.append(f"Only {LINK_PARTITIONS_MAX} partitions were searched for a dead letter.")
+        return found
+
+    async def _search_copy(
+        self, topic: Topic, request: own.LinkRequest, known: _Position | None, doubts: list[str]
+    ) -> tuple[int, own.LinkResponse]:
+        """A copy is in the partition of its original, or has followed its key to an added one."""
+        added = range(max(topic.initial_partitions, request.partition + 1), topic.partitions)
+        places = [(request.partition, request.offset + 1), *((partition, 0) for partition in added)]
+        request.is_hinted, has_gaps = known is not None, False
+        for partition, offset in [known] if known else places[:LINK_PARTITIONS_MAX]:
+            request.from_offset = offset
+            copy = await self._find_copy(topic.group_ids[partition], request, doubts)
+            if copy.HasField("details"):
+                return partition, copy
+            has_gaps |= copy.has_gaps
+        if len(places) > LINK_PARTITIONS_MAX:
+            doubts.append(f"Only {LINK_PARTITIONS_MAX} partitions were searched for a copy.")
+        return request.partition, own.LinkResponse(has_gaps=has_gaps)
 
     async def _find_copy(
         self, group_id: int, request: own.LinkRequest, doubts: list[str]
@@ -217,9 +258,11 @@ class Tracer:
         groups: dict[int, Topic] = {}
         for number, row in enumerate(list(self._catalog.subscriptions()), start=1):
             source = self._catalog.topic(row.topic)
-            is_source = _dead_letter_topic(row) == topic.name
+            is_source = topic.name in self._targets.targets_of(row)
             if is_source and source is not None and self._call.may_list(source.name, row.name):
                 feeding = source.group_ids[trace.partition :: topic.initial_partitions]
+                if source.growths or not _dead_letter_topic(row):  # Keys chose the partitions.
+                    feeding = source.group_ids
                 groups.update(dict.fromkeys(feeding, source))
             if number % _SUBSCRIPTIONS_PER_TURN == 0:
                 await asyncio.sleep(0)
@@ -241,7 +284,8 @@ class Tracer:
                 origin.topic, origin.partition = groups[group_id].name, details.partition
                 origin.subscription = details.subscription
                 link = origin.topic, origin.partition, origin.offset, origin.subscription
-                self._known_copies[link] = answer.copy_offset
+                partition = groups[group_id].group_ids.index(group_id)
+                self._known_copies[link] = partition, answer.copy_offset
                 trace.notes[0] = "The dead letter was redriven, which removed it from this topic."
                 return
         trace.notes.extend(dict.fromkeys(doubts))
@@ -282,6 +326,24 @@ class Tracer:
         for session in answer.sessions:
             if session.session_id == session_id:
                 delivery.holder.consumer_name = session.consumer_name
+
+
+def _link_request(
+    topic: Topic, partition: int, row: Subscription, delivery: pb.DeliveryTrace
+) -> own.LinkRequest:
+    rules = queue_settings(row.settings).rules
+    return own.LinkRequest(
+        topic=topic.name,
+        topic_id=topic.topic_id,
+        former_topic_id=former_id(topic),
+        partition=partition,
+        offset=delivery.offset,
+        subscription=row.name,
+        subscription_id=row.subscription_id,
+        append_time_ms=delivery.append_time_ms,
+        not_before_ms=max(0, delivery.append_time_ms - _CLOCK_MARGIN_MS),
+        is_routed=rules is not None and rules.dead_letter_exchange is not None,
+    )
 
 
 def _dead_letter_topic(row: Subscription) -> str:

@@ -70,7 +70,7 @@ def dead_letter(
     if routing_key is not None:
         record.subject = routing_key
     record.dedup_id = ""  # The next queue would take a returning message for a repeat.
-    return RoutedLetter(record, frozenset(cycle_queues(history)))
+    return RoutedLetter(record, frozenset(cycle_queues(history)), reason == DEATH_REASON_EXPIRED)
 
 
 class DeadLetterRouter:
@@ -139,6 +139,8 @@ class DeadLetterRouter:
         self._counters.routed_messages += plan.routed.bit_count() - len(plan.copied)
         self._counters.unroutable_messages += unroutable
         self._counters.lost_dead_letters += lost + unroutable
+        parked = offsets_of(0, plan.routed & ~plan.retried)
+        self._counters.routed_dead_letters += sum(not letters[n].has_expired for n in parked)
 
     async def _store_all(
         self,
@@ -242,7 +244,6 @@ class DeadLetterRouter:
                 return
             pending = self._pending[namespace, exchange] = deque()
         origin = DeathOrigin(at_ms=self._wall_ms())
-        self._counters.routed_dead_letters += len(records) * (reason != DEATH_REASON_EXPIRED)
         for place, record in enumerate(records):
             data = record.SerializeToString()
             size = len(data) + _RECORD_OVERHEAD_BYTES

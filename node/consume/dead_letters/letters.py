@@ -29,6 +29,7 @@ _RETRY_S, _RETRY_S_MAX = 0.1, 10.0
 _GATE_RETRY_S = 0.01
 
 PREFIX = LETTER_PREFIX
+RETURN_PREFIX = "back from "  # of the topic id in the origin of redriven copies
 _FIRST = PREFIX + "reason"  # of those that a dead letter gets
 _HEADER_BYTES = 256 << 10  # allowed above the largest record
 _TIMES_MAX = 4  # that a record was given up, of which its headers tell

@@ -159,7 +159,7 @@ class DeadLetterMover:
         self._check_restored(names[0], source)
         is_upgraded = machine.machine_version >= ROUTED_LETTERS_VERSION
         unnumbered = machine.origins.unnumbered(machine.machine_version, leader.queue)
-        letters, failures = [], 0
+        letters = []
         for number, (row, offset, data) in enumerate(batch[: unnumbered or None], origin.number):
             record, reason = Record.FromString(data), _death_reason(row, settings)
             is_explained = reason == queues_pb2.DEATH_REASON_REJECTED and row.reason != _REJECTED
@@ -178,7 +178,6 @@ class DeadLetterMover:
                 record.dedup_id = (
                     f"{origin.topic_id}/{origin.partition}/{origin.subscription_id}/{number}"
                 )
-            failures += reason != queues_pb2.DEATH_REASON_EXPIRED
             await self.exchanges.spend(_DEATH_WORK + work_of(len(data)))
         await self.exchanges.route(
             names[0],
@@ -188,7 +187,6 @@ class DeadLetterMover:
             uses_publisher=unnumbered > 0,
             is_upgraded=is_upgraded,
         )
-        self._counters.routed_dead_letters += failures
         return origin.number + len(letters)
 
     def _check_restored(self, namespace: str, source: Topic) -> None:

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from node.consume.dead_letters.letters import PREFIX
+from node.consume.dead_letters.letters import PREFIX, RETURN_PREFIX
 from node.metadata.model import Topic
 from node.partition.commands import ADDRESSED, Append
+from node.records.deaths import deaths_of, reason_of
 from node.replica import codec
 from node.replica.local import LocalReplica
 from node.replica.store import row_columns, row_features
@@ -44,7 +45,7 @@ def details_of(
             history.append(header.value)
         values[name] = header.value
     if "reason" not in values or "offset" not in values:
-        return None
+        return _routed_details(record, append)
     details = pb.LetterDetails(
         topic=values["topic"].decode(),
         partition=int.from_bytes(values["partition"]),
@@ -61,6 +62,33 @@ def details_of(
         details.topic_id = append.origin.topic_id.partition(" ")[0]  # See `numbered_by`.
         details.subscription_id = append.origin.subscription_id
     return details, int.from_bytes(values["offset"])
+
+
+def is_given_up(append: Append | None) -> bool:
+    """Returns whether the command has stored dead letters, as opposed to redriven copies."""
+    origin = None if append is None else append.origin
+    return origin is not None and not origin.topic_id.startswith(RETURN_PREFIX)
+
+
+def _routed_details(
+    record: records_pb2.Record, append: Append | None
+) -> tuple[pb.LetterDetails, int] | None:
+    """A producer can write the header too, so it counts only if the broker stored the batch."""
+    history = deaths_of(record) if is_given_up(append) else None
+    if history is None or not history.origin.topic or append is None or append.origin is None:
+        return None
+    origin = history.origin
+    details = pb.LetterDetails(
+        topic=origin.topic,
+        topic_id=append.origin.topic_id.partition(" ")[0],
+        partition=origin.partition,
+        subscription=origin.subscription,
+        subscription_id=append.origin.subscription_id,
+        reason=reason_of(history),
+        failed_attempts=origin.failed_attempts,
+        at_ms=origin.at_ms,
+    )
+    return details, origin.offset
 
 
 class NotesBuilder:

@@ -24,6 +24,7 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.consume.dead_letters.letters import (
     LIMITS,
+    RETURN_PREFIX,
     Letter,
     batch_of,
     letter_of,
@@ -398,7 +399,7 @@ class Redriver:
         if kept.priorities:
             append.features |= FEATURES["priority"]
         append.origin = DeadLetterOrigin(
-            f"back from {request.topic_id}",  # a topic may be its own dead-letter topic
+            RETURN_PREFIX + request.topic_id,  # a topic may be its own dead-letter topic
             request.partition,
             subscription_id,
             request.first_number,

@@ -10,6 +10,7 @@ from node.consume.dead_letters.storing import TargetPartition
 from node.consume.dead_letters.targets import address_of, partition_of_key
 from node.metadata.catalog import TopicCatalog
 from node.metadata.model import Topic
+from node.metadata.subscription_settings import queue_settings
 from node.metadata.topic_settings import settings_of
 from node.partition.offset_bits import offsets_of
 from node.replica.pacing import WorkPace
@@ -59,6 +60,7 @@ class RoutedLetter(NamedTuple):
 
     record: Record
     skipped: frozenset[str]
+    has_expired: bool
 
 
 @dataclass(slots=True)
@@ -66,12 +68,14 @@ class RoutePlan:
     """Describes where the letters of a batch go. Bit i stands for the i-th letter.
 
     `topics` is keyed by topic id and addressee. `copied` lists, by letter, the queues that are
-    served by the publisher. `routed` has the letters that go anywhere.
+    served by the publisher. `routed` has the letters that go anywhere, and `retried` those that go
+    only to delay queues.
     """
 
     topics: dict[tuple[str, str], int] = field(default_factory=dict)
     copied: dict[int, list[ReceivingQueue]] = field(default_factory=dict)
     routed: int = 0
+    retried: int = 0
 
 
 class RoutePlanner:
@@ -98,7 +102,7 @@ class RoutePlanner:
         # Most letters share a cached route, which is therefore examined only once.
         routes: dict[int, Sequence[ReceivingQueue]] = {}
         shares: dict[tuple[int, frozenset[str], bool], int] = {}
-        for place, (record, skipped) in enumerate(letters):
+        for place, (record, skipped, _) in enumerate(letters):
             queues = await exchanges.route_letter(self._namespace, exchange, record)
             await self._pace.spend(_ROUTE_WORK + (0 if id(queues) in routes else len(queues)))
             routes[id(queues)] = queues
@@ -129,7 +133,16 @@ class RoutePlanner:
         if copied:
             plan.routed |= bits
             plan.copied.update(dict.fromkeys(offsets_of(0, bits), copied))
+        if queues and all(map(self._is_delay_queue, queues)):
+            plan.retried |= bits
         await self._pace.spend(2 * (len(queues) + len(skipped)))
+
+    def _is_delay_queue(self, queue: ReceivingQueue) -> bool:
+        topic = self._catalog.topic_by_id(queue.topic_id)
+        if topic is None:
+            return False
+        row = self._catalog.subscription_by_name(topic.number, queue.subscription or "")
+        return row is not None and queue_settings(row.settings).delay_ms is not None
 
     def _add_topic(self, topic: Topic, addressee: str, bits: int) -> None:
         key = topic.topic_id, addressee

@@ -80,18 +80,23 @@ export function redriveGroup(dead_letter_topic, group, discard) {
 }
 
 /** @param {string} dead_letter_topic
- * @param {import("../lib/records.js").ShownRecord[]} letters All have the same origin.
+ * @param {Group} group
+ * @param {import("../lib/records.js").ShownRecord[]} letters They belong to the group.
  * @param {boolean} discard */
-export function redriveRecords(dead_letter_topic, letters, discard) {
+export function redriveRecords(dead_letter_topic, group, letters, discard) {
   const failure = failureOf(letters[0]);
   if (!failure) return;
-  const origin = { source_topic: failure.topic, source_subscription: failure.subscription };
+  const origin = {
+    source_topic: group.source_topic,
+    source_subscription: group.source_subscription,
+  };
   const records = letters.map(({ partition, offset }) => ({ partition, offset }));
   openForm({
     ...wording(discard, plural(letters.length, "dead letter"), { ...origin, reason: "" }),
     async run() {
       const message = await run({ ...origin, discard, selection: { dead_letter_topic, records } });
-      if (letters.length === 1 && !discard) navigate(traceHref(failure.topic, failure));
+      if (letters.length === 1 && !discard && failure.topic)
+        navigate(traceHref(failure.topic, failure));
       else setParams({ record: "" });
       return message;
     },

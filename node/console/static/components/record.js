@@ -58,12 +58,11 @@ function failureDetails(record) {
   return html`<h3>Why it failed</h3>
     <pre class="reason">${failure.reason || "No reason was given."}</pre>
     ${facts({
-      Subscription: link(subscriptionHref(topic, subscription), subscription),
-      "Original record": link(
-        traceHref(topic, failure),
-        `${shortName(topic)} ${positionText(failure)}`,
-      ),
-      "Failed attempts": count(failure.attempts),
+      Queue: failure.queue,
+      Subscription: topic && link(subscriptionHref(topic, subscription), subscription),
+      "Original record":
+        topic && link(traceHref(topic, failure), `${shortName(topic)} ${positionText(failure)}`),
+      "Failed attempts": topic && count(failure.attempts),
       History: history.length
         ? html`<ol class="history">${history.map((it) => html`<li>${inLocalTime(it)}</li>`)}</ol>`
         : "",

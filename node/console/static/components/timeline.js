@@ -76,7 +76,8 @@ const note = (text) => text && html`<p class="muted">${text}</p>`;
  * @param {Api.DeliveryTrace} delivery
  * @param {boolean} isCopy
  * @returns {Generator<Step>} */
-function* stepsOf({ topic, partition }, name, delivery, isCopy) {
+function* stepsOf(trace, name, delivery, isCopy) {
+  const [topic, partition] = [trace.topic, delivery.partition ?? trace.partition];
   const { attempts, dead_letter: letter, holder, state, offset } = delivery;
   const stored = `${isCopy ? "Redriven as" : "Stored at"} ${positionText({ partition, offset })}`;
   yield {

@@ -114,11 +114,11 @@ function* replicationProblems({ topics, totals }) {
 }
 
 /** @param {Api.TopicStatistics} topic */
-function* deadLetterProblems({ name, is_dead_letter_topic, record_count }) {
-  if (!is_dead_letter_topic || !record_count) return;
+function* deadLetterProblems({ name, is_dead_letter_topic, dead_letter_records }) {
+  if (!is_dead_letter_topic || !dead_letter_records) return;
   yield leadingTo("Review dead letters", href(["dead-letters", name]))(
     "warning",
-    `${plural(record_count, "dead letter")} in ${shortName(name)}`,
+    `${plural(dead_letter_records, "dead letter")} in ${shortName(name)}`,
     "Read why these records failed, fix the cause and redrive them.",
   );
 }

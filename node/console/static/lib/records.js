@@ -1,6 +1,7 @@
 // Gives records one shape, whether they come from the data API or from an administrative call.
 
 import { asText, fromBase64, fromText, preview, toText } from "./bytes.js";
+import { DEATHS_HEADER, latestDeath } from "./deaths.js";
 import { timestamp } from "./format.js";
 
 /** @typedef {object} ShownRecord
@@ -9,7 +10,7 @@ import { timestamp } from "./format.js";
  * @property {number} append_time_ms
  * @property {Uint8Array | null} key
  * @property {Uint8Array | null} value
- * @property {{name: string, type: string, text: string}[]} headers
+ * @property {{name: string, type: string, text: string, death?: ReturnType<typeof latestDeath>}[]} headers
  * @property {string} [subject]
  * @property {string} [dedup_id]
  * @property {number} [priority]
@@ -43,13 +44,21 @@ function bytesText(bytes) {
   return (bytes && asText(bytes)) ?? preview(bytes);
 }
 
+/** @param {string} name
+ * @param {string} type
+ * @param {Uint8Array | null} bytes */
+function binaryHeader(name, type, bytes) {
+  const death = name === DEATHS_HEADER ? latestDeath(bytes) : undefined;
+  return { name, type, death, text: death ? death.history.join(", ") : bytesText(bytes) };
+}
+
 /** Converts a record of the data API that was read with `encoding=base64`.
  * @param {any} record
  * @returns {ShownRecord} */
 export function fromDataApi(record) {
   /** @param {{name: string, type: string, value?: any, value_base64?: string}} header */
   const convert = ({ name, type, value, value_base64 }) => {
-    if (value_base64 !== undefined) return { name, type, text: bytesText(decoded(value_base64)) };
+    if (value_base64 !== undefined) return binaryHeader(name, type, decoded(value_base64));
     const isTime = type === "TIMESTAMP_MS" && typeof value === "number";
     return { name, type, text: isTime ? timestamp(value, true) : String(value) };
   };
@@ -78,6 +87,7 @@ export function fromProto(record, { partition, offset, append_time_ms }) {
 export function protoHeader(header) {
   const type = header.type.replace("HEADER_TYPE_", "").replace("UNSPECIFIED", "BYTES");
   const bytes = decoded(header.value);
+  if (type === "BYTES") return binaryHeader(header.name, type, bytes);
   const view = bytes?.length === 8 ? new DataView(bytes.buffer) : undefined;
   let text = bytesText(bytes);
   if (view && type === "INT64") text = String(view.getBigInt64(0));
@@ -90,7 +100,7 @@ export function protoHeader(header) {
 /** Returns the headers that the producer set.
  * @param {ShownRecord} record */
 export function ownHeaders(record) {
-  return record.headers.filter((header) => !header.name.startsWith(DEAD_LETTER_PREFIX));
+  return record.headers.filter((it) => !it.death && !it.name.startsWith(DEAD_LETTER_PREFIX));
 }
 
 /** Returns why and where a dead letter failed, or undefined for any other record.
@@ -101,9 +111,10 @@ export function failureOf(record) {
     record.headers.filter((it) => it.name === DEAD_LETTER_PREFIX + name).map((it) => it.text);
   /** @param {string} name */
   const last = (name) => all(name).at(-1) ?? "";
-  if (!last("topic")) return undefined;
+  if (!last("topic")) return record.headers.find((it) => it.death)?.death;
   return {
     reason: last("reason"),
+    queue: "",
     topic: last("topic"),
     subscription: last("subscription"),
     partition: Number(last("partition")),

@@ -25,31 +25,42 @@ export function DeadLetterTopics() {
     (signal) => admin("GetStatistics", { topics, max_items: STATISTICS_MAX }, signal),
     NORMAL_MS,
   );
-  const byName = new Map(statistics.data?.topics.map((it) => [it.name, it]));
+  // Only the broker can follow a dead-letter exchange to its queues.
+  const all = useQuery(
+    [],
+    (signal) => admin("GetStatistics", { max_items: STATISTICS_MAX }, signal),
+    NORMAL_MS,
+  );
+  const routed =
+    all.data?.topics.filter((it) => it.is_dead_letter_topic && !sources.has(it.name)) ?? [];
+  const byName = new Map(
+    [...routed, ...(statistics.data?.topics ?? [])].map((it) => [it.name, it]),
+  );
   /** @param {string} name */
   const isMissing = (name) =>
     statistics.data && topics.includes(name) && !byName.has(name) && can("DESCRIBE", name);
-  /** @param {Api.SubscriptionInfo[]} all */
-  const listed = (all) =>
-    all.length > LISTED_SOURCES_MAX
-      ? plural(all.length, "subscription")
-      : all.map((it, index) => [
+  /** @param {Api.SubscriptionInfo[]} rows */
+  const listed = (rows) =>
+    rows.length > LISTED_SOURCES_MAX
+      ? plural(rows.length, "subscription")
+      : rows.map((it, index) => [
           index ? ", " : "",
           link(subscriptionHref(it.topic, it.name), `${it.name} on ${shortName(it.topic)}`),
         ]);
   return html`<${Page} title="Dead letters" summary="Records that a queue gave up on, by the topic that keeps them.">
     ${card(
       "",
-      loaded({ data: query.data, error: query.error ?? statistics.error }, () =>
+      loaded({ data: query.data, error: query.error ?? statistics.error ?? all.error }, () =>
         table({
           label: "Dead-letter topics",
-          rows: [...sources.keys()].sort(
-            (a, b) => (byName.get(b)?.record_count ?? 0) - (byName.get(a)?.record_count ?? 0),
+          rows: [...sources.keys(), ...routed.map((it) => it.name)].sort(
+            (a, b) =>
+              (byName.get(b)?.dead_letter_records ?? 0) - (byName.get(a)?.dead_letter_records ?? 0),
           ),
           id: (name) => name,
           empty: empty(
             "dead-letters",
-            "No queue has a dead-letter topic",
+            "No queue has a dead-letter topic or exchange",
             "Set one in a subscription's settings to keep the records that fail for good.",
           ),
           columns: [
@@ -61,13 +72,43 @@ export function DeadLetterTopics() {
             {
               label: "Receives from",
               kind: "wide",
-              cell: (name) => listed(sources.get(name) ?? []),
+              cell: (name) =>
+                sources.has(name) ? listed(sources.get(name) ?? []) : "A dead-letter exchange",
             },
-            numeric("Dead letters", (name) => byName.get(name)?.record_count),
+            numeric("Dead letters", (name) => byName.get(name)?.dead_letter_records),
             numeric("Size", (name) => byName.get(name)?.stored_bytes, size),
           ],
         }),
       ),
     )}
+    ${all.data && expiredMessages(all.data)}
   <//>`;
+}
+
+/** Lists the targets of delay queues that nobody consumes, since those may hold expired messages.
+ * @param {Api.GetStatisticsResponse} statistics */
+function expiredMessages({ topics, subscriptions }) {
+  const busy = new Set(
+    subscriptions.filter((it) => it.consumers || it.delayed_records).map((it) => it.topic),
+  );
+  const rows = topics.filter(
+    (it) => it.is_delay_target && it.dead_letter_records && !busy.has(it.name),
+  );
+  if (!rows.length) return undefined;
+  return card(
+    "Expired or delayed",
+    table({
+      label: "Queues with expired or delayed messages",
+      rows,
+      id: (it) => it.name,
+      columns: [
+        {
+          label: "Topic",
+          kind: "wide",
+          cell: (it) => link(href(["dead-letters", it.name]), shortName(it.name)),
+        },
+        numeric("Messages", (it) => it.dead_letter_records),
+      ],
+    }),
+  );
 }

@@ -158,27 +158,55 @@ function Groups({ topic }) {
   );
 }
 
+/** Returns the unsettled dead letters, and for each partition the offset up to which that is known.
+ * @param {string} dead_letter_topic
+ * @param {AbortSignal} signal */
+async function listUnsettled(dead_letter_topic, signal) {
+  /** @type {Map<string, Api.ListedDeadLetter>} */
+  const letters = new Map();
+  /** @type {Map<number, number>} */
+  const ends = new Map();
+  let [page_token, calls] = ["", SUMMARY_CALLS];
+  do {
+    const request = { dead_letter_topic, page_token, list_letters: true };
+    const page = await admin("SummarizeDeadLetters", request, signal);
+    // A node of an earlier release counts dead letters without listing them.
+    if (page.letters.length < sum(page.groups.map((it) => it.record_count))) break;
+    for (const it of page.letters) letters.set(positionText(it), it);
+    for (const it of page.scanned) if (!it.error) ends.set(it.partition, it.end_offset);
+    page_token = page.next_page_token;
+  } while (page_token && --calls > 0);
+  return { letters, ends };
+}
+
 /** @param {{topic: string, group: Group}} props */
 function GroupRecords({ topic, group }) {
-  return loaded(
-    useTopic(topic),
-    ({ config }) =>
-      html`<${Letters} topic=${topic} group=${group} partitions=${config.partitions} />`,
+  const unsettled = useQuery([topic], (signal) => listUnsettled(topic, signal));
+  return loaded(useTopic(topic), ({ config }) =>
+    loaded(
+      unsettled,
+      (listed) =>
+        html`<${Letters} topic=${topic} group=${group} partitions=${config.partitions} listed=${listed} />`,
+    ),
   );
 }
 
-/** @param {{topic: string, group: Group, partitions: number}} props */
-function Letters({ topic, group, partitions }) {
+/** @param {{topic: string, group: Group, partitions: number, listed: Awaited<ReturnType<typeof listUnsettled>>}} props */
+function Letters({ topic, group, partitions, listed }) {
   const search = useRoute().params.search ?? "";
   const matches = matcher(search);
   /** @param {ShownRecord} record */
-  function test(record) {
+  function isInGroup(record) {
     const it = failureOf(record);
-    const id =
-      it &&
-      groupId({ source_topic: it.topic, source_subscription: it.subscription, reason: it.reason });
-    return id === groupId(group) && matches(record);
+    if (!it) return false;
+    const source =
+      record.offset < (listed.ends.get(record.partition) ?? 0)
+        ? listed.letters.get(positionText(record))
+        : { source_topic: it.topic, source_subscription: it.subscription };
+    return source !== undefined && groupId({ ...source, reason: it.reason }) === groupId(group);
   }
+  /** @param {ShownRecord} record */
+  const test = (record) => isInGroup(record) && matches(record);
   const query = useScan([group, search], {
     topic,
     partitions: range(partitions),
@@ -186,7 +214,7 @@ function Letters({ topic, group, partitions }) {
     test,
   });
   const [chosen, setChosen] = useState(/** @type {Set<string>} */ (new Set()));
-  const rows = query.data?.records ?? [];
+  const rows = query.data?.records.filter(isInGroup) ?? [];
   const selected = rows.filter((it) => chosen.has(positionText(it))).slice(0, SELECTED_MAX);
   /** @param {string} id */
   const toggle = (id) =>
@@ -195,11 +223,11 @@ function Letters({ topic, group, partitions }) {
     setChosen(new Set(selected.length ? [] : rows.slice(0, SELECTED_MAX).map(positionText)));
   /** @param {ShownRecord[]} letters */
   const actions = (letters, suffix = "") => [
-    button(`Discard${suffix}`, () => redriveRecords(topic, letters, true), {
+    button(`Discard${suffix}`, () => redriveRecords(topic, group, letters, true), {
       kind: "destructive",
       allowed: mayRedrive(topic, group, true),
     }),
-    button(`Redrive${suffix}`, () => redriveRecords(topic, letters, false), {
+    button(`Redrive${suffix}`, () => redriveRecords(topic, group, letters, false), {
       kind: "primary",
       allowed: mayRedrive(topic, group, false),
     }),

@@ -57,7 +57,7 @@ export function Topic({ name, tab: wanted }) {
   const figures = samples.data && latest(samples.data).topics[0];
   const allowed = can("ADMIN", name);
   const actions = topic && [
-    figures?.is_dead_letter_topic &&
+    (figures?.is_dead_letter_topic || figures?.is_delay_target) &&
       html`<a class="button" href=${href(["dead-letters", name])}>Dead letters</a>`,
     button("Edit", () => editTopic(topic), { allowed }),
     button("Add partitions", () => addPartitions(topic), { allowed }),

@@ -1,0 +1,85 @@
+"""Tests that statistics and traces know the dead letters of exchanges."""
+
+import asyncio
+
+from node.consume.dead_letters.targets import partition_of_key
+from quorumq.v1 import admin_pb2 as pb
+from tests.simulation.api.adapters import ANYONE, api_of, simulated, stored
+from tests.simulation.api.declared import Declared, declared, numbers
+from tests.simulation.api.test_queue_limits import into
+from tests.simulation.api.test_routed_letters import create, grow, keyed, reject
+from tests.simulation.consume.test_redriving import redrive
+
+
+async def trace(cluster, topic, partition, offset):
+    request = pb.TraceRecordRequest(topic=topic, partition=partition, offset=offset)
+    return await api_of(cluster).admin.trace_record(request, ANYONE)
+
+
+@simulated
+async def test_statistics_count_unsettled_failures_but_no_delays(cluster):
+    dead, work = await declared(cluster, "dead"), await declared(cluster, "work", **into("dead"))
+    delay = await declared(cluster, "delay", message_ttl_ms=100, **into("work"))
+    await declared(cluster, "retry", message_ttl_ms=60_000, **into("flaky"))
+    flaky = await declared(cluster, "flaky", **into("retry"))
+    await flaky.publish(b"job")
+    await reject(flaky, 1)
+    await delay.publish(*numbers(10))
+    await asyncio.sleep(1)
+    await work.settle(await work.get(4), dead_letter={"reason": "rejected"})
+    await dead.settle(await dead.get(wait_ms=1_000), ack={})
+    await asyncio.sleep(5)
+    response = await api_of(cluster).admin.get_statistics(pb.GetStatisticsRequest(), ANYONE)
+    assert {
+        one.name: (one.is_dead_letter_topic, one.is_delay_target, one.dead_letter_records)
+        for one in response.topics
+    } == {
+        "default/dead": (True, False, 3),
+        "default/work": (False, True, 6),
+        "default/retry": (False, True, 1),
+        "default/flaky": (False, True, 0),
+        "default/delay": (False, False, 0),
+    }
+    assert response.totals.dead_letter_records == 3
+    assert sum(broker.counters.routed_dead_letters for broker in cluster.brokers()) == 4
+
+
+@simulated
+async def test_a_trace_follows_a_letter_through_an_exchange_and_back(cluster):
+    await declared(cluster, "dead")
+    source = await declared(cluster, **into("dead"))
+    await source.publish(*numbers(3))
+    await source.settle(await source.get(), ack={})
+    await reject(source, 2)
+    await asyncio.sleep(1)
+
+    async def deliveries(offset):
+        return (await trace(cluster, "q", 0, offset)).traces[0].subscriptions[0].deliveries
+
+    assert [one.state for one in await deliveries(0)] == [pb.TRACE_STATE_SETTLED]
+    (given_up,) = await deliveries(2)
+    letter = given_up.dead_letter
+    assert (letter.topic, letter.position.offset, letter.reason) == ("default/dead", 1, "rejected")
+    backwards = await trace(cluster, "dead", 0, 1)
+    assert [(one.topic, one.offset) for one in backwards.originals] == [("default/q", 2)]
+    await redrive(cluster)
+    states = [(one.state, one.offset) for one in await deliveries(2)]
+    assert states == [(pb.TRACE_STATE_REDRIVEN, 2), (pb.TRACE_STATE_WAITING, 4)]
+
+
+@simulated
+async def test_a_trace_follows_a_copy_to_an_added_partition(cluster):
+    await create(cluster, "dead", partitions=1)
+    await create(cluster, "q", partitions=1, queue={"dead_letter_topic": "dead"})
+    source = Declared(cluster, "q")
+    await source.publish(*keyed(8))
+    await reject(source, 8)
+    await grow(cluster, "q", 2)
+    await redrive(cluster)
+    topic = cluster.nodes[1].broker.catalog.topic_by_name("default/q")
+    records = await stored(api_of(cluster), "q")
+    offset = next(at[1] for at, one in records.items() if partition_of_key(topic, one.key) == 1)
+    _, copy = (await trace(cluster, "q", 0, offset)).traces[0].subscriptions[0].deliveries
+    assert (copy.partition, copy.offset, copy.state) == (1, 0, pb.TRACE_STATE_WAITING)
+    (original,) = (await trace(cluster, "q", 1, 0)).originals
+    assert (original.partition, original.offset) == (0, offset)
