@@ -116,7 +116,7 @@ class NodeCounters:
         "Dead letters that queues led here stored in a topic or discarded, without an exchange."
     )
     routed_dead_letters: int = _counter(
-        "Dead letters that this node passed to an exchange for a reason other than expiry."
+        "Dead letters that this node routed, except those that expired or went to a delay queue."
     )
     lost_dead_letters: int = _counter(
         "Dead letters for an exchange that this node dropped, for lack of a route or of room."
