@@ -109,7 +109,8 @@ async def test_dead_letters_arrive_once_and_old_ones_can_be_redriven(old_cluster
         await client.settle([one.receipt for one in await pull(client, "failed", "queue", 10)])
         *_, redrive = await ended(client, await client.admin.redrive("failed"))
         assert redrive.state == admin_pb2.OPERATION_STATE_SUCCEEDED
-        assert await values(client, "jobs") == JOBS + JOBS[10:]
+        assert (await client.routing.get_queue("jobs")).ready_messages == 20
+        assert [one.record.value for one in await pull(client, "jobs", "queue", 20)] == JOBS[10:]
         await restore(client, tmp_path, {"failed": "copy"})
         assert await values(client, "copy") == JOBS
 

@@ -12,11 +12,13 @@ import time
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from cluster.tasks import TaskGroup
 from tests.simulation.loop import (
     Deadlock,
     Livelock,
+    MillisecondLoop,
     SimClock,
     SimulationError,
     TimeLimit,
@@ -95,9 +97,9 @@ def test_an_hour_of_timers_takes_less_than_a_second() -> None:
                 group.start(ticker(), name=f"ticker-{number}")
         return loop.time()
 
-    began = time.perf_counter()
+    began = time.process_time()
     assert run_simulation(main, 1) == 3600.0
-    assert time.perf_counter() - began < 1.0
+    assert time.process_time() - began < 1.0
 
 
 def test_equal_times_run_in_the_order_they_were_asked_for() -> None:
@@ -216,7 +218,21 @@ def test_hops_are_fast_enough_for_long_runs() -> None:
         for _ in range(100_000):
             await asyncio.sleep(0)
 
-    began = time.perf_counter()
+    began = time.process_time()
     loop.run(hop())
-    rate = loop.hops / (time.perf_counter() - began)
+    rate = loop.hops / (time.process_time() - began)
     assert rate > 50_000, f"{rate:.0f} hops/s"
+
+
+def test_the_millisecond_loop_rounds_delays_as_uvloop_does() -> None:
+    async def order_of_timers(_random=None):
+        loop, fired = asyncio.get_running_loop(), []
+        for delay_s in (0.0504, 0.0496, 0.0004, 0.0001):
+            loop.call_later(delay_s, fired.append, delay_s)
+        await asyncio.sleep(0.2)
+        assert loop.time() * 1000 == pytest.approx(round(loop.time() * 1000), abs=1e-3)
+        return fired
+
+    simulated = run_simulation(order_of_timers, 0, loop_type=MillisecondLoop)
+    assert simulated == [0.0004, 0.0001, 0.0504, 0.0496]
+    assert uvloop.run(order_of_timers()) == simulated

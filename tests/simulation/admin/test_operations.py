@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.admin_harness import ask, create, play, produce, refused
@@ -130,6 +132,7 @@ def test_a_removal_that_would_lose_partitions_is_refused_and_names_them() -> Non
     play(scenario)
 
 
+@pytest.mark.logs_exception("does not lead")
 def test_a_node_stays_while_a_replica_that_stopped_alone_needs_it() -> None:
     """Two nodes live, but only one of them has the partition at work."""
 

@@ -21,6 +21,8 @@ from tests.simulation.damage import change_checkpoint_version, replica_of
 from tests.simulation.loop import run_simulation
 from tests.simulation.replication.test_cluster import Writer
 
+pytestmark = pytest.mark.logs_exception("the replica stops|can not be opened")
+
 
 async def with_two_groups(random: Random) -> tuple[SimCluster, LocalReplica, LocalReplica]:
     """The leading replicas of two partitions that one node leads."""

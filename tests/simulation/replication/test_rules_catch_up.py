@@ -447,6 +447,7 @@ def test_a_catch_up_begins_anew_when_a_recovery_looks_at_its_replica() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.logs_exception("UnknownFormat")
 def test_r10_a_checkpoint_that_this_code_can_not_read_stops_one_replica() -> None:
     async def scenario(random: Random) -> None:
         cluster, group_id = await one_behind(random)

@@ -108,6 +108,7 @@ def test_a_node_of_older_software_is_told_to_stop() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.logs_exception("NewerMachineVersion")
 def test_a_node_stops_when_a_partition_goes_over_to_a_version_that_it_does_not_know() -> None:
     """Its log may say so before the catalog does. The replica alone must not stop: the node would
     go on with the others, and nobody would look for the cause."""
