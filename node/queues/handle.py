@@ -47,8 +47,13 @@ class QueueHandle(Protocol):
     async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
         """Returns the number of ready messages, once no node routes to the queue."""
 
-    async def survives(self, call: Call) -> bool:
-        """Completes an automatic deletion that is due, and returns whether the queue is left."""
+    async def claim(self, call: Call) -> bool:
+        """Completes an automatic deletion that is due, and returns whether the queue is left. The
+        loss of a connection then does not delete it until the caller has had time to consume."""
+
+    async def release(self) -> None:
+        """Follows the orderly departure of a consumer, once its source has been flushed. If that
+        ends an auto-delete queue, it returns when no node routes to the queue."""
 
 
 def deletion_refusal(request: pb.DeleteQueueRequest, info: pb.QueueInfo) -> RequestRefused | None:

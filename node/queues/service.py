@@ -100,7 +100,7 @@ class NamedQueues:
                 continue
             check(queue)
             if owner is not None and not queue.is_exclusive:
-                if await queue.survives(call):
+                if await queue.claim(call):
                     raise QueueLocked(name)
                 continue
             if is_new:  # This wait can be long, and must not count as the queue's idle time.
@@ -162,7 +162,7 @@ class NamedQueues:
         """
         with suppress(RequestRefused):  # A queue without a leader is not being deleted.
             for key in self._queues_behind(namespace, name):
-                if (queue := self.known(key)) is not None and await queue.survives(call):
+                if (queue := self.known(key)) is not None and await queue.claim(call):
                     return
 
     def _queues_behind(self, namespace: str, name: str) -> Iterator[str]:

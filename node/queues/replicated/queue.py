@@ -20,10 +20,9 @@ from node.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.metadata.subscription_settings import bad_config, effective_config
 from node.partition.commands import DECLARED_QUEUES_VERSION
 from node.queues.handle import deletion_refusal
-from node.queues.replicated.auto_delete import AutoDeleteSource
 from node.queues.replicated.declarations import QueueDeclarations
 from node.queues.replicated.directory import NamedQueue
-from node.queues.replicated.views import BrokerCall, QueueViews
+from node.queues.replicated.views import CLAIMS_VERSION, BrokerCall, QueueViews
 from node.queues.spec import QueueChange, QueueSpec
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused
@@ -85,10 +84,7 @@ class ReplicatedQueue:
         return config.shows_delivery_count or config.HasField("delivery_limit")
 
     def source(self, priority: int) -> MessageSource:
-        source = self._services.sources.of(self._row, self._count_ready, priority=priority)
-        if self._row.subscription_config.declared.auto_delete:
-            return AutoDeleteSource(source, lambda: self.survives(BrokerCall()))
-        return source
+        return self._services.sources.of(self._row, self._count_ready, priority=priority)
 
     def settings(self) -> pb.QueueInfo:
         """Describes the queue without its counts."""
@@ -109,10 +105,8 @@ class ReplicatedQueue:
         row = self._row
         if spec.config is None and not self._may_be_unwanted():
             return _info_of(row)
-        if row.subscription_config.declared.auto_delete:
-            await self._quiesce()  # The last consumer may just have left this node.
         # This comes first, because an abandoned queue's settings are no obstacle.
-        info = await self.count(call, Deadline.of(call), renew=True)
+        info = await self._review(self._services.views.claim, call, renew=True)
         if info is None or spec.config is None:
             return info
         _refuse_other(row, spec.config)
@@ -147,13 +141,34 @@ class ReplicatedQueue:
         await self._services.spread()
         return None if info is None else info.ready_messages
 
-    async def survives(self, call: Call) -> bool:
+    async def claim(self, call: Call) -> bool:
         if not self._may_be_unwanted():
             return True
-        if await self.count(call, Deadline.of(call), renew=False) is not None:
-            return True
-        await self._services.spread()
-        return False
+        # Declaring an exchange is no use of a queue that expires.
+        return await self._review(self._services.views.claim, call, renew=False) is not None
+
+    async def release(self) -> None:
+        if self._row.subscription_config.declared.auto_delete:
+            with suppress(RequestRefused):  # The next leader deletes the queue.
+                await self._review(self._services.views.release, BrokerCall(), renew=False)
+
+    async def _review(
+        self,
+        operation: PartitionOperation[pb.GetQueueRequest, pb.QueueInfo],
+        call: Call,
+        *,
+        renew: bool,
+    ) -> pb.QueueInfo | None:
+        """Returns the counts, or None once no node routes to the deleted queue."""
+        services = self._services
+        is_known = services.router.catalog.counters.machine_version >= CLAIMS_VERSION
+        if not (is_known and self._row.subscription_config.declared.auto_delete):
+            operation = services.views.count
+        request = pb.GetQueueRequest(name=self._row.subscription_id, renew=renew)
+        if (counts := await self._ask(operation, request, call, Deadline.of(call))) is None:
+            await services.spread()
+            return None
+        return _with_counts(self._row, counts)
 
     def _may_be_unwanted(self) -> bool:
         config = effective_config(self._row.subscription_config)

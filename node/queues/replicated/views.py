@@ -21,6 +21,8 @@ from quorumq.v1 import queues_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
+CLAIMS_VERSION = 10  # Older nodes offer neither `claim` nor `release`.
+
 _CATCH_UP_S = 1.0
 _DEAD_LETTERS_S = 2.0  # A deletion waits this long for them.
 
@@ -59,6 +61,10 @@ class QueueViews:
         self._tasks = tasks
         self._deleting: set[str] = set()  # subscription ids
         self.count = router.offer("queue.count", pb.GetQueueRequest, pb.QueueInfo, self._count)
+        self.claim = router.offer("queue.claim", pb.GetQueueRequest, pb.QueueInfo, self._claim)
+        self.release = router.offer(
+            "queue.unclaim", pb.GetQueueRequest, pb.QueueInfo, self._release
+        )
         self.finish = router.offer("queue.finish", pb.GetQueueRequest, pb.QueueInfo, self._finish)
         self.purge = router.offer(
             "queue.purge", pb.PurgeQueueRequest, pb.PurgeQueueResponse, self._purge, changes=True
@@ -107,12 +113,18 @@ class QueueViews:
         leader = await self._leader(local, request.name)
         if request.renew:
             leader.lifetime.renew()
-        queue = leader.queue
-        return pb.QueueInfo(
-            ready_messages=leader.ready_records,
-            unacknowledged_messages=queue.leased_records,
-            consumers=leader.census.consumers,
-        )
+        return _counts(leader)
+
+    async def _claim(self, local: LocalReplica, request: pb.GetQueueRequest) -> pb.QueueInfo:
+        leader = await self._leader(local, request.name)
+        leader.lifetime.claim()
+        if request.renew:
+            leader.lifetime.renew()
+        return _counts(leader)
+
+    async def _release(self, local: LocalReplica, request: pb.GetQueueRequest) -> pb.QueueInfo:
+        (await self._leader(local, request.name)).lifetime.release()
+        return await self._count(local, request)
 
     async def _finish(self, local: LocalReplica, request: pb.GetQueueRequest) -> pb.QueueInfo:
         """Counts a queue that is about to be deleted. Its delayed messages count as ready."""
@@ -156,6 +168,14 @@ class QueueViews:
         queue = self._declarations.directory.of_subscription(leader.queue.subscription_id)
         if queue is not None and not leader.has_ended:
             await self._declarations.delete(queue, BrokerCall())
+
+
+def _counts(leader: QueueLeader) -> pb.QueueInfo:
+    return pb.QueueInfo(
+        ready_messages=leader.ready_records,
+        unacknowledged_messages=leader.queue.leased_records,
+        consumers=leader.census.consumers,
+    )
 
 
 async def _route_dead_letters(leader: QueueLeader) -> None:

@@ -71,12 +71,15 @@ class ExclusiveQueue:
             raise refusal
         return info.ready_messages
 
-    async def survives(self, call: Call) -> bool:
+    async def claim(self, call: Call) -> bool:
         try:
             await self._service.lookup(self.key, None, Deadline.of(call))
         except QueueLocked:
             return True
         return False
+
+    async def release(self) -> None:
+        """Has nothing to do, because the source deletes the queue itself."""
 
     def _own(self) -> InMemoryQueue:
         if self._owned is None:

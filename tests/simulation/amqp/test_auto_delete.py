@@ -9,6 +9,13 @@ from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import simulate
 
 
+def is_gone(cluster):
+    return not any(
+        broker.catalog.exchanges or broker.catalog.object_by_name("queue", "default/display")
+        for broker in cluster.brokers()
+    )
+
+
 async def subscribe(channel, **flags):
     """Returns the consumer's tag, once a message has shown that the whole topology works."""
     for exchange in ("feed", "prices"):
@@ -33,9 +40,7 @@ def test_the_queue_and_its_exchanges_are_gone_when_the_departure_is_confirmed(ex
         for number in range(9):
             channel = await cluster.channel(number % 3 + 1)
             await departures[number // 3](channel, await subscribe(channel, exclusive=exclusive))
-            for broker in cluster.brokers():
-                assert broker.catalog.exchange("default", "feed") is None
-                assert broker.catalog.object_by_name("queue", "default/display") is None
+            assert is_gone(cluster)
 
     simulate(scenario)
 
@@ -76,5 +81,44 @@ def test_the_queue_stays_until_its_last_consumer_on_any_node_has_gone():
             await channel.close()
         with closes("channel", 404):
             await observer.call(m.ExchangeDeclare(exchange="prices", passive=True))
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("steps_before_the_loss", [1, 2, 3])
+def test_a_declaration_outlasts_a_loss_that_is_noticed_late(steps_before_the_loss):
+    async def scenario(cluster):
+        steps = [
+            m.ExchangeDeclare(exchange="prices", type="fanout", auto_delete=True),
+            m.QueueDeclare(queue="display", auto_delete=True),
+            m.QueueBind(queue="display", exchange="prices"),
+            m.BasicConsume(queue="display"),
+        ]
+        old, new = await cluster.channel(1), await cluster.channel(2)
+        await subscribe(old)
+        for number, step in enumerate(steps):
+            if number == steps_before_the_loss:
+                old.client.drop()
+                await asyncio.sleep(1)
+            await new.call(step)
+        new.publish("", b"43", exchange="prices")
+        assert (await new.take())[0].body == b"43"
+        new.client.drop()
+        await cluster.until(lambda: is_gone(cluster), "the deletion", within_s=1)
+
+    simulate(scenario)
+
+
+def test_a_declaration_without_a_consumer_keeps_the_queue_only_briefly():
+    async def scenario(cluster):
+        channel = await cluster.channel(1)
+        tag = await subscribe(channel)
+        await channel.declare("display", auto_delete=True)
+        await channel.call(m.BasicCancel(consumer_tag=tag))
+        assert is_gone(cluster)
+        await subscribe(channel)
+        await channel.declare("display", auto_delete=True)
+        channel.client.drop()
+        await cluster.until(lambda: is_gone(cluster), "the deletion", within_s=4)
 
     simulate(scenario)
