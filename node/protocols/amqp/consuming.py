@@ -58,6 +58,7 @@ class ChannelConsuming:
         self._consumers: dict[str, ChannelConsumer] = {}
         self._reply_consumer: ChannelConsumer | None = None
         self._unflushed: dict[MessageSource, None] = {}
+        self._departed: list[QueueHandle] = []  # Each has lost a consumer since the last flush.
         self._held: list[tuple[TakenDeliveries, Disposition]] | None = None  # in a transaction
         self._slices: deque[tuple[TakenDeliveries, Disposition]] = deque()  # See `_settle`.
         self._slices_done = asyncio.Event()
@@ -205,6 +206,10 @@ class ChannelConsuming:
     async def _flush_if_possible(self) -> None:
         with suppress(RequestRefused):  # The source keeps trying until a leader answers.
             await self._flush()
+        departed, self._departed = self._departed, []
+        for queue in departed:
+            if not self.channel.connection.is_lost:  # Otherwise the client may be back already.
+                await queue.release()
 
     # --- consumers -------------------------------------------------------------------------------
 
@@ -313,6 +318,8 @@ class ChannelConsuming:
         del self._consumers[consumer.tag]
         self.channel.connection.state[ChannelConsumer] -= 1
         self._unflushed[consumer.source] = None
+        if consumer.ended is None:
+            self._departed.append(consumer.queue)
         if consumer is self._reply_consumer:
             self._reply_consumer = self.reply_address = None
 

@@ -110,6 +110,7 @@ class ChannelConsumer:
         *,
         is_auto_ack: bool,
     ) -> None:
+        self.queue = queue
         self.tag = tag
         self.is_auto_ack = is_auto_ack
         self.priority = self.unacknowledged = self.settled = 0

@@ -44,6 +44,7 @@ class ConnectionLink(Protocol):
     """Describes a connection to the handlers of its channels."""
 
     frame_max: int
+    is_lost: bool  # The socket has closed.
     # These are the capabilities that the client announced, such as `consumer_cancel_notify`.
     capabilities: frozenset[str]
     # Modules keep what they need per connection here, under a key of their own.
@@ -197,7 +198,6 @@ class ChannelHost(ConnectionLink, Protocol):
     parts: AmqpParts
     modules: AmqpModules
     output: FrameOutput
-    is_lost: bool
     has_failed: bool
 
     @property

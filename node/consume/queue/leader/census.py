@@ -21,6 +21,7 @@ class ConsumerCensus:
         self, queue: Queue, is_attached: Callable[[str], bool], opening: Callable[[], Iterable[str]]
     ) -> None:
         self._consumed_at = queue.seeks if queue.had_consumer else None
+        self.arrivals = 0  # This rises whenever the queue gains a consumer.
         self._opening = opening
         self._queue = queue
         self._is_attached = is_attached
@@ -38,6 +39,7 @@ class ConsumerCensus:
         return self._consumed_at == self._queue.seeks
 
     def note_consumer(self) -> None:
+        self.arrivals += 1
         self._consumed_at = self._queue.seeks
 
     @property
@@ -71,10 +73,13 @@ class ConsumerCensus:
     def report(self, session_id: str, presence: SessionPresence) -> bool:
         """Takes a shared session's presence, and returns False if it is not admitted."""
         is_admitted = self.admits(session_id, presence)
+        before = self._shared.get(session_id, SessionPresence(0, is_exclusive=False))
         if not is_admitted:
-            presence = self._shared.get(session_id, SessionPresence(0, is_exclusive=False))
-        elif presence.consumers:
+            presence = before
+        elif presence.consumers > before.consumers:
             self.note_consumer()
+        elif presence.consumers:
+            self._consumed_at = self._queue.seeks
         self._shared[session_id] = presence
         self._unrecorded[session_id] = None
         self._on_recorded.pop(session_id, None)
