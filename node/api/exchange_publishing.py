@@ -22,9 +22,11 @@ from node.metadata.routing_model import DEFAULT_EXCHANGE
 from node.queues.transient.directory import reply_target
 from node.records.batches import batch_of
 from node.records.ingest import BatchRefused
-from node.routing.copies import COPY_BYTES, Failures, RoutedMessage, answered
+from node.routing.copies import COPY_BYTES, CopyLane, Failures, RoutedMessage, answered
 from node.routing.matching import TooManySteps
 from node.routing.origin import EXCHANGE_HEADER
+from node.routing.paced_work import NotQuick
+from node.routing.refusals import RefusedByAll
 from node.routing.router import KEYS_MAX, STEPS_MAX, Headers, Route, resource_of
 from node.routing.service import RoutingCore
 from node.routing.topology import no_exchange
@@ -34,15 +36,13 @@ from node.rpc.produce_request import ReceivedProduce
 from node.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
 
-__all__ = ["EXCHANGE_HEADER", "ExchangePublisher", "Route", "RoutedMessage"]
+__all__ = ["EXCHANGE_HEADER", "ExchangePublisher", "RefusedByAll", "Route", "RoutedMessage"]
 
 # How long a caller without a deadline waits for a leader. An election must not fail a message.
 PATIENCE_S = 60.0
 # A caller waits while it has sent this much to queues in the memory of nodes, without an answer.
 TRANSIENT_BYTES_MAX = 4 << 20
 _MISSING_MAX = 32
-# A caller routes many messages in one turn of the event loop. A costlier one gets its own turn.
-_QUICK_STEPS_MAX = 500
 # A paused caller checks this often whether its quotas or the disk allow it to continue.
 _PAUSE_STEP_S = 0.25
 
@@ -71,6 +71,7 @@ class ExchangePublisher:
         self._namespace = ticket.context.namespace
         self._is_current = core.barrier.is_current
         self._router = core.router
+        self._lane = CopyLane(core.work, ignores_subscribers=True)
         self._last_topics: Sequence[Topic] = ()
         self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_look_for`.
         self._transient_bytes = 0
@@ -94,8 +95,8 @@ class ExchangePublisher:
             except RequestRefused:
                 return None
         try:
-            route = self._router.route(self._namespace, exchange, keys, headers, _QUICK_STEPS_MAX)
-        except TooManySteps:
+            route = self._router.route(self._namespace, exchange, keys, headers)
+        except NotQuick:
             return None
         if route is None or route.exchange.is_internal:
             return None
@@ -105,7 +106,7 @@ class ExchangePublisher:
         """Does the same after catching up with the controller. Raises RequestRefused."""
         if len(keys) > KEYS_MAX:
             raise bad_request("routing_keys", f"at most {KEYS_MAX} are allowed")
-        await asyncio.sleep(0)  # Nothing below need wait, and matching may be costly.
+        await asyncio.sleep(0)  # Nothing below need wait, and each step of it has a cost.
         if self._ticket.revocation is not None:
             raise RequestRefused.from_error(self._ticket.revocation.error)
         with AS_REFUSALS:
@@ -119,13 +120,14 @@ class ExchangePublisher:
             await self._core.barrier.catch_up(deadline)
             # All publishers that have waited for the controller continue at the same moment.
             await self._core.copies.link_room()
-            # A queue that this node has only now learned of may belong to another topic.
-            require(self._context, self._rights(exchange, keys))
         try:
-            route = self._router.route(self._namespace, exchange, keys, headers, STEPS_MAX)
+            route = await self._router.resolve(self._namespace, exchange, keys, headers, STEPS_MAX)
         except TooManySteps:
             text = f"matching takes more than {STEPS_MAX} steps: use fewer keys or wildcards"
             raise bad_request("routing_keys", text) from None
+        # A queue that this node has only now learned of may belong to another topic.
+        with AS_REFUSALS:
+            require(self._context, self._rights(exchange, keys))
         if route is None:
             raise no_exchange(self._namespace, exchange)
         if route.exchange.is_internal:
@@ -135,7 +137,8 @@ class ExchangePublisher:
     def submit(self, messages: Sequence[RoutedMessage], done: Callable[[Failures], None]) -> None:
         """Passes one result for each message to `done`, in a later turn of the event loop.
 
-        None means that every copy is stored, or that the message is unroutable.
+        None means that the message is unroutable, or that it is stored and every other copy was
+        refused by the settings of a bound queue. If all were, the result is a RefusedByAll.
         """
         failures: Failures = [None] * len(messages)
         if (refused := self._storage_refusal()) is not None:
@@ -153,8 +156,9 @@ class ExchangePublisher:
             done = partial(self._release, held, done)
         # A caller without a deadline may never retry, so it is blocked instead of refused.
         waits = self._context.deadline is None
-        self._last_topics = self._core.copies.send(
-            messages, failures, self._deadline().at, done, waits_for_disk=waits
+        self._last_topics = self._core.copies.topics_of(messages)
+        self._core.copies.send(
+            self._lane, messages, failures, self._deadline().at, done, waits_for_disk=waits
         )
 
     async def store(self, messages: Sequence[RoutedMessage]) -> Failures:
@@ -165,12 +169,14 @@ class ExchangePublisher:
     def has_room(self) -> bool:
         """Returns whether the quotas, the disk and the queues of the last messages allow more."""
         return (
-            self._transient_bytes < TRANSIENT_BYTES_MAX
+            self._lane.is_idle
+            and self._transient_bytes < TRANSIENT_BYTES_MAX
             and not self._pause_s()
             and self._core.copies.has_room(self._last_topics)
         )
 
     async def room(self) -> None:
+        await self._lane.idle()
         while self._transient_bytes >= TRANSIENT_BYTES_MAX:
             self._transient_answered.clear()
             await self._transient_answered.wait()
@@ -181,7 +187,7 @@ class ExchangePublisher:
     async def _look_for(self, keys: tuple[str, ...], deadline: Deadline) -> None:
         """Asks the controller once about unknown queues, because CreateSubscription can make one
         without waiting for the other nodes."""
-        route = self._router.route(self._namespace, DEFAULT_EXCHANGE, keys, tuple)
+        route = await self._router.resolve(self._namespace, DEFAULT_EXCHANGE, keys, tuple)
         if route is not None and not route.is_routed and hash(keys) not in self._missing:
             await self._core.topology.refresh(deadline)
             self._missing.append(hash(keys))

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 
 from node.api import topology_listing as forms
 from node.api.admission import AS_REFUSALS, Admission
@@ -20,8 +19,9 @@ from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
 from node.metadata.routing_model import StoredBinding
-from node.routing.copies import RoutedMessage, no_room
+from node.routing.copies import Failures, RoutedMessage, no_room
 from node.routing.origin import remove_exchange
+from node.routing.paced_work import Steps
 from node.routing.router import Route
 from node.routing.service import RoutingCore
 from node.rpc.call import HOLD_S, Deadline
@@ -33,6 +33,7 @@ from quorumq.v1.records_pb2 import Header, Record
 RECORDS_MAX = 1_000  # in one Publish
 COPIES_MAX = 50_000  # of all its records together
 NAMES_MAX = 100  # in one PublishResult
+_NAME_US = 5  # to check the caller's rights on one
 
 _BindingRequest = pb.BindRequest | pb.UnbindRequest
 
@@ -112,10 +113,8 @@ class RoutingApi:
             if not self._core.copies.has_room(self._core.copies.topics_of(messages)):
                 raise no_room()
             failures = await publisher.store(messages)
-            results = zip(messages, failures, strict=True)
-            return pb.PublishResponse(
-                results=[_result(message.route, failure, context) for message, failure in results]
-            )
+            results = await self._core.work.run(_results(messages, failures, context))
+            return pb.PublishResponse(results=results)
 
     async def _declare(
         self, request: pb.DeclareExchangeRequest, context: RequestContext
@@ -223,12 +222,23 @@ def _headers_of(record: Record) -> Sequence[Header]:
     return record.headers
 
 
-def _result(
-    route: Route, failure: RequestRefused | None, context: RequestContext
-) -> pb.PublishResult:
-    visible = (one.name for one in route.destinations if context.has(describe_right(one)))
-    return pb.PublishResult(
-        queue_count=len(route.destinations),
-        queues=islice(visible, NAMES_MAX),
-        error=None if failure is None else failure.error,
-    )
+def _results(
+    messages: Sequence[RoutedMessage], failures: Failures, context: RequestContext
+) -> Steps[list[pb.PublishResult]]:
+    names: dict[Route, list[str]] = {}
+    results = []
+    for (route, _, _), failure in zip(messages, failures, strict=True):
+        if (visible := names.get(route)) is None:
+            visible = names[route] = []
+            for queue in route.destinations:
+                if len(visible) == NAMES_MAX:
+                    break
+                if context.has(describe_right(queue)):
+                    visible.append(queue.name)
+                if route.extra_copies:
+                    yield _NAME_US
+        error = None if failure is None else failure.error
+        results.append(
+            pb.PublishResult(queue_count=len(route.destinations), queues=visible, error=error)
+        )
+    return results

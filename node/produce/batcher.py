@@ -15,6 +15,7 @@ from node.metadata.producer_ids import ProducerIds
 from node.metadata.tables import TopicTables
 from node.metadata.topic_settings import settings_of
 from node.produce.batch import Budget
+from node.produce.fan_out_window import FanOutWindow, WindowPlace
 from node.produce.overflow import Overflow, overflow_of
 from node.produce.publications import RECORD_OVERHEAD_BYTES, Outcome, PendingRecord, PublishedRecord
 from node.produce.service import ProduceService
@@ -38,6 +39,7 @@ _BAD_CONTENT = frozenset(
 # A batch's own refusal says more than a caller's timeout, so it must come first.
 _ANSWER_MARGIN_S = 0.01
 _DISK_RETRY_S = 0.5
+_CHECKED_AT_ONCE_MAX = 50  # records of a refused batch, in one turn of the event loop
 
 
 class PartitionBatcher:
@@ -59,6 +61,7 @@ class PartitionBatcher:
         tasks: TaskGroup,
         node_budget: Budget,
         sending_budget: Budget,
+        window: FanOutWindow,
         bytes_max: int,
     ) -> None:
         self.budget = Budget(bytes_max=bytes_max)
@@ -71,6 +74,9 @@ class PartitionBatcher:
         self._node_budget = node_budget
         # The copies of a routed message share their bytes only until they are put into batches.
         self._sending_budget = sending_budget
+        self._window = window
+        self._place: WindowPlace | None = None
+        self._direct_records = 0  # are unanswered and not copies of a wide fan-out
         self._waiting: deque[PendingRecord] = deque()
         self._is_running = False
         self._producer_id = 0  # 0 means that the next batch needs a new one
@@ -86,6 +92,10 @@ class PartitionBatcher:
         self.budget.take(size)
         self._node_budget.take(size)
         self._waiting.append(record)
+        if record.publication.fan_out is None:
+            self._direct_records += 1
+            if self._place is not None and not self._place.admitted.done():
+                self._place.admitted.set_result(None)  # It must not wait for others' copies.
 
     def refuse_waiting(self, why: RequestRefused) -> None:
         while self._waiting:
@@ -97,6 +107,10 @@ class PartitionBatcher:
                 topic = self._catalog.topic(self._topic_number)
                 if topic is None:
                     self.refuse_waiting(topic_deleted())
+                elif self._place is None and not self._direct_records:
+                    fan_out = self._waiting[0].publication.fan_out
+                    self._place = self._window.enter(fan_out, self._next_bytes)
+                    await self._place.admitted
                 elif not self._sending_budget.fits(1):
                     await self._sending_budget.given()
                 elif records := self._take(settings_of(topic).limits):
@@ -106,11 +120,22 @@ class PartitionBatcher:
                         await self._store(topic, records)
                     finally:
                         self._sending_budget.give(size)
+                        self._leave_window()
                     if self._is_waiting_for_disk:
                         await asyncio.sleep(_DISK_RETRY_S)
         finally:
+            self._leave_window()
             self._set_waiting_for_disk(False)
             self._is_running = False
+
+    def _next_bytes(self) -> int:
+        first_bytes = len(self._waiting[0].data) if self._waiting else 0
+        return min(self.budget.bytes, max(BATCH_BYTES_MAX, first_bytes))
+
+    def _leave_window(self) -> None:
+        if self._place is not None:
+            self._window.leave(self._place)
+            self._place = None
 
     def _set_waiting_for_disk(self, is_waiting: bool) -> None:
         """Occupies the whole budget meanwhile, so that callers wait for room."""
@@ -140,8 +165,7 @@ class PartitionBatcher:
         batch = batch_of([record.data for record in records])
         # Checking the merged batch costs little more than checking one record.
         if (refused := _refusal(batch, limits)) is not None:
-            self._isolate(records, refused, limits)
-            await asyncio.sleep(0)
+            await self._isolate(records, refused, limits)
             return
         try:
             response = await self._send(topic, records, batch)
@@ -150,8 +174,9 @@ class PartitionBatcher:
                 self._keep_for_disk(records, failure)
                 return
             self._set_waiting_for_disk(False)
-            if failure.reason in _BAD_CONTENT:  # The leader may know of newer settings.
-                self._isolate(records, failure, limits)
+            # The leader may know of newer settings. Either all records have dedup ids, or none.
+            if failure.reason in _BAD_CONTENT and failure.error.feature != "dedup_id":
+                await self._isolate(records, failure, limits)
             elif (overflow := overflow_of(failure.error)) and not records[0].has_dedup_id:
                 self._split(records, overflow, failure)
             else:
@@ -212,14 +237,19 @@ class PartitionBatcher:
         identity.producer_id, identity.epoch = self._producer_id, 1
         identity.base_sequence = self._sequence
 
-    def _isolate(
+    async def _isolate(
         self, records: list[PendingRecord], refused: RequestRefused, limits: BatchLimits
     ) -> None:
         """Fails the invalid records of a refused batch. If there are none, each is sent alone."""
         if len(records) == 1:
             self._finish(records[0], RequestRefused.from_error(refused.error))
+            await asyncio.sleep(0)
             return
-        refusals = [_refusal(batch_of([record.data]), limits) for record in records]
+        refusals = []
+        for number, record in enumerate(records):
+            if not number % _CHECKED_AT_ONCE_MAX:
+                await asyncio.sleep(0)
+            refusals.append(_refusal(batch_of([record.data]), limits))
         has_culprit = any(refusals)
         for record, refusal in zip(reversed(records), reversed(refusals), strict=True):
             if refusal is not None:
@@ -260,6 +290,7 @@ class PartitionBatcher:
         size = len(record.data) + RECORD_OVERHEAD_BYTES
         self.budget.give(size)
         self._node_budget.give(size)
+        self._direct_records -= record.publication.fan_out is None
         if outcome is not None:
             record.publication.set_outcome(record.place, outcome)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import NamedTuple
 
 from node.rpc.errors import RequestRefused
@@ -32,6 +32,7 @@ class Publication:
         "_answered",
         "_outcomes",
         "answer_by",
+        "fan_out",
         "in_flight",
         "partition_epoch",
         "record_count",
@@ -45,7 +46,9 @@ class Publication:
         partition_epoch: int,
         *,
         waits_for_disk: bool = False,
+        fan_out: Hashable = None,
     ) -> None:
+        self.fan_out = fan_out  # names the wide fan-out of which these records are copies
         self.waits_for_disk = waits_for_disk
         self.partition_epoch = partition_epoch  # of the slot map that routed the records
         self.record_count = record_count

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -16,6 +16,7 @@ from node.metadata.partition_router import PartitionRouter
 from node.metadata.producer_ids import ProducerIds
 from node.produce.batch import Budget
 from node.produce.batcher import PartitionBatcher
+from node.produce.fan_out_window import FanOutWindow
 from node.produce.publications import RECORD_OVERHEAD_BYTES, Outcome, PendingRecord, Publication
 from node.produce.service import ProduceService, draining
 from node.rpc.call import Call, Deadline
@@ -55,6 +56,7 @@ class Publisher:
             tasks=tasks,
             node_budget=self._budget,
             sending_budget=Budget(bytes_max=bytes_max),
+            window=FanOutWindow(),
             bytes_max=partition_bytes_max,
         )
         # Idle batchers stay, because their producer ids occupy the partitions until they expire.
@@ -94,6 +96,7 @@ class Publisher:
         *,
         has_dedup_ids: bool = False,
         waits_for_disk: bool = False,
+        fan_out: Hashable = None,
     ) -> None:
         """Queues serialized records behind those of earlier calls, and passes their outcomes to
         `done` in a later turn of the event loop, by `answer_by` in the loop's time.
@@ -101,6 +104,7 @@ class Publisher:
         It never refuses for lack of room, so the caller must wait for `room` first. The cluster
         must have PROTOCOLS_VERSION. `has_dedup_ids` applies to all records or to none. With
         `waits_for_disk`, DISK_FULL is retried, and the partition has no room meanwhile.
+        The copies of a wide `fan_out` wait for the `FanOutWindow`.
         """
         if self._is_stopping or not encoded:
             refusals: list[Outcome] = [draining()] * len(encoded)
@@ -111,7 +115,11 @@ class Publisher:
         else:
             batchers = self._batchers_of(topic, list(map(Record.FromString, encoded)))
         publication = Publication(
-            len(encoded), answer_by, topic.partition_epoch, waits_for_disk=waits_for_disk
+            len(encoded),
+            answer_by,
+            topic.partition_epoch,
+            waits_for_disk=waits_for_disk,
+            fan_out=fan_out,
         )
         for place, data in enumerate(encoded):
             batchers[place].add(PendingRecord(publication, place, data, has_dedup_id=has_dedup_ids))

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 from typing import NamedTuple
 
+from node.consume.queue.scheduling.budget import BYTES_PER_US
 from node.metadata.model import Topic
+from node.metadata.routing_model import DEFAULT_EXCHANGE
 from node.metadata.tables import TopicTables
 from node.observability.counters import NodeCounters
 from node.produce.publications import Outcome
 from node.produce.publisher import Publisher
 from node.queues.transient.service import TransientQueues
+from node.routing.paced_work import PacedWork
+from node.routing.refusals import RefusedByAll, asks_for_nack, is_by_queue, is_valid
 from node.routing.router import Route
 from node.rpc.call import Deadline
 from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
@@ -24,6 +29,14 @@ Failures = list[RequestRefused | None]
 # One more copy of a message counts as this many bytes, for the memory and the time that it takes.
 COPY_BYTES = 512
 SLICE_BYTES = 4 << 20
+
+# A submission to more queues, or with more bytes in additional copies, is a wide fan-out.
+_NARROW_QUEUES_MAX = 8
+_NARROW_BYTES_MAX = 256 << 10
+_MESSAGES_PER_STEP = 1_000
+# These are the estimated costs of handing over a queue's copies, one of them, and a copy for
+# a queue in memory, and of validating a refused message.
+_QUEUE_US, _COPY_US, _TRANSIENT_COPY_US, _CHECK_US = 100, 3, 20, 30
 
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
 
@@ -39,12 +52,35 @@ class RoutedMessage(NamedTuple):
 class _Completion:
     """Calls `done` when every part of a submission has been answered."""
 
-    __slots__ = ("_done", "failures", "unanswered")
+    __slots__ = (
+        "_done",
+        "_work",
+        "failures",
+        "ignores_subscribers",
+        "messages",
+        "missing",
+        "refused",
+        "unanswered",
+    )
 
-    def __init__(self, failures: Failures, done: Callable[[Failures], None]) -> None:
+    def __init__(
+        self,
+        messages: Sequence[RoutedMessage],
+        failures: Failures,
+        done: Callable[[Failures], None],
+        work: PacedWork,
+        ignores_subscribers: bool,
+    ) -> None:
+        self.ignores_subscribers = ignores_subscribers
+        self.messages = messages
         self.failures = failures
-        self.unanswered = 0
+        self.unanswered = 1  # The submission itself is one part, until all copies are handed over.
+        # These hold, by place, how many copies were not stored without being a failure, and a
+        # queue's reason.
+        self.missing: dict[int, int] = {}
+        self.refused: dict[int, RequestRefused] = {}
         self._done = done
+        self._work = work
 
     def fail(self, place: int, failure: RequestRefused) -> None:
         """Keeps a failure that is worth a retry in preference to a final one."""
@@ -55,16 +91,68 @@ class _Completion:
         ):
             self.failures[place] = failure
 
-    def answer(self, place: int = 0, failure: RequestRefused | None = None) -> None:
-        if failure is not None:
-            self.fail(place, failure)
+    def miss(self, place: int, refused: RequestRefused | None = None) -> None:
+        self.missing[place] = self.missing.get(place, 0) + 1
+        if refused is not None:
+            self.refused[place] = refused
+
+    def answer(self) -> None:
         self.unanswered -= 1
-        if not self.unanswered:
+        if self.unanswered:
+            return
+        if self.refused:
+            self._work.start(self._judge())
+        else:
             self._done(self.failures)
+
+    def _judge(self) -> Iterator[int]:
+        """Fails the refused messages that no queue has stored."""
+        for place, refused in self.refused.items():
+            route, data, _ = self.messages[place]
+            if self.failures[place] is None and self.missing[place] > route.extra_copies:
+                is_own_fault = not is_valid(data + route.field)
+                self.failures[place] = (
+                    refused if is_own_fault else RefusedByAll.from_error(refused.error)
+                )
+                yield _CHECK_US + len(data) // BYTES_PER_US
+        self._done(self.failures)
+
+
+class CopyLane:
+    """Keeps the submissions of one caller in order while they wait for the work budget.
+
+    The copies that a queue refuses fail their messages, unless the caller `ignores_subscribers`.
+    """
+
+    def __init__(self, work: PacedWork, *, ignores_subscribers: bool = False) -> None:
+        self.ignores_subscribers = ignores_subscribers
+        self._work = work
+        self._submissions: deque[Iterator[int]] = deque()
+        self._idle = asyncio.Event()
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._submissions
+
+    async def idle(self) -> None:
+        while self._submissions:
+            self._idle.clear()
+            await self._idle.wait()
+
+    def add(self, steps: Iterator[int]) -> None:
+        self._submissions.append(steps)
+        if len(self._submissions) == 1:
+            self._work.start(self._steps())
+
+    def _steps(self) -> Iterator[int]:
+        while self._submissions:
+            yield from self._submissions[0]
+            self._submissions.popleft()
+        self._idle.set()
 
 
 class CopySender:
-    """Keeps the order of its calls, and of their messages, in each queue."""
+    """Keeps the order of the calls of each lane, and of their messages, in each queue."""
 
     def __init__(
         self,
@@ -72,60 +160,87 @@ class CopySender:
         publisher: Publisher,
         transient: TransientQueues,
         counters: NodeCounters,
+        work: PacedWork,
     ) -> None:
         self._catalog = catalog
         self._publisher = publisher
         self._transient = transient
         self._counters = counters
+        self._work = work
 
     def send(
         self,
+        lane: CopyLane,
         messages: Sequence[RoutedMessage],
         failures: Failures,
         answer_by: float,
         done: Callable[[Failures], None],
         *,
         waits_for_disk: bool = False,
-    ) -> list[Topic]:
-        """Sends the messages that have no entry in `failures`, and returns the topics they go to.
+    ) -> None:
+        """Sends the messages that have no entry in `failures`.
 
         `done` gets the completed list in a later turn of the event loop. A queue that has been
         deleted since the message was routed is not a failure.
         """
-        completion = _Completion(failures, done)
-        completion.unanswered = 1  # An in-memory queue may answer before the others are asked.
+        completion = _Completion(messages, failures, done, self._work, lane.ignores_subscribers)
+        submit = partial(self._publisher.submit, answer_by=answer_by, waits_for_disk=waits_for_disk)
+        lane.add(self._hand_over(completion, submit))
+
+    def _hand_over(self, completion: _Completion, submit: Callable[..., None]) -> Iterator[int]:
+        """The first copy of a few messages is one step, so it never waits for the budget."""
+        count = len(completion.messages)
+        for first in range(0, count, _MESSAGES_PER_STEP):
+            if first:
+                yield _COPY_US * _MESSAGES_PER_STEP
+            places = range(first, min(first + _MESSAGES_PER_STEP, count))
+            yield from self._hand_over_part(completion, places, submit)
+        if completion.unanswered > 1:
+            completion.answer()
+        else:
+            asyncio.get_running_loop().call_soon(completion.answer)
+
+    def _hand_over_part(
+        self, completion: _Completion, part: range, submit: Callable[..., None]
+    ) -> Iterator[int]:
+        messages, extra_bytes = completion.messages, 0
         copies: dict[str, list[int]] = {}  # places by topic id
-        encoded = [message.data + message.route.field for message in messages]
-        for place, (route, _, _) in enumerate(messages):
-            if failures[place] is not None:
+        encoded: dict[int, bytes] = {}
+        for place in part:
+            if completion.failures[place] is not None:
                 continue
+            route, data, _ = messages[place]
+            encoded[place] = data = data + route.field
             self._counters.routed_messages += route.is_routed
             self._counters.unroutable_messages += not route.is_routed
             for topic_id in route.topic_ids:
                 copies.setdefault(topic_id, []).append(place)
             for target in route.targets:
                 completion.unanswered += 1
-                self._transient.submit(target, encoded[place], partial(completion.answer, place))
-        topics = [topic for topic in map(self._catalog.topic_by_id, copies) if topic is not None]
-        for topic in topics:
-            for has_ids, run in groupby(copies[topic.topic_id], lambda n: messages[n].has_dedup_id):
+                enqueued = partial(self._enqueued, completion, target.key, place)
+                self._transient.submit(target, data, enqueued)
+                if route.extra_copies:
+                    yield _TRANSIENT_COPY_US + len(data) // BYTES_PER_US
+            extra_bytes += route.extra_copies * (len(data) + COPY_BYTES)
+        fan_out = None
+        if len(copies) > _NARROW_QUEUES_MAX or (
+            len(copies) > 1 and extra_bytes > _NARROW_BYTES_MAX
+        ):
+            exchange = messages[part.start].route.exchange
+            fan_out = exchange.namespace, exchange.name
+        for number, (topic_id, to_topic) in enumerate(copies.items()):
+            if number:
+                yield _QUEUE_US + _COPY_US * len(to_topic)
+            if (topic := self._catalog.topic_by_id(topic_id)) is None:
+                for place in to_topic:
+                    completion.miss(place)
+                continue
+            for has_ids, run in groupby(to_topic, lambda n: messages[n].has_dedup_id):
                 places = list(run)
                 completion.unanswered += 1
                 stored = partial(self._stored, completion, topic, places)
                 records = [encoded[place] for place in places]
-                self._publisher.submit(
-                    topic,
-                    records,
-                    answer_by,
-                    stored,
-                    has_dedup_ids=has_ids,
-                    waits_for_disk=waits_for_disk,
-                )
-        if topics:
-            completion.answer()
-        else:
-            asyncio.get_running_loop().call_soon(completion.answer)
-        return topics
+                submit(topic, records, done=stored, has_dedup_ids=has_ids, fan_out=fan_out)
 
     async def store(self, messages: Sequence[RoutedMessage], deadline: Deadline) -> Failures:
         """Waits for room, sends the messages and returns their results."""
@@ -134,12 +249,15 @@ class CopySender:
                 await self.room(self.topics_of(messages))
         except TimeoutError:
             raise no_room() from None
+        lane = CopyLane(self._work)
         return await answered(
-            messages, lambda part, done: self.send(part, [None] * len(part), deadline.at, done)
+            messages,
+            lambda part, done: self.send(lane, part, [None] * len(part), deadline.at, done),
         )
 
     def topics_of(self, messages: Sequence[RoutedMessage]) -> list[Topic]:
-        ids = {topic_id: None for message in messages for topic_id in message.route.topic_ids}
+        routes = {message.route: None for message in messages}
+        ids = {topic_id: None for route in routes for topic_id in route.topic_ids}
         return [topic for topic in map(self._catalog.topic_by_id, ids) if topic is not None]
 
     def has_room(self, topics: Sequence[Topic]) -> bool:
@@ -156,12 +274,33 @@ class CopySender:
     def _stored(
         self, completion: _Completion, topic: Topic, places: list[int], outcomes: list[Outcome]
     ) -> None:
-        if self._catalog.topic(topic.number) is not None:
-            for place, outcome in zip(places, outcomes, strict=True):
+        is_deleted = self._catalog.topic(topic.number) is None
+        for place, outcome in zip(places, outcomes, strict=True):
+            if isinstance(outcome, RequestRefused):
                 # The partition's leader may learn of a deletion before this node does.
-                if isinstance(outcome, RequestRefused) and outcome.reason not in _DELETED:
-                    completion.fail(place, outcome)
+                if is_deleted or outcome.reason in _DELETED:
+                    completion.miss(place)
+                else:
+                    self._refused(completion, topic.name, place, outcome)
         completion.answer()
+
+    def _enqueued(
+        self, completion: _Completion, key: str, place: int, refused: RequestRefused | None
+    ) -> None:
+        if refused is not None:
+            self._refused(completion, key, place, refused)
+        completion.answer()
+
+    def _refused(
+        self, completion: _Completion, queue: str, place: int, refused: RequestRefused
+    ) -> None:
+        exchange = completion.messages[place].route.exchange.name
+        if exchange != DEFAULT_EXCHANGE and is_by_queue(refused):
+            self._counters.count_refused_copy(queue, refused.reason)
+            if completion.ignores_subscribers and not asks_for_nack(refused):
+                completion.miss(place, refused)
+                return
+        completion.fail(place, refused)
 
 
 async def answered(

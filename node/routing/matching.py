@@ -1,19 +1,26 @@
 """Finds the bindings of one exchange that match a message, without a scan of all of them.
 
-Each matcher is a `BindingIndex`, which the catalog updates with every bind and unbind.
+The catalog updates an exchange's `ExchangeIndex` with every bind and unbind. It may do so between
+the steps of a match, which then finds at least the bindings that exist throughout.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections import OrderedDict
+from collections.abc import Hashable, Mapping, Sequence
 from typing import TypeVar
 
 from node.metadata.routing_model import StoredBinding
-from node.routing.arguments import HeaderCondition, Pair, condition_of
+from node.routing.arguments import Pair, condition_of
+from node.routing.paced_work import Steps
 
 K = TypeVar("K", bound=Hashable)
 _Bindings = dict[int, StoredBinding]  # by number
+
+BINDINGS_PER_STEP = 200
+_INDEX_US = 10  # for a binding, plus one for each _INDEX_BYTES_PER_US of its size
+_INDEX_BYTES_PER_US = 20
 
 
 class TooManySteps(Exception):
@@ -44,8 +51,9 @@ class DirectMatcher:
     def remove(self, binding: StoredBinding) -> None:
         _remove(self._by_key, binding.routing_key, binding)
 
-    def match(self, keys: Sequence[str], budget: StepBudget) -> list[StoredBinding]:
+    def match(self, keys: Sequence[str], budget: StepBudget) -> Steps[list[StoredBinding]]:
         budget.spend(len(keys))
+        yield len(keys)
         by_key = self._by_key
         return [row for key in keys if key in by_key for row in by_key[key].values()]
 
@@ -85,12 +93,14 @@ class TopicMatcher:
             path.pop()
             del path[-1].children[words.pop()]
 
-    def match(self, keys: Sequence[str], budget: StepBudget) -> list[StoredBinding]:
+    def match(self, keys: Sequence[str], budget: StepBudget) -> Steps[list[StoredBinding]]:
         budget.spend(len(keys))
-        ends = {node: None for key in keys for node in self._ends(key, budget)}
+        ends: dict[_TrieNode, None] = {}
+        for key in keys:
+            ends.update((yield from self._ends(key, budget)))
         return [row for node in ends for row in node.bindings.values()]
 
-    def _ends(self, key: str, budget: StepBudget) -> Iterable[_TrieNode]:
+    def _ends(self, key: str, budget: StepBudget) -> Steps[dict[_TrieNode, None]]:
         nodes: dict[_TrieNode, None] = {}
         _enter(nodes, self._root)
         for word in _words(key):
@@ -102,9 +112,10 @@ class TopicMatcher:
                     _enter(nodes, child)
                 if (child := node.children.get("*")) is not None:
                     _enter(nodes, child)
+            budget.spend(len(nodes))
+            yield len(before) + len(nodes) // 2
             if not nodes:
                 break
-            budget.spend(len(nodes))
         return nodes
 
 
@@ -112,33 +123,70 @@ class HeadersMatcher:
     """Files a binding under each pair that suffices for it, or under one of those that it needs."""
 
     def __init__(self) -> None:
-        self._conditions: dict[int, tuple[HeaderCondition, Sequence[Pair | None]]] = {}
         self._by_pair: dict[Pair | None, _Bindings] = {}  # None: those that match every message
+        self._candidates: dict[Pair | None, _Bindings] = {}  # These need further pairs.
+        self._places: dict[int, Sequence[Pair | None]] = {}
+        self._needed: dict[int, tuple[Pair, ...]] = {}  # of the candidates
 
     def add(self, binding: StoredBinding) -> None:
-        condition = condition_of(binding.arguments)
+        condition, groups = condition_of(binding.arguments), self._by_pair
         places: Sequence[Pair | None] = condition.pairs
         if condition.needs_all:
-            places = [min(places, key=lambda pair: len(self._by_pair.get(pair, ())), default=None)]
-        self._conditions[binding.number] = condition, places
+            if len(places) > 1:
+                groups, self._needed[binding.number] = self._candidates, condition.pairs
+            places = [min(places, key=lambda pair: len(groups.get(pair, ())), default=None)]
+        self._places[binding.number] = places
         for place in places:
-            self._by_pair.setdefault(place, {})[binding.number] = binding
+            groups.setdefault(place, {})[binding.number] = binding
 
     def remove(self, binding: StoredBinding) -> None:
-        for place in self._conditions.pop(binding.number)[1]:
-            _remove(self._by_pair, place, binding)
+        groups = self._candidates if self._needed.pop(binding.number, None) else self._by_pair
+        for place in self._places.pop(binding.number):
+            _remove(groups, place, binding)
 
-    def match(self, pairs: Mapping[Pair, None]) -> list[StoredBinding]:
-        return [row for row in self._candidates(pairs) if self._holds(row, pairs)]
+    def match(self, pairs: Mapping[Pair, None]) -> Steps[list[StoredBinding]]:
+        found: _Bindings = {}
+        is_present, cost_us = pairs.__contains__, len(pairs)
+        for place in (None, *pairs):
+            if matching := self._by_pair.get(place):
+                found.update(matching)
+                yield len(matching) // 20
+            for row in list(self._candidates[place].values()) if place in self._candidates else ():
+                needed = self._needed.get(row.number, ())
+                if needed and all(map(is_present, needed)):
+                    found[row.number] = row
+                cost_us += 1 + len(needed) // 4
+                if cost_us >= BINDINGS_PER_STEP:
+                    yield cost_us
+                    cost_us = 0
+        yield cost_us
+        return list(found.values())
 
-    def _candidates(self, pairs: Iterable[Pair]) -> Iterator[StoredBinding]:
-        for pair in (None, *pairs):
-            if pair in self._by_pair:
-                yield from self._by_pair[pair].values()
 
-    def _holds(self, binding: StoredBinding, pairs: Mapping[Pair, None]) -> bool:
-        condition, _ = self._conditions[binding.number]
-        return not condition.needs_all or all(pair in pairs for pair in condition.pairs)
+Matcher = DirectMatcher | TopicMatcher | HeadersMatcher
+
+
+class ExchangeIndex:
+    """Is the `BindingIndex` of an exchange. The messages that need its matcher fill it in steps."""
+
+    def __init__(self, matcher: Matcher, bindings: Mapping[int, StoredBinding]) -> None:
+        self._matcher = matcher
+        self._unindexed = OrderedDict(bindings)
+
+    def add(self, binding: StoredBinding) -> None:
+        self._unindexed[binding.number] = binding
+
+    def remove(self, binding: StoredBinding) -> None:
+        if self._unindexed.pop(binding.number, None) is None:
+            self._matcher.remove(binding)
+
+    def completed(self) -> Steps[Matcher]:
+        """Returns the matcher once it has all bindings. An abandoned call keeps its progress."""
+        while self._unindexed:
+            _, binding = self._unindexed.popitem(last=False)
+            self._matcher.add(binding)
+            yield _INDEX_US + binding.size_bytes // _INDEX_BYTES_PER_US
+        return self._matcher
 
 
 def _enter(nodes: dict[_TrieNode, None], node: _TrieNode) -> None:

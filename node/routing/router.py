@@ -17,8 +17,17 @@ from node.metadata.routing_model import (
 from node.queues.replicated.directory import NamedQueue, QueueDirectory
 from node.queues.transient.directory import TransientDirectory, TransientTarget, reply_target
 from node.routing.arguments import Pair, pairs_of
-from node.routing.matching import DirectMatcher, HeadersMatcher, StepBudget, TopicMatcher
+from node.routing.matching import (
+    BINDINGS_PER_STEP,
+    DirectMatcher,
+    ExchangeIndex,
+    HeadersMatcher,
+    Matcher,
+    StepBudget,
+    TopicMatcher,
+)
 from node.routing.origin import exchange_field
+from node.routing.paced_work import PacedWork, Steps
 from node.rpc.errors import RequestRefused
 from quorumq.v1.records_pb2 import Header
 
@@ -26,12 +35,14 @@ KEYS_MAX = 1_000  # of one message
 STEPS_MAX = 250_000  # of one published message; see StepBudget
 # Counts the keys and the queues of the cached routes.
 CACHED_ITEMS_MAX = 50_000
+# These are the estimated costs of visiting an exchange and of looking up a queue.
+_EXCHANGE_US = 5
+_QUEUE_US = 8
 
 Headers = Callable[[], Iterable[Header]]
 
 _Pairs = Callable[[], dict[Pair, None]]
-_Matcher = DirectMatcher | TopicMatcher | HeadersMatcher
-_MATCHERS: dict[ExchangeKind, Callable[[], _Matcher]] = {
+_MATCHERS: dict[ExchangeKind, Callable[[], Matcher]] = {
     ExchangeKind.DIRECT: DirectMatcher,
     ExchangeKind.TOPIC: TopicMatcher,
     ExchangeKind.HEADERS: HeadersMatcher,
@@ -82,8 +93,13 @@ class ExchangeRouter:
     """Caches the routes that do not depend on headers, until the catalog changes."""
 
     def __init__(
-        self, catalog: TopicCatalog, queues: QueueDirectory, transient: TransientDirectory
+        self,
+        catalog: TopicCatalog,
+        queues: QueueDirectory,
+        transient: TransientDirectory,
+        work: PacedWork,
     ) -> None:
+        self._work = work
         self._catalog = catalog
         self._queues = queues
         self._transient = transient
@@ -97,6 +113,17 @@ class ExchangeRouter:
         return self._routes.get((namespace, exchange, keys))
 
     def route(
+        self, namespace: str, exchange: str, keys: tuple[str, ...], headers: Headers
+    ) -> Route | None:
+        """Returns None if the exchange is missing. Only a headers exchange calls `headers`.
+
+        Raises NotQuick if the route takes more work than may be done at once.
+        """
+        return self.cached(namespace, exchange, keys) or self._work.quickly(
+            self._route(namespace, exchange, keys, headers, math.inf)
+        )
+
+    async def resolve(
         self,
         namespace: str,
         exchange: str,
@@ -104,12 +131,20 @@ class ExchangeRouter:
         headers: Headers,
         steps_max: float = math.inf,
     ) -> Route | None:
-        """Returns None if the exchange is missing. Only a headers exchange calls `headers`.
+        """Does the same for any route, as the work budget allows. Raises TooManySteps."""
+        return self.cached(namespace, exchange, keys) or await self._work.run(
+            self._route(namespace, exchange, keys, headers, steps_max)
+        )
 
-        Raises TooManySteps.
-        """
-        if (route := self.cached(namespace, exchange, keys)) is not None:
-            return route
+    def _route(
+        self,
+        namespace: str,
+        exchange: str,
+        keys: tuple[str, ...],
+        headers: Headers,
+        steps_max: float,
+    ) -> Steps[Route | None]:
+        version = self._catalog.version
         if (first := self._catalog.exchange(namespace, exchange)) is None:
             return None
         pairs: dict[Pair, None] | None = None
@@ -121,7 +156,10 @@ class ExchangeRouter:
             return pairs
 
         distinct = tuple(dict.fromkeys(keys))
-        route = Route(first, self._walk(first, distinct, header_pairs, StepBudget(steps_max)))
+        queues = yield from self._walk(first, distinct, header_pairs, StepBudget(steps_max))
+        route = Route(first, queues)
+        if version != self._catalog.version:
+            return route
         # A reply address may never be used again.
         if pairs is None and not any(target.is_mailbox for target in route.targets):
             items = len(keys) + len(route.destinations)
@@ -145,25 +183,33 @@ class ExchangeRouter:
 
     def _walk(
         self, first: StoredExchange, keys: Sequence[str], pairs: _Pairs, budget: StepBudget
-    ) -> list[RoutedQueue]:
+    ) -> Steps[list[RoutedQueue]]:
         """Visits each exchange once, which ends cycles, and lists each queue once."""
         namespace, found = first.namespace, dict[str, RoutedQueue | None]()
         exchanges, seen = [first], {first.name}
         for exchange in exchanges:  # The list grows.
+            yield _EXCHANGE_US
             if exchange.name == DEFAULT_EXCHANGE:
-                found.update(self._named(namespace, key) for key in keys)
+                for name in keys:
+                    key, queue = self._named(namespace, name)
+                    found[key] = queue
+                    yield _QUEUE_US
                 continue
-            bindings = self._matching(exchange, keys, pairs, budget)
+            bindings = yield from self._matching(exchange, keys, pairs, budget)
             following = [] if bindings else [*(exchange.alternate or exchange.default_alternate)]
-            for binding in bindings:
+            for number, binding in enumerate(bindings, 1):
                 if not binding.queue_key:
                     following.append(binding.destination)
                 elif binding.queue_key not in found:
                     found[binding.queue_key] = self.queue(binding.queue_key)
+                    yield _QUEUE_US
+                if not number % BINDINGS_PER_STEP:
+                    yield BINDINGS_PER_STEP // 5
             for name in following:
                 if name not in seen and (row := self._catalog.exchange(namespace, name)):
                     seen.add(name)
                     exchanges.append(row)
+                    yield 1
         return [destination for destination in found.values() if destination is not None]
 
     def _named(self, namespace: str, name: str) -> tuple[str, RoutedQueue | None]:
@@ -177,20 +223,20 @@ class ExchangeRouter:
 
     def _matching(
         self, exchange: StoredExchange, keys: Sequence[str], pairs: _Pairs, budget: StepBudget
-    ) -> Sequence[StoredBinding]:
+    ) -> Steps[Sequence[StoredBinding]]:
         source = exchange.namespace, exchange.name
         bindings = self._catalog.bindings_from(*source)
         if not bindings or exchange.kind is ExchangeKind.FANOUT:
             return list(bindings.values())
-        matcher = self._catalog.binding_indexes.get(source)
-        if matcher is None:
-            matcher = self._catalog.binding_indexes[source] = _MATCHERS[exchange.kind]()
-            for binding in bindings.values():
-                matcher.add(binding)
+        index = self._catalog.binding_indexes.get(source)
+        if index is None:
+            index = ExchangeIndex(_MATCHERS[exchange.kind](), bindings)
+            self._catalog.binding_indexes[source] = index
+        assert isinstance(index, ExchangeIndex)
+        matcher = yield from index.completed()
         if isinstance(matcher, HeadersMatcher):
-            return matcher.match(pairs())
-        assert isinstance(matcher, DirectMatcher | TopicMatcher)
-        return matcher.match(keys, budget)
+            return (yield from matcher.match(pairs()))
+        return (yield from matcher.match(keys, budget))
 
 
 def resource_of(namespace: str, name: str) -> str:

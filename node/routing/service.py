@@ -7,6 +7,7 @@ from typing import cast
 
 from cluster.api import Cluster
 from node.consume.dead_letters.routes import LetterCopy
+from node.consume.queue.scheduling.budget import WorkBudget
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.routing_model import ExchangeKind, StoredExchange
@@ -16,6 +17,7 @@ from node.queues.replicated.directory import QueueDirectory
 from node.queues.transient.service import TransientQueues
 from node.routing.barrier import TopologyBarrier
 from node.routing.copies import CopySender, Failures, RoutedMessage
+from node.routing.paced_work import PacedWork
 from node.routing.router import ExchangeRouter, Route, RoutedQueue
 from node.routing.topology import RoutingTopology
 from node.rpc.call import HOLD_S, Deadline
@@ -34,13 +36,15 @@ class RoutingCore:
         transient: TransientQueues,
         barrier: TopologyBarrier,
         counters: NodeCounters,
+        budget: WorkBudget,
     ) -> None:
+        self.work = PacedWork(budget)
         self.catalog = catalog = partitions.catalog
         queues, access = QueueDirectory(catalog), CatalogAccess(cluster.controller, catalog)
         self.barrier = barrier
         self.topology = RoutingTopology(partitions, access, queues, transient.directory, barrier)
-        self.router = ExchangeRouter(catalog, queues, transient.directory)
-        self.copies = CopySender(catalog, publisher, transient, counters)
+        self.router = ExchangeRouter(catalog, queues, transient.directory, self.work)
+        self.copies = CopySender(catalog, publisher, transient, counters, self.work)
 
     async def route_letter(
         self, namespace: str, exchange: str, record: Record
@@ -51,7 +55,8 @@ class RoutingCore:
         """
         if not self.barrier.is_current():
             await self.barrier.catch_up(Deadline(HOLD_S))
-        route = self.router.route(namespace, exchange, (record.subject,), lambda: record.headers)
+        keys = (record.subject,)
+        route = await self.router.resolve(namespace, exchange, keys, lambda: record.headers)
         return () if route is None else route.destinations
 
     async def copy_letters(

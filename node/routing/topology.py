@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from itertools import chain, islice
 
 from cluster.controller.commands import CatalogCommand
 from node.metadata import routing_commands as r
@@ -24,6 +25,9 @@ from node.routing.arguments import check_match_mode
 from node.routing.barrier import TopologyBarrier
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
+
+# Every node applies a command in one turn of its event loop.
+_DROPPED_AT_ONCE_MAX = 500
 
 
 class _AlreadySo(Exception):
@@ -82,16 +86,39 @@ class RoutingTopology:
         if name == DEFAULT_EXCHANGE:
             raise default_exchange_refusal()
         _refuse_reserved(name)
+        catalog = self._catalog
+
+        def bindings() -> Iterable[int]:
+            inward = catalog.bindings_to_exchange(namespace, name)
+            return chain(inward, catalog.bindings_from(namespace, name))
 
         def make() -> r.DropExchange | None:
-            if (row := self._catalog.exchange(namespace, name)) is None:
+            if (row := catalog.exchange(namespace, name)) is None:
                 return None
-            if if_unused and self._catalog.bindings_from(namespace, name):
+            if if_unused and catalog.bindings_from(namespace, name):
                 text = f"exchange '{name}' in namespace '{namespace}' is in use"
                 raise RequestRefused("OPERATION_CONFLICT", text, violations=[("if_unused", text)])
             return r.DropExchange(number=row.number, if_unused=if_unused)
 
-        return await self._change(make, deadline) > 0
+        dropped = 0 if if_unused else await self._drop_most(bindings, deadline)
+        return dropped + await self._change(make, deadline) > 0
+
+    async def unbind_most(self, key: str, deadline: Deadline) -> None:
+        """Prepares the deletion of a queue, which takes its remaining bindings with it."""
+        await self._drop_most(lambda: self._catalog.bindings_to_queue(key), deadline)
+
+    async def _drop_most(self, bindings: Callable[[], Iterable[int]], deadline: Deadline) -> int:
+        """Drops these bindings in parts, until one command can drop the rest."""
+
+        def make() -> r.DropBindings | None:
+            numbers = tuple(islice(bindings(), _DROPPED_AT_ONCE_MAX + 1))
+            is_many = len(numbers) > _DROPPED_AT_ONCE_MAX
+            return r.DropBindings(numbers=numbers[:-1]) if is_many else None
+
+        dropped = 0
+        while make() is not None:
+            dropped += await self._change(make, deadline)
+        return dropped
 
     async def bind(
         self, bindings: Sequence[StoredBinding], deadline: Deadline, check: Callable[[], None]

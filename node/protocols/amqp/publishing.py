@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 
-from node.api.exchange_publishing import ExchangePublisher, Route, RoutedMessage
+from node.api.exchange_publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.blocking import wait_as_blocked
 from node.protocols.amqp.confirms import ConfirmSequence
@@ -66,6 +67,8 @@ class ChannelPublishing:
         self._last: tuple[bytes, bytes, PublishEnvelope] | None = None
         self._collected: list[RoutedMessage] = []
         self._collected_bytes = 0
+        # Without confirms, a collected mandatory message is returned if every queue refuses it.
+        self._returnable: dict[int, Callable[[], bytes]] = {}
         self._unanswered = 0
         self._all_answered: asyncio.Event | None = None
 
@@ -155,6 +158,9 @@ class ChannelPublishing:
             return
         if returned:
             self._channel.send(returned)
+        elif envelope.is_mandatory and envelope.exchange and self._confirms is None:
+            frames = partial(self._return_frames, method, envelope.properties, body)
+            self._returnable[len(self._collected)] = frames
         if not self._collected:
             asyncio.get_running_loop().call_soon(self._submit)
         self._collected.append(message)
@@ -174,16 +180,25 @@ class ChannelPublishing:
         messages, self._collected, self._collected_bytes = self._collected, [], 0
         first = None if self._confirms is None else self._confirms.take(len(messages))
         self._unanswered += 1
-        self._publisher.submit(messages, partial(self._answer, first))
+        returnable, self._returnable = self._returnable, {}
+        self._publisher.submit(messages, partial(self._answer, first, returnable))
 
-    def _answer(self, first: int | None, refusals: list[RequestRefused | None]) -> None:
+    def _answer(
+        self,
+        first: int | None,
+        returnable: dict[int, Callable[[], bytes]],
+        refusals: list[RequestRefused | None],
+    ) -> None:
         """Takes the outcomes of one submission. `first` is None without confirms."""
         self._unanswered -= 1
         if not self._unanswered and self._all_answered is not None:
             self._all_answered.set()
         if first is not None and self._confirms is not None:
             self._channel.send(self._confirms.frames(first, [why is None for why in refusals]))
-        for refused in filter(None, refusals):
+        for place, frames in returnable.items():
+            if isinstance(refusals[place], RefusedByAll):
+                self._channel.send(frames())
+        for refused in _own_refusals(refusals):
             # Without confirms, only an error can show the publisher that a message was lost.
             if refused.reason in _CLIENT_ERRORS or (first is None and not _is_overflow(refused)):
                 self._channel.fail(refused, m.BasicPublish)
@@ -228,8 +243,13 @@ class ChannelPublishing:
 
     async def _store(self, messages: list[RoutedMessage]) -> None:
         assert self._publisher is not None
-        if refusals := list(filter(None, await self._publisher.store(messages))):
+        if refusals := _own_refusals(await self._publisher.store(messages)):
             raise precondition_failed(f"partial tx completion: {refusals[0].error.message}")
+
+
+def _own_refusals(refusals: list[RequestRefused | None]) -> list[RequestRefused]:
+    """Leaves out those that subscribers have caused, which must not close the channel."""
+    return [why for why in filter(None, refusals) if not isinstance(why, RefusedByAll)]
 
 
 def _is_overflow(refused: RequestRefused) -> bool:

@@ -43,6 +43,15 @@ def binding(key="", table=None):
     )
 
 
+def matched(matcher, *arguments):
+    steps = matcher.match(*arguments)
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        return end.value
+
+
 def words_match(pattern, words):
     if not pattern:
         return not words
@@ -71,7 +80,7 @@ def test_topic_patterns_match_as_defined():
             for row in bound
             if any(words_match(words(row.routing_key), words(key)) for key in keys)
         ]
-        assert sorted(row.number for row in matcher.match(keys, StepBudget())) == expected
+        assert sorted(row.number for row in matched(matcher, keys, StepBudget())) == expected
     for row in bound:
         matcher.remove(row)
     assert not matcher._root.children
@@ -80,8 +89,8 @@ def test_topic_patterns_match_as_defined():
 def test_a_pattern_full_of_hashes_needs_no_backtracking():
     matcher, row = TopicMatcher(), binding("#.a." * 60 + "b")
     matcher.add(row)
-    assert matcher.match(["a." * 126 + "c"], StepBudget(15_000)) == []
-    assert matcher.match(["a." * 126 + "b"], StepBudget(15_000)) == [row]
+    assert matched(matcher, ["a." * 126 + "c"], StepBudget(15_000)) == []
+    assert matched(matcher, ["a." * 126 + "b"], StepBudget(15_000)) == [row]
 
 
 @pytest.mark.parametrize(
@@ -110,9 +119,10 @@ def test_a_pattern_full_of_hashes_needs_no_backtracking():
 def test_headers_match_by_mode_and_value(arguments, table, matches):
     matcher, row = HeadersMatcher(), binding(table=arguments)
     matcher.add(row)
-    assert (row in matcher.match(pairs_of(headers(table)))) == matches
+    assert (row in matched(matcher, pairs_of(headers(table)))) == matches
     matcher.remove(row)
     assert not matcher._by_pair
+    assert not matcher._candidates
 
 
 def test_arguments_are_unordered_bounded_and_have_a_known_mode():

@@ -1,0 +1,160 @@
+"""Tests that large topologies and wide fan-outs are spread over turns of the event loop."""
+
+import asyncio
+
+import pytest
+
+from node.consume.queue.scheduling import budget
+from node.produce import fan_out_window
+from node.protocols.amqp import methods as m
+from node.routing import matching, topology
+from node.routing.router import ExchangeRouter
+from quorumq.v1 import queues_pb2
+from quorumq.v1 import routing_pb2 as pb
+from quorumq.v1.records_pb2 import Header
+from tests.simulation.amqp.harness import simulate
+from tests.simulation.amqp.test_publishing import bodies, confirmed, confirming
+from tests.simulation.routing.exchanges import RoutingCaller
+
+BINDINGS = 600
+SHARED = Header(name="shared", value=b"1")
+
+
+@pytest.fixture(autouse=True)
+def _small_budget(monkeypatch):
+    monkeypatch.setattr(budget, "ITERATION_US", 1_000)
+
+
+async def most_per_turn(work, counted):
+    """Returns the result of `work`, and by how much `counted()` has changed at most in a turn."""
+    task, most = asyncio.ensure_future(work), 0
+    while not task.done():
+        for _ in range(200):
+            before = counted()
+            await asyncio.sleep(0)
+            most = max(most, abs(counted() - before))
+        before = counted()
+        await asyncio.sleep(0.0001)
+        most = max(most, abs(counted() - before))
+    return task.result(), most
+
+
+def calls_of(monkeypatch, owner, name):
+    calls, original = [], getattr(owner, name)
+
+    def counting(*arguments):
+        calls.append(None)
+        return original(*arguments)
+
+    monkeypatch.setattr(owner, name, counting)
+    return calls
+
+
+async def bind_all(caller, bindings):
+    for first in range(0, len(bindings), 200):
+        await caller.call("bind", pb.BindRequest, bindings=bindings[first : first + 200])
+
+
+def numbered(source, mode=b"all", count=BINDINGS):
+    mode = Header(name="x-match", value=mode)
+    return [
+        pb.Binding(source=source, queue="q", routing_key=f"#.{n}", arguments=[mode, SHARED])
+        for n in range(count)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("exchange", "mode", "matcher"),
+    [
+        ("amq.headers", b"all", matching.HeadersMatcher),
+        ("amq.headers", b"any", matching.HeadersMatcher),
+        ("amq.topic", b"all", matching.TopicMatcher),
+    ],
+)
+def test_an_index_is_built_in_steps(monkeypatch, exchange, mode, matcher):
+    added = calls_of(monkeypatch, matcher, "add")
+
+    async def scenario(cluster):
+        caller = RoutingCaller(cluster)
+        await caller.queues("q")
+        await bind_all(caller, numbered(exchange, mode))
+        await caller.publish("", "q")
+        reached = caller.reached(exchange, "a.7", headers=[SHARED])
+        queues, most = await most_per_turn(reached, added.__len__)
+        assert (queues, len(added)) == (["q"], BINDINGS)
+        assert most < BINDINGS // 5
+
+    simulate(scenario, nodes=1)
+
+
+def test_a_chain_of_exchanges_is_followed_in_steps(monkeypatch):
+    visited = calls_of(monkeypatch, ExchangeRouter, "_matching")
+
+    async def scenario(cluster):
+        caller = RoutingCaller(cluster)
+        await caller.queues("q")
+        await asyncio.gather(*(caller.exchange(f"x{n}") for n in range(300)))
+        await bind_all(
+            caller, [pb.Binding(source=f"x{n}", exchange=f"x{n + 1}") for n in range(299)]
+        )
+        await caller.bind("x299", "q")
+        await caller.publish("", "q")
+        queues, most = await most_per_turn(caller.reached("x0"), visited.__len__)
+        assert queues == ["q"]
+        assert most < 100
+
+    simulate(scenario, nodes=1)
+
+
+@pytest.mark.parametrize("end", ["exchange", "auto-delete exchange", "queue"])
+def test_many_bindings_are_deleted_in_parts(monkeypatch, end):
+    monkeypatch.setattr(topology, "_DROPPED_AT_ONCE_MAX", 50)
+
+    async def scenario(cluster):
+        caller, catalog = RoutingCaller(cluster), cluster.nodes[1].broker.catalog
+        await caller.queues("q")
+        await caller.exchange("x", "topic", auto_delete=end == "auto-delete exchange")
+        await bind_all(caller, numbered("x", count=200))
+        deletion = (
+            caller.call("delete_queue", queues_pb2.DeleteQueueRequest, name="q")
+            if end == "queue"
+            else caller.delete("x")
+        )
+        existed, most = await most_per_turn(deletion, lambda: len(catalog.bindings))
+        assert (bool(existed), most, len(catalog.bindings)) == (True, 50, 0)
+        assert (catalog.exchange("default", "x") is None) == (end != "queue")
+
+    simulate(scenario, nodes=1)
+
+
+def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch):
+    monkeypatch.setattr(fan_out_window, "WINDOW_BATCHES", 3)
+    names = [f"q{number}" for number in range(12)]
+
+    async def scenario(cluster):
+        channel = await confirming(cluster)
+        for name in names:
+            await channel.declare(name)
+            await channel.call(m.QueueBind(queue=name, exchange="amq.fanout"))
+        producing, widths = cluster.nodes[1].services._producing, []
+        start = producing._start
+
+        def count_batches(*arguments, **options):
+            start(*arguments, **options)
+            widths.append(producing._budget.requests)
+
+        monkeypatch.setattr(producing, "_start", count_batches)
+        channel.publish("", b"first", exchange="amq.fanout")
+        assert await confirmed(channel, 1) == [True]
+        assert (len(widths), max(widths)) == (len(names), 3)
+        for number in range(20):
+            channel.publish("", b"%d" % number, exchange="amq.fanout")
+            channel.publish(names[-1], b"direct")
+            await asyncio.sleep(0.0005 * (number % 3))
+        assert all(await confirmed(channel, 41))
+        copies = [b"%d" % number for number in range(20)]
+        assert await bodies(cluster, names[0]) == [b"first", *copies]
+        mixed = [body for copy in copies for body in (copy, b"direct")]
+        assert await bodies(cluster, names[-1]) == [b"first", *mixed]
+
+    simulate(scenario)
