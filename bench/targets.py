@@ -134,6 +134,10 @@ SCENARIOS: Mapping[str, Scenario] = {
         (Target("stream_ratio", "<=", 2), Target("unary_ratio", "<=", 2)),
         secure=True,
     ),
+    "wide-routing": Scenario(
+        "longest wait of a publisher beside a fan-out to 500 queues or 10,000 headers bindings",
+        (Target("fan_out_max_ms", "<=", 100), Target("headers_max_ms", "<=", 100)),
+    ),
     "console-cost": Scenario(
         "produce throughput while a console is open, relative to alone",
         (Target("ratio", ">=", 0.95),),

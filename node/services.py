@@ -168,6 +168,7 @@ class Services:
             transient=transient,
             barrier=barrier,
             counters=counters,
+            budget=self._consuming.leading.budget,
         )
         declarations = QueueDeclarations(self._objects, admin.topics, admin.subscriptions)
         dead_letters = DeadLetterRouter(
@@ -185,7 +186,9 @@ class Services:
         sources = self._consuming.sources
         replicated = ReplicatedServices(router, declarations, views, sources, barrier.spread)
         inspector = TransientInspector(cluster, router, transient)
-        self._queues = NamedQueues(self._routing.catalog, replicated, transient, inspector)
+        self._queues = NamedQueues(
+            router.catalog, replicated, transient, inspector, self._routing.topology.unbind_most
+        )
 
     def _new_publisher(
         self, cluster: Cluster, router: PartitionRouter, options: ServiceOptions

@@ -20,6 +20,7 @@ from typing import Any
 
 logger = logging.getLogger(__name__)
 
+REFUSING_QUEUES_MAX = 200
 # Seconds.
 PRODUCE_BOUNDS = (
     *(0.0005, 0.001, 0.002, 0.003, 0.005, 0.008, 0.012, 0.02, 0.035, 0.06),
@@ -213,6 +214,7 @@ class NodeCounters:
     consume_streams_now: int = 0
     # By reason of errors.proto (without REASON_): bounded by that list.
     errors: dict[str, int] = field(default_factory=dict)
+    refused_copies: dict[tuple[str, str], int] = field(default_factory=dict)  # by queue and reason
     # From a request's arrival to its answer, counted where the leader is.
     produce_seconds: Histogram = field(default_factory=lambda: Histogram(PRODUCE_BOUNDS))
     # From the append of records to their first delivery, a message at a time; where the leader is.
@@ -231,6 +233,13 @@ class NodeCounters:
         self.http_requests[operation, status] = self.http_requests.get((operation, status), 0) + 1
         if operation != "Pull":  # Its duration is the client's choice.
             self.http_request_seconds.observe(seconds)
+
+    def count_refused_copy(self, queue: str, reason: str) -> None:
+        """Queues beyond the first REFUSING_QUEUES_MAX series are counted without a name."""
+        counts = self.refused_copies
+        is_named = (queue, reason) in counts or len(counts) < REFUSING_QUEUES_MAX
+        key = queue if is_named else "", reason
+        counts[key] = counts.get(key, 0) + 1
 
     def count_error(self, reason: str) -> None:
         self.errors[reason] = self.errors.get(reason, 0) + 1

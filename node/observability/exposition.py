@@ -217,6 +217,14 @@ def _requests(counters: NodeCounters) -> Iterator[Metric]:
         reason = name.removeprefix("REASON_")
         errors.add_metric([reason], counters.errors.get(reason, 0))
     yield errors
+    refused = CounterMetricFamily(
+        "quorumq_refused_copies",
+        "Copies that exchanges on this node routed to a queue and that the queue refused.",
+        labels=["queue", "reason"],
+    )
+    for labels, count in counters.refused_copies.items():
+        refused.add_metric(labels, count)
+    yield refused
     yield _histogram(
         "produce_seconds",
         "Time from the arrival of a batch at its leader to the answer.",

@@ -224,9 +224,10 @@ class Routing(ServiceCalls):
     ) -> pb.PublishResult:
         """Publishes one record, and returns when every queue that it is routed to has stored it.
 
-        A `queue_count` of 0 means that it was discarded. Raises the error of a queue that refused
-        its copy; other queues may have stored theirs. With a `dedup_id`, the call is repeated after
-        a lost connection, and each queue stores one copy."""
+        A `queue_count` of 0 means that it was discarded. A bound queue that refuses its copy
+        causes an error only if it has `reject-publish` or no other queue stores the record. With a
+        `dedup_id`, the call is repeated after a lost connection, and each queue stores one copy.
+        """
         record = records_pb2.Record(
             value=value,
             key=key,

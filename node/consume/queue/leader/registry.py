@@ -63,7 +63,7 @@ class DispatcherRegistry:
         self._gave_up = gave_up
         self.on_abandoned: Callable[[LocalReplica, QueueLeader], None] = lambda *_: None
         self.growth_order = GrowthOrder(router, tasks)
-        self._budget = WorkBudget()
+        self.budget = WorkBudget()
         self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
         self._repairing: dict[tuple[int, int], None] = {}  # group and entry, 0 = derived rows
@@ -110,7 +110,7 @@ class DispatcherRegistry:
                 topic_id=self._topic_id(local),
                 settings_of=self._settings_of,
                 random=self._random,
-                reader=BatchReader(local.store, self._budget, self._batches),
+                reader=BatchReader(local.store, self.budget, self._batches),
                 gave_up=self._gave_up,
                 damaged=self._damaged,
                 order=self.growth_order,

@@ -22,7 +22,7 @@ BYTES_PER_US = 500
 
 
 class WorkBudget:
-    """Shares the event loop among all queues of all partitions that a node leads.
+    """Shares the event loop among all queues that a node leads, and its routing of messages.
 
     A queue may begin a turn unless the budget `is_exhausted`; otherwise its dispatcher calls
     `defer`. Each stage of a turn that has begun gets a `time_slice`, so that no stage starves the
