@@ -1,0 +1,211 @@
+"""Finds the end of each record: settled, waiting, dead-lettered or dropped for a counted reason.
+
+A queue owes a record if a producer was told that it is stored there, if a consumer has seen it
+there, or if it is the dead-letter target of a queue that owed the record and gave it up.
+"""
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from itertools import combinations
+
+from tests.simulation.whole.ledger import NEVER, now
+
+_CLOCK_ERROR_S = 0.005  # Brokers count whole milliseconds.
+
+
+@dataclass
+class FinalState:
+    """Holds what a drained cluster reports.
+
+    `waiting` has pairs of a message and a queue. `totals` has the counts of "expired" and
+    "exhausted" records by queue. `node_totals` has those of "evicted" and "overflowed" records, or
+    is None if a crash may have lost counts.
+    """
+
+    waiting: set
+    totals: dict
+    node_totals: dict | None
+
+
+class Accounting:
+    """Counts outcomes in `facts`, and lists pairs of a rule and a text in `violations`."""
+
+    def __init__(self, ledger, state, *, has_faults):
+        self._ledger = ledger
+        self._state = state
+        self._has_faults = has_faults or ledger.origin is not None
+        self._removed = defaultdict(dict)  # the possible causes, by queue and message
+        self._ready_periods = {}
+        self.facts = Counter()
+        self.violations = []
+
+    def check(self):
+        ledger = self._ledger
+        for message in ledger.messages.values():
+            for queue in dict.fromkeys(message.route.reachable()):
+                if self._is_owed(message, queue):
+                    self._account(message, queue)
+                if ledger.origin is None and (seen := ledger.of(message, queue)):
+                    self._check_arrival(seen[0])
+            if ledger.origin is None and message.met_full_queue:
+                self._check_refusal(message)
+        self._check_totals()
+
+    def _is_owed(self, message, queue):
+        ledger = self._ledger
+        if queue in message.route.queues and message.confirmed_at < ledger.complete_until:
+            return True
+        earlier = ledger.inherited(message, queue)
+        return bool(ledger.of(message, queue)) or any(
+            one.received_at < ledger.complete_until for one in earlier
+        )
+
+    def _account(self, message, queue):
+        if outcome := self._outcome(message, queue, ()):
+            self.facts[outcome] += 1
+            return
+        causes = self._causes(message, queue, now())
+        if causes:
+            targets = ", ".join(target.name for target in queue.targets)
+            text = f"{message} left {queue.name} ({' or '.join(causes)}) but is not in {targets}"
+            self.violations.append(("lost dead letter", text))
+        elif queue.length_max and queue.overflow == "drop-head":
+            text = f"{message} left {queue.name}, which never had {queue.length_max} others ready"
+            self.violations.append(("lost below the length limit", text))
+        else:
+            self.violations.append(("lost record", f"{message} is missing from {queue.name}"))
+
+    def _outcome(self, message, queue, path):
+        """Returns how the record ended in the queue, or "" if it is lost."""
+        ledger = self._ledger
+        if queue in path:
+            return ""
+        if (message, queue) in self._state.waiting:
+            return "waiting, not due"
+        if ledger.did("ack", message, queue):
+            is_drained = any(one.consumer == "drain" for one in ledger.of(message, queue))
+            return "waiting, then drained" if is_drained else "settled"
+        path = (*path, queue)
+        if ledger.was_redriven(queue) and any(
+            self._outcome(message, source, path) for source in ledger.layout.sources_of(queue)
+        ):
+            return "redriven"
+        causes = self._causes(message, queue, now())
+        has_arrived = queue.targets and all(self._outcome(message, t, path) for t in queue.targets)
+        if not has_arrived:
+            causes = [cause for cause in causes if _discards(queue, cause)]
+        if not causes:
+            return ""
+        self._removed[queue][message] = causes
+        cause = causes[0] if len(causes) == 1 else "several possible causes"
+        return f"{'dead-lettered' if has_arrived else 'dropped'}, {cause}"
+
+    def _causes(self, message, queue, until):
+        """Returns the reasons for which the queue may have given the record up by that time."""
+        is_direct = queue in message.route.queues
+        possible = {
+            "rejected": self._ledger.did("reject", message, queue),
+            "expired": self._expires_at(message, queue) <= until + _CLOCK_ERROR_S,
+            "exhausted": self._may_be_exhausted(message, queue),
+        }
+        if queue.length_max and queue.overflow == "drop-head":
+            # After the last eviction, the queue is full of records that are never evicted.
+            ready = self._ready_max(queue, message.due_at(queue), NEVER, message)
+            possible["evicted"] = ready >= queue.length_max
+        elif queue.length_max and not (is_direct and message.confirmed_at < NEVER):
+            ready = self._ready_max(queue, message.sent_at, NEVER, message)
+            possible["overflowed"] = ready + len(message.batch) > queue.length_max
+        return [cause for cause, is_possible in possible.items() if is_possible]
+
+    def _expires_at(self, message, queue):
+        own_ms = message.ttl_ms if queue in message.route.queues else 0
+        return message.sent_at + min(own_ms or NEVER, queue.ttl_ms or NEVER) / 1000
+
+    def _may_be_exhausted(self, message, queue):
+        if queue.deliveries_max is None:
+            return False
+        unseen = sum(at >= message.sent_at for at in self._ledger.interruptions[queue])
+        seen = len(self._ledger.of(message, queue))
+        return self._has_faults or seen + unseen >= queue.deliveries_max
+
+    def _ready_max(self, queue, first, last, other_than):
+        """Returns the most records that may have been ready at once between two times."""
+        if queue not in self._ready_periods:
+            self._ready_periods[queue] = list(self._possibly_ready(queue))
+        periods = [one[1:] for one in self._ready_periods[queue] if one[0] is not other_than]
+        moments = [first, *(begin for begin, _ in periods if first < begin <= min(last, now()))]
+        return max(sum(begin <= at <= end for begin, end in periods) for at in moments)
+
+    def _possibly_ready(self, queue):
+        """Yields a message and a period for each record, except those that were evicted."""
+        ledger = self._ledger
+        for message in ledger.messages.values():
+            if not (copies := message.route.reachable().count(queue)):
+                continue
+            begin = message.due_at(queue) - _CLOCK_ERROR_S
+            seen = [*ledger.inherited(message, queue), *ledger.of(message, queue)]
+            end = max((one.received_at for one in seen), default=-NEVER)
+            is_settled = any(one.action == "ack" and one.confirmed_at < NEVER for one in seen)
+            may_leave_unseen = (
+                self._expires_at(message, queue) < NEVER
+                or self._may_be_exhausted(message, queue)
+                or (queue.overflow != "drop-head" and not seen)
+            )
+            if message.refused_at < NEVER:
+                end = message.refused_at
+            elif may_leave_unseen and not (is_settled and ledger.origin is None):
+                end = NEVER
+            copies = max(copies, sum(one.action in ("ack", "reject") for one in seen))
+            yield from [(message, begin, end)] * copies
+
+    def _check_arrival(self, first):
+        """Checks that a queue before this one had a reason to pass the record on."""
+        message, queue = first.message, first.queue
+        if queue in message.route.queues:
+            if message.refused_at < NEVER and not message.met_full_queue:
+                self.violations.append(("refused but stored", f"{first}"))
+            return
+        sources = [one for one in message.route.reachable() if queue in one.targets]
+        causes = [(s, c) for s in sources for c in self._causes(message, s, first.received_at)]
+        if not any(not _discards(s, cause) or _forwards(s, cause) for s, cause in causes):
+            is_limited = any(source.length_max for source in sources)
+            rule = "below the length limit" if is_limited else "without a cause"
+            self.violations.append((f"dead-lettered {rule}", f"{first}"))
+
+    def _check_refusal(self, message):
+        (queue,) = message.route.queues
+        self.facts["refused by a full queue"] += 1
+        ready = self._ready_max(queue, message.sent_at, message.refused_at, message)
+        if ready + len(message.batch) <= (queue.length_max or NEVER):
+            text = f"{message} was refused by {queue.name} with at most {ready} ready"
+            self.violations.append(("refused below the length limit", text))
+        if not self._ledger.redrives and (seen := self._ledger.of(message, queue)):
+            self.violations.append(("refused but stored", f"{seen[0]}"))
+
+    def _check_totals(self):
+        """Checks that the counters suffice for the records that only their causes explain."""
+        for queue, removed in self._removed.items():
+            self._check_counts(queue.name, removed.values(), self._state.totals[queue])
+        if self._state.node_totals is not None:
+            removed = [causes for some in self._removed.values() for causes in some.values()]
+            self._check_counts("the cluster", removed, self._state.node_totals)
+
+    def _check_counts(self, place, removed, totals):
+        for size in range(1, len(totals) + 1):
+            for names in combinations(totals, size):
+                needed = sum(set(causes) <= set(names) for causes in removed)
+                if needed > (counted := sum(totals[name] for name in names)):
+                    text = f"{place} counts {counted} {' or '.join(names)} records of {needed}"
+                    self.violations.append(("uncounted drop", text))
+
+
+def _discards(queue, cause):
+    """Returns whether a record that is given up for this cause may end without a dead letter."""
+    if cause == "expired" and not queue.dead_letters_expired:
+        return True
+    return not queue.targets or cause == "overflowed"
+
+
+def _forwards(queue, cause):
+    """Refused messages are dead-lettered from memory, so they may or may not arrive."""
+    return cause == "overflowed" and queue.overflow == "reject-publish-dlx"

@@ -1,0 +1,78 @@
+"""Drains a cluster whose faults have ended, and judges its ledger."""
+
+import asyncio
+
+from quorumq.errors import LeaseLost
+from tests.simulation.whole import delivery_rules
+from tests.simulation.whole.accounting import Accounting, FinalState
+from tests.simulation.whole.layout import SUBSCRIPTION
+from tests.simulation.whole.ledger import LONG_DELAY_MS, now
+
+_DRAIN_S_MAX = 90.0
+_LEASE_S = 10.0
+_NODE_COUNTERS = {"evicted": "length_limit_dropped_records", "overflowed": "lost_dead_letters"}
+
+
+async def unsettled(world, queue):
+    """Returns the BrowsedRecords of a queue."""
+    return [one async for one in world.client.admin.browse_records(queue.name, SUBSCRIPTION)]
+
+
+async def drain(world):
+    """Acknowledges all that becomes due, and returns the FinalState."""
+    deadline, clean_passes = now() + _DRAIN_S_MAX, 0
+    # One pass could miss a record that moves to a queue that the pass has already visited.
+    while clean_passes < 2:
+        waiting, due = set(), []
+        for queue in world.layout.queues:
+            while queue.role != "delay" and await _take(world, queue):
+                clean_passes = 0
+            for one in await unsettled(world, queue):
+                message = world.ledger.messages[one.record.value]
+                if message.delay_ms == LONG_DELAY_MS and queue in message.route.queues:
+                    waiting.add((message, queue))
+                else:
+                    due.append(f"{message} in {queue.name} (state {one.state})")
+        clean_passes = 0 if due else clean_passes + 1
+        assert now() < deadline, f"{len(due)} records are stuck, such as {due[:3]}"
+        await asyncio.sleep(1.0 if due else 0.0)
+    totals = {queue: await _totals(world, queue) for queue in world.layout.queues}
+    node_totals = None
+    if not world.has_faults and world.ledger.origin is None:
+        nodes = (await world.client.admin.get_statistics()).nodes
+        node_totals = {
+            cause: sum(node.counters[name] for node in nodes)
+            for cause, name in _NODE_COUNTERS.items()
+        }
+    return FinalState(waiting, totals, node_totals)
+
+
+async def _take(world, queue):
+    asked_at = now()
+    pulled = await world.client.pull(
+        queue.name, SUBSCRIPTION, 100, lease_ms=_LEASE_S * 1000, key_runs=queue.is_ordered
+    )
+    values = [one.record.value for one in pulled]
+    handlings = world.received(queue, "drain", values, asked_at=asked_at, lease_s=_LEASE_S)
+    for one in handlings:
+        one.action, one.acted_at = "ack", now()
+    with world.tolerating(LeaseLost):
+        await world.client.settle([one.receipt for one in pulled])
+        for one in handlings:
+            one.confirm()
+    return bool(pulled)
+
+
+async def _totals(world, queue):
+    partitions = (await world.client.admin.describe_subscription(queue.name, SUBSCRIPTION)).partitions
+    return {
+        "expired": sum(one.ttl_dropped_records for one in partitions),
+        "exhausted": sum(one.attempt_limit_dropped_records for one in partitions),
+    }
+
+
+def judge(world, state):
+    accounting = Accounting(world.ledger, state, has_faults=world.has_faults)
+    accounting.check()
+    world.facts.update({f"outcome: {name}": count for name, count in accounting.facts.items()})
+    world.violations += [*accounting.violations, *delivery_rules.violations(world.ledger)]

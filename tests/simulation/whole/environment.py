@@ -1,0 +1,105 @@
+"""Provides the simulated cluster with all protocols, its faults, and a repeatable process."""
+
+import asyncio
+import logging
+import os
+import secrets
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from tests.simulation.amqp.harness import AmqpCluster, AmqpNode
+from tests.simulation.broker_faults import Faults
+from tests.simulation.kafka.harness import KafkaCluster, KafkaNode
+
+
+class WholeNode(AmqpNode, KafkaNode):
+    """Serves every protocol."""
+
+    def __init__(self, cluster, node_id):
+        super().__init__(cluster, node_id)
+        self._requests = {}
+
+    @property
+    def is_listening(self):
+        return self.is_up and self.amqp is not None
+
+    @asynccontextmanager
+    async def request(self):
+        """Ends a direct call into the node with TimeoutError if the node stops meanwhile."""
+        async with asyncio.timeout(None if self.is_listening else 0) as limit:
+            self._requests[limit] = None
+            try:
+                await asyncio.sleep(0.0002)
+                yield
+            finally:
+                del self._requests[limit]
+
+    async def crash(self, **options):
+        self._break_requests()
+        await super().crash(**options)
+
+    async def stop(self):
+        self._break_requests()
+        await super().stop()
+
+    def _break_requests(self):
+        for limit in self._requests:
+            if not limit.expired():
+                limit.reschedule(0)
+
+
+class WholeCluster(AmqpCluster, KafkaCluster):
+    def __init__(self, random, *, nodes):
+        self.faults = None
+        super().__init__(
+            random,
+            nodes=nodes,
+            checkpoint_entries_max=random.choice([20, 1_000]),
+            sync_delay_s=lambda: random.uniform(0.0001, getattr(self.faults, "sync_s_max", 0.002)),
+        )
+        self.nodes = {n: WholeNode(self, n) for n in self.initial_peers}
+        host = replace(self.options.host, dead_after_ms=2_000)
+        self.options = replace(self.options, host=host, retention_interval_ms=1_000)
+
+
+class WholeFaults(Faults):
+    """Leaves the wall clocks alone, because the ledger checks delays and TTLs against one clock."""
+
+    def __init__(self, cluster, random, group_ids):
+        super().__init__(cluster, random, group_ids)
+        if len(cluster.nodes) == 1:
+            self._chances = [(self.crash_a_leader, 2), (self.stop_a_node, 1), (self.slow_disks, 1)]
+        self._chances = [one for one in self._chances if one[0] != self.move_a_clock]
+
+
+class _ExceptionLog(logging.Handler):
+    def __init__(self):
+        super().__init__(logging.ERROR)
+        self.entries = []
+
+    def emit(self, record):
+        if record.exc_info and "has crashed" not in self.format(record):
+            self.entries.append(self.format(record))
+
+
+async def _without_thread(function, /, *args, **named):
+    await asyncio.sleep(0)
+    return function(*args, **named)
+
+
+@contextmanager
+def repeatable_process(seed):
+    """Removes threads and unseeded tokens. Yields the list of the exceptions that are logged."""
+    log = _ExceptionLog()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(secrets, "token_bytes", Random(seed).randbytes)
+        patch.setattr(asyncio, "to_thread", _without_thread)
+        patch.setattr(os, "fsync", lambda _descriptor: None)  # The backup store never crashes.
+        logging.root.addHandler(log)
+        try:
+            yield log.entries
+        finally:
+            logging.root.removeHandler(log)

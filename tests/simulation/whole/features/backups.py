@@ -1,0 +1,86 @@
+"""Takes a backup during the traffic, restores it into a second cluster, and audits that cluster."""
+
+import asyncio
+import tempfile
+from pathlib import Path
+
+from cluster.tasks import TaskGroup
+from node.backup.errors import BackupFailed
+from node.backup.store import FolderStore
+from node.backup.transfer import TransferProgress
+from node.backup.verify import verify
+from quorumq.errors import QuorumqError
+from tests.integration import backups
+from tests.simulation.whole import audit
+from tests.simulation.whole.environment import WholeCluster
+from tests.simulation.whole.ledger import now
+from tests.simulation.whole.world import World
+
+
+async def operate(world, random):
+    if random.random() < 0.3:
+        return
+    with tempfile.TemporaryDirectory(prefix="quorumq-simulation-") as name:
+        folder, taken = Path(name), None
+        # A second backup reuses the files of the first.
+        for _ in range(random.choice([1, 1, 1, 2])):
+            await world.some_time(random, latest=0.6)
+            with world.tolerating(BackupFailed, QuorumqError):
+                taken = await _create(world, random, folder)
+        if taken is None:
+            return
+        backup, ledger = taken
+        await verify(FolderStore(folder), backup, backup.topics, TransferProgress())
+        names = {topic.name.removeprefix("default/") for topic in backup.topics}
+        if missing := [queue.name for queue in world.layout.queues if queue.name not in names]:
+            world.violations.append(("topic missing from a backup", f"{missing}"))
+            return
+        await _restore(world, random, folder, backup, ledger)
+
+
+async def _create(world, random, folder):
+    """Returns the manifest, and the ledger of a cluster that is restored from it."""
+    began_at, pause_s = now(), random.choice([0.0, 0.3, 1.0, 1.0])
+
+    async def pause(request):
+        """Stands for the time that large partitions take, so that the captures lie far apart."""
+        if world.is_running and hasattr(request, "place") and random.random() < 0.5:
+            await asyncio.sleep(random.uniform(0.0, pause_s))
+
+    backup, _ = await backups.create(world.client, folder, pause)
+    world.facts["backups"] += 1
+    return backup, world.ledger.restored(began_at, now())
+
+
+async def _restore(world, random, folder, backup, ledger):
+    cluster = WholeCluster(world.fork_random(), nodes=3 if random.random() < 0.1 else 1)
+    restored = World(cluster, ledger, world.fork_random(), has_faults=random.random() < 0.25)
+    try:
+        await cluster.start()
+        async with restored.connected():
+            async with TaskGroup("restore") as tasks:
+                if restored.has_faults:
+                    tasks.start(_crash(restored, random), name="crash")
+                await backups.restore(restored.client, folder, backup_id=backup.backup_id)
+            state = await audit.drain(restored)
+    finally:
+        await cluster.close()
+
+    async def judge():
+        """The origin's later deliveries show which records were ready during the backup."""
+        audit.judge(restored, state)
+        when = f"backup from {ledger.complete_until:.3f} to {ledger.known_until:.3f}"
+        world.facts.update({f"restored: {name}": n for name, n in restored.facts.items()})
+        world.violations += [
+            (f"after a restore: {rule}", f"{text}; {when}") for rule, text in restored.violations
+        ]
+
+    world.after_drain.append(judge)
+
+
+async def _crash(world, random):
+    await asyncio.sleep(random.uniform(0.0, 0.5))
+    node = await world.some_node(random)
+    await node.crash()
+    node.start()
+    world.facts["node crashed"] += 1

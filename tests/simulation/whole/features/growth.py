@@ -1,0 +1,21 @@
+"""Adds partitions to a topic during the traffic."""
+
+from quorumq.errors import QuorumqError
+
+
+async def operate(world, random):
+    if random.random() < 0.6:
+        return
+    await world.some_time(random)
+    queue = random.choice(world.layout.queues)
+    queue.partitions += 1
+    queue.has_grown = True
+
+    async def grow():
+        await world.client.admin.alter_topic(queue.name, partitions=queue.partitions)
+
+    # Repeating the call waits for a change whose outcome was unknown.
+    world.before_drain.insert(0, grow)
+    with world.tolerating(QuorumqError):
+        await grow()
+        world.facts["partitions added"] += 1

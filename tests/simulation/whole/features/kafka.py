@@ -1,0 +1,88 @@
+"""Produces over the Kafka protocol, and compares what Kafka and native readers find in a topic."""
+
+import asyncio
+
+from tests.simulation.kafka import records
+from tests.simulation.kafka.harness import KafkaCluster
+from tests.simulation.whole.ledger import NEVER
+
+
+async def _connect(world, random):
+    return KafkaCluster.connect(world.cluster, (await world.some_node(random)).node_id)
+
+
+async def produce(world, random, route):
+    if route.exchange:
+        return
+    client = await _connect(world, random)
+    # Kafka clients choose partitions themselves, so this key is not shared with other producers.
+    for batch in world.batches(random, route, "Kafka", keys="k"):
+        data = records.batch_of(*(message.value for message in batch), key=b"k")
+        result = await records.produce(client, data, topic=route.key)
+        if isinstance(result, int):
+            for message in batch:
+                message.confirm()
+        elif result != "NOT_LEADER_OR_FOLLOWER" and route.queues[0].overflow == "drop-head":
+            world.tolerate(result)
+        await world.pause(random)
+    client.close()
+
+
+async def operate(world, random):
+    async def check_topics():
+        for queue in world.layout.queues:
+            # The other topics remove what their queue has settled, and a redrive removes records.
+            if queue.kind == "subscription" and queue.role == "work":
+                await _check_topic(world, random, queue)
+
+    world.after_drain.append(check_topics)
+
+
+async def _check_topic(world, random, queue):
+    """Compaction may remove a record only if a later one of its partition has the same key."""
+    fetched = await _fetch_all(world, random, queue)
+    async with world.client.reader(queue.name, follow=False) as reader:
+        stored = [record async for record in reader]
+    values = [record.value for record in stored]
+    first = {record.offset: record.value for record in stored if record.partition == 0}
+    if not (first.items() <= fetched.items() if queue.is_compacted else first == fetched):
+        world.violations.append(("readers disagree", f"Kafka read {fetched}, native {first}"))
+    world.facts["read by Kafka"] += len(fetched)
+    for message in world.ledger.messages.values():
+        if queue not in message.route.queues or message.confirmed_at == NEVER:
+            continue
+        count = values.count(message.value)
+        others = [world.ledger.messages[one.value] for one in stored if one.key == message.key]
+        if not count and queue.is_compacted and any(_may_follow(o, message) for o in others):
+            world.facts["record removed by compaction"] += 1
+        elif not count:
+            world.violations.append(("lost from the log", f"{message} in {queue.name}"))
+        elif count > message.route.reachable().count(queue) and not (
+            message.attempts > 1 and queue.has_grown
+        ):
+            world.violations.append(("stored twice", f"{message} in {queue.name}"))
+
+
+def _may_follow(later, earlier):
+    return later.confirmed_at > earlier.sent_at or bool(later.route.queues[0].role == "delay")
+
+
+async def _fetch_all(world, random, queue):
+    """Returns the values of the first partition by offset."""
+    values, offset = {}, 0
+    client = await _connect(world, random)
+    async with asyncio.timeout(30):
+        while True:
+            (found,) = await records.fetch(client, offset, topic=queue.name, max_wait_ms=0)
+            if found.error_code:
+                client.close()
+                await asyncio.sleep(0.02)
+                client = await _connect(world, random)
+            elif more := {n: v for n, v in records.values_in(found).items() if n >= offset}:
+                values |= more
+                offset = max(values) + 1
+            elif offset >= found.high_watermark:
+                client.close()
+                return values
+            else:
+                offset += 1  # Readers do not see records that were redriven to a queue.

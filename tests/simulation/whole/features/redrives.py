@@ -1,0 +1,52 @@
+"""Redrives dead letters during the traffic, and checks that a last redrive leaves none behind."""
+
+from functools import partial
+
+from quorumq.errors import QuorumqError
+from quorumq.v1.admin_pb2 import OPERATION_STATE_SUCCEEDED
+from tests.simulation.whole.audit import unsettled
+from tests.simulation.whole.layout import SUBSCRIPTION
+from tests.simulation.whole.ledger import Period, now
+
+
+async def operate(world, random):
+    dead = [queue for queue in world.layout.queues if queue.role == "dead"]
+    if not dead or random.random() < 0.5:
+        return
+    queue = random.choice(dead)
+    world.before_drain.append(partial(_await_running, world))
+    if random.random() < 0.4:
+        world.before_drain.append(partial(_redrive_all, world, random, queue))
+    await world.some_time(random)
+    with world.tolerating(QuorumqError):
+        await _redrive(world, random, queue, records_per_s_max=random.choice([0, 10]))
+
+
+async def _redrive(world, random, queue, **options):
+    period = Period(queue, now())
+    world.ledger.redrives.append(period)
+    unsettled_in = random.choice(["", SUBSCRIPTION])
+    operation = await world.client.admin.redrive(queue.name, unsettled_in=unsettled_in, **options)
+    async for latest in world.client.admin.watch_operation(operation.operation_id):
+        operation = latest
+    period.ended_at = now()
+    world.facts["redriven records"] += operation.steps_done
+    return operation
+
+
+async def _await_running(world):
+    for operation in await world.client.admin.list_operations(running_only=True):
+        if operation.topic:
+            async for _ in world.client.admin.watch_operation(operation.operation_id):
+                pass
+
+
+async def _redrive_all(world, random, queue):
+    if any(source.overflow != "drop-head" for source in world.layout.sources_of(queue)):
+        return  # A full queue may refuse its dead letters.
+    before = {(one.partition, one.offset) for one in await unsettled(world, queue)}
+    operation = await _redrive(world, random, queue)
+    left = before & {(one.partition, one.offset) for one in await unsettled(world, queue)}
+    if left or operation.state != OPERATION_STATE_SUCCEEDED:
+        text = f"{len(left)} of {len(before)} remain in {queue.name}: {operation.progress}"
+        world.violations.append(("incomplete redrive", f"{text} {operation.error.message}"))

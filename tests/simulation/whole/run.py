@@ -1,0 +1,114 @@
+"""Runs one seed: it creates a layout, runs all features through faults, drains and judges."""
+
+import asyncio
+import traceback
+from collections import Counter
+from dataclasses import dataclass, field
+from random import Random
+
+from cluster.tasks import TaskGroup
+from tests.simulation.loop import run_simulation
+from tests.simulation.whole import audit, features
+from tests.simulation.whole.environment import WholeCluster, WholeFaults, repeatable_process
+from tests.simulation.whole.layout import Layout
+from tests.simulation.whole.ledger import NEVER, WholeLedger, now
+from tests.simulation.whole.world import World
+
+_TRAFFIC_S = 3.0
+_CALLS_END_WITHIN_S = 150.0
+
+
+@dataclass
+class SeedReport:
+    """`violations` has pairs of a rule and a text. `steps` changes if anything ran differently."""
+
+    seed: int
+    facts: Counter = field(default_factory=Counter)
+    violations: list = field(default_factory=list)
+    context: list = field(default_factory=list)
+    steps: int = 0
+
+    def failure(self):
+        """Returns the first violation of each rule, or "" if there is none."""
+        first = dict(reversed(self.violations))
+        return "\n".join(f"seed {self.seed}: {rule}: {text}" for rule, text in first.items())
+
+
+def run_seed(seed):
+    report = SeedReport(seed)
+    with repeatable_process(seed) as exceptions:
+        try:
+            run_simulation(lambda random: _run(random, report), seed, until_s=800)
+        except Exception as error:
+            text = "".join(traceback.format_exception(error, limit=-4))
+            report.violations.append((type(error).__name__, text))
+    report.violations += [("exception in a log", text) for text in exceptions]
+    return report
+
+
+async def _run(random, report):
+    layout = Layout(Random(random.random()))
+    has_faults = random.random() < 0.6
+    cluster = WholeCluster(random, nodes=random.choice([1, 3]))
+    world = World(cluster, WholeLedger(layout), Random(random.random()), has_faults=has_faults)
+    world.facts, world.violations = report.facts, report.violations
+    report.context += [f"{len(cluster.nodes)} nodes"]
+    report.context += [f"{q} -> {[target.name for target in q.targets]}" for q in layout.queues]
+    try:
+        await cluster.start()
+        async with world.connected():
+            await layout.create(cluster, world.client)
+            await _traffic(world)
+            for step in world.before_drain:
+                await step()
+            state = await audit.drain(world)
+            for step in world.after_drain:
+                await step()
+            audit.judge(world, state)
+    finally:
+        _summarize(world, report)
+        await cluster.close()
+
+
+async def _traffic(world):
+    cluster, random = world.cluster, world.fork_random()
+    catalog = cluster.brokers()[0].catalog
+    await cluster.until(lambda: len(catalog.topics_in("default")) >= len(world.layout.queues), "")
+    group_ids = tuple(n for topic in catalog.topics_in("default") for n in topic.group_ids)
+    cluster.faults = WholeFaults(cluster, world.fork_random(), group_ids)
+    world.ends_at = now() + _TRAFFIC_S
+    async with asyncio.timeout(_CALLS_END_WITHIN_S), TaskGroup("traffic") as tasks:
+        for route in world.layout.routes:
+            for _ in range(random.choice([1, 2])):
+                tasks.start(_take_turns(world, "produce", route), name="producer")
+        for queue in world.layout.queues:
+            counts = {"work": [0, 1, 2, 2, 3], "dead": [0, 0, 1], "delay": [0]}[queue.role]
+            for _ in range(random.choice(counts)):
+                tasks.start(_take_turns(world, "consume", queue), name="consumer")
+        for operate in features.offering("operate"):
+            tasks.start(operate(world, world.fork_random()), name=operate.__module__)
+        if world.has_faults:
+            await cluster.faults.storm(_TRAFFIC_S - 0.7)
+            await cluster.faults.calm()
+
+
+async def _take_turns(world, role, place):
+    """Runs one client after another, each of a protocol that it draws."""
+    random = world.fork_random()
+    if role == "consume" and random.random() < 0.4:
+        await world.some_time(random, latest=0.6)  # A backlog builds up meanwhile.
+    while world.is_running:
+        await asyncio.sleep(random.uniform(0.0, 0.3))
+        await random.choice(features.offering(role))(world, random, place)
+
+
+def _summarize(world, report):
+    facts, happened = world.facts, getattr(world.cluster.faults, "happened", [])
+    report.steps = asyncio.get_running_loop().hops
+    report.context += [*happened, f"ended at {now():.3f}"]
+    facts.update(f"fault: {line.split()[1]}" for line in happened)
+    facts.update(f"layout: {name}" for queue in world.layout.queues for name in queue.features())
+    facts.update(f"layout: {r.exchange_type} exchange" for r in world.layout.routes if r.exchange)
+    for message in world.ledger.messages.values():
+        if message.confirmed_at < NEVER:
+            facts[f"stored by {message.producer}"] += 1
