@@ -64,7 +64,9 @@ async def _take(world, queue):
 
 
 async def _totals(world, queue):
-    partitions = (await world.client.admin.describe_subscription(queue.name, SUBSCRIPTION)).partitions
+    partitions = (
+        await world.client.admin.describe_subscription(queue.name, SUBSCRIPTION)
+    ).partitions
     return {
         "expired": sum(one.ttl_dropped_records for one in partitions),
         "exhausted": sum(one.attempt_limit_dropped_records for one in partitions),

@@ -1,7 +1,6 @@
 """Provides the simulated cluster with all protocols, its faults, and a repeatable process."""
 
 import asyncio
-import logging
 import os
 import secrets
 from contextlib import asynccontextmanager, contextmanager
@@ -75,16 +74,6 @@ class WholeFaults(Faults):
         self._chances = [one for one in self._chances if one[0] != self.move_a_clock]
 
 
-class _ExceptionLog(logging.Handler):
-    def __init__(self):
-        super().__init__(logging.ERROR)
-        self.entries = []
-
-    def emit(self, record):
-        if record.exc_info and "has crashed" not in self.format(record):
-            self.entries.append(self.format(record))
-
-
 async def _without_thread(function, /, *args, **named):
     await asyncio.sleep(0)
     return function(*args, **named)
@@ -92,14 +81,9 @@ async def _without_thread(function, /, *args, **named):
 
 @contextmanager
 def repeatable_process(seed):
-    """Removes threads and unseeded tokens. Yields the list of the exceptions that are logged."""
-    log = _ExceptionLog()
+    """Removes threads and unseeded tokens, which backups and message ids use."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(secrets, "token_bytes", Random(seed).randbytes)
         patch.setattr(asyncio, "to_thread", _without_thread)
         patch.setattr(os, "fsync", lambda _descriptor: None)  # The backup store never crashes.
-        logging.root.addHandler(log)
-        try:
-            yield log.entries
-        finally:
-            logging.root.removeHandler(log)
+        yield

@@ -114,7 +114,9 @@ class Layout:
 
     def _draw_work_queue(self, name):
         random = self._random
-        kind = random.choice(["declared", "declared", "declared", "subscription", "subscription", "sqs"])
+        kind = random.choice(
+            ["declared", "declared", "declared", "subscription", "subscription", "sqs"]
+        )
         is_ordered = kind != "declared" and random.random() < 0.6
         is_fifo = is_ordered and (kind == "sqs" or random.random() < 0.3)
         queue = self._add(name + ".fifo" * is_fifo, kind, is_ordered=is_ordered)

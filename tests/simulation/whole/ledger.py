@@ -110,7 +110,7 @@ class WholeLedger:
         self.handlings = defaultdict(list)  # by message and queue
         self.redrives = []
         self.exclusive_uses = []
-        # Lists by queue the times at which deliveries may have been lost before a consumer saw them.
+        # Lists by queue the times at which a delivery may have missed its consumer.
         self.interruptions = defaultdict(list)
         self.origin = None
         self.complete_until = NEVER  # What happened before this time must have been kept.

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from random import Random
 
 from cluster.tasks import TaskGroup
-from tests.simulation.loop import run_simulation
+from tests.node_exceptions import logged_exceptions
+from tests.simulation.loop import MillisecondLoop, VirtualTimeLoop, run_simulation
 from tests.simulation.whole import audit, features
 from tests.simulation.whole.environment import WholeCluster, WholeFaults, repeatable_process
 from tests.simulation.whole.layout import Layout
@@ -36,9 +37,12 @@ class SeedReport:
 
 def run_seed(seed):
     report = SeedReport(seed)
-    with repeatable_process(seed) as exceptions:
+    loop_type = MillisecondLoop if seed % 2 else VirtualTimeLoop
+    with repeatable_process(seed), logged_exceptions() as exceptions:
         try:
-            run_simulation(lambda random: _run(random, report), seed, until_s=800)
+            run_simulation(
+                lambda random: _run(random, report), seed, until_s=800, loop_type=loop_type
+            )
         except Exception as error:
             text = "".join(traceback.format_exception(error, limit=-4))
             report.violations.append((type(error).__name__, text))

@@ -53,9 +53,9 @@ class World:
             yield
 
     async def some_node(self, random):
-        while not (nodes := [one for one in self.cluster.nodes.values() if one.is_listening]):
-            await asyncio.sleep(0.1)
-        return random.choice(nodes)
+        nodes = self.cluster.nodes.values()
+        await self.cluster.until(lambda: any(one.is_listening for one in nodes), "running node")
+        return random.choice([one for one in nodes if one.is_listening])
 
     async def some_time(self, random, latest=0.9):
         """Waits for a random share of the remaining traffic."""

@@ -1,0 +1,117 @@
+"""Shows that the checks of the ledger can fail, with histories that differ in one respect."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from tests.simulation.loop import run_simulation
+from tests.simulation.whole import delivery_rules
+from tests.simulation.whole.accounting import Accounting, FinalState
+from tests.simulation.whole.layout import QueuePlan, RoutePlan
+from tests.simulation.whole.ledger import (
+    LONG_DELAY_MS,
+    NEVER,
+    Handling,
+    Period,
+    SentMessage,
+    WholeLedger,
+)
+
+
+class _History:
+    """Writes a ledger about the queue `work`. It is judged at time 0, so its times are negative."""
+
+    def __init__(self, **settings):
+        self.work = QueuePlan("work", "declared", **settings)
+        queues = self.work.reachable()
+        self.ledger = WholeLedger(SimpleNamespace(queues=queues))
+        totals = {queue: {"expired": 0, "exhausted": 0} for queue in queues}
+        self.state = FinalState(set(), totals, None)
+
+    def send(self, at, **options):
+        value, route = b"m%d" % len(self.ledger.messages), RoutePlan([self.work], "work")
+        message = SentMessage(value, route, "test", b"a", at, confirmed_at=at + 0.1, **options)
+        message.batch.append(message)
+        self.ledger.messages[value] = message
+        if message.delay_ms == LONG_DELAY_MS:
+            self.state.waiting.add((message, self.work))
+        return message
+
+    def deliver(self, message, at, action="ack", *, queue=None, consumer="one"):
+        queue, group = queue or self.work, len(self.ledger.all_handlings())
+        one = Handling(message, queue, consumer, group, at, at, NEVER, action, at + 1, at + 1.1)
+        self.ledger.handlings[message, queue].append(one)
+
+    def broken_rules(self):
+        async def judge(_random):
+            accounting = Accounting(self.ledger, self.state, has_faults=False)
+            accounting.check()
+            return [*accounting.violations, *delivery_rules.violations(self.ledger)]
+
+        return sorted(dict(run_simulation(judge, seed=0)))
+
+
+def test_a_record_that_is_nowhere_is_lost():
+    history = _History()
+    message = history.send(-9)
+    assert history.broken_rules() == ["lost record"]
+    history.deliver(message, -8)
+    assert history.broken_rules() == []
+    history.deliver(message, -5)
+    assert history.broken_rules() == ["settled record returned"]
+
+
+def test_a_drop_must_be_counted():
+    history = _History(ttl_ms=1_000)
+    history.send(-9)
+    assert history.broken_rules() == ["uncounted drop"]
+    history.state.totals[history.work]["expired"] = 1
+    assert history.broken_rules() == []
+
+
+def test_only_ready_records_justify_an_eviction():
+    history = _History(length_max=1)
+    history.send(-9, delay_ms=LONG_DELAY_MS)
+    history.send(-8)
+    assert history.broken_rules() == ["lost below the length limit"]
+    history.deliver(history.send(-7), -6)
+    assert history.broken_rules() == []
+
+
+def test_a_backup_must_keep_a_dead_letter_that_moves_meanwhile():
+    dead = QueuePlan("dead", "declared", "dead")
+    history = _History(targets=[dead])
+    message = history.send(-9)
+    history.deliver(message, -7, "reject")
+    history.deliver(message, -4, queue=dead)
+    assert history.broken_rules() == []
+    history.ledger = history.ledger.restored(-8, -5)
+    assert history.broken_rules() == ["lost dead letter"]
+    history.deliver(message, -2, queue=dead)
+    assert history.broken_rules() == []
+
+
+@pytest.mark.parametrize(
+    ("settings", "second_at", "rules"),
+    [
+        ({}, -7, []),
+        ({"is_ordered": True}, -3, []),
+        ({"is_ordered": True}, -7, ["key order"]),
+        ({"is_ordered": True}, -4.5, ["key order"]),
+        ({"is_single_active": True}, -4.5, ["single active consumer"]),
+    ],
+)
+def test_a_second_consumer_must_wait_if_the_queue_says_so(settings, second_at, rules):
+    history = _History(**settings)
+    first, second = history.send(-9), history.send(-8)
+    history.deliver(first, -5)
+    history.deliver(second, second_at, consumer="other")
+    assert history.broken_rules() == rules
+
+
+@pytest.mark.parametrize(("owner", "rules"), [("one", []), ("other", ["exclusive consumer"])])
+def test_only_the_exclusive_consumer_receives(owner, rules):
+    history = _History()
+    history.ledger.exclusive_uses.append(Period(history.work, -9, -1, owner))
+    history.deliver(history.send(-8), -7)
+    assert history.broken_rules() == rules
