@@ -109,7 +109,8 @@ class PartitionBatcher:
                     self.refuse_waiting(topic_deleted())
                 elif self._place is None and not self._direct_records:
                     fan_out = self._waiting[0].publication.fan_out
-                    self._place = self._window.enter(fan_out, self._next_bytes)
+                    group_id = topic.group_ids[self._partition]
+                    self._place = self._window.enter(fan_out, group_id, self._next_bytes)
                     await self._place.admitted
                 elif not self._sending_budget.fits(1):
                     await self._sending_budget.given()

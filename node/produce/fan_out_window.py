@@ -8,21 +8,30 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Hashable
+from collections.abc import AsyncIterator, Callable, Hashable
+from contextlib import asynccontextmanager
 
-WINDOW_BATCHES = 16
+WINDOW_BATCHES = 8
 # A batch counts once more for each of these, which take about as long as a Raft round.
-_BATCH_BYTES = 64 << 10
-# A batch leaves the window after this time, so that queues without a leader do not hold up others.
-_HELD_S = 0.25
+_BATCH_BYTES = 256 << 10
+# A batch leaves the window after this time, so that a slow queue does not hold up the others.
+_HELD_S = 1.0
+_NARROW_QUEUES_MAX = 16
+_NARROW_BYTES_MAX = 2 << 20
+
+
+def is_wide(queues: int, extra_bytes: int) -> bool:
+    """Returns whether a fan-out has to pass the window. Its first copies are not `extra_bytes`."""
+    return queues > _NARROW_QUEUES_MAX or (queues > 1 and extra_bytes > _NARROW_BYTES_MAX)
 
 
 class WindowPlace:
     """Belongs to one batch. `admitted` is done when the batch may be sent."""
 
-    __slots__ = ("admitted", "size_of", "timer", "weight")
+    __slots__ = ("admitted", "group_id", "size_of", "timer", "weight")
 
-    def __init__(self, size_of: Callable[[], int]) -> None:
+    def __init__(self, group_id: int, size_of: Callable[[], int]) -> None:
+        self.group_id = group_id
         self.admitted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.size_of = size_of
         self.weight = 0
@@ -30,21 +39,35 @@ class WindowPlace:
 
 
 class FanOutWindow:
-    """Admits the batches of each fan-out in order, and the fan-outs in turn."""
+    """Admits the batches of each fan-out in order, and the fan-outs in turn.
 
-    def __init__(self) -> None:
+    A batch for a group without a leader causes no work yet, so it takes no room.
+    """
+
+    def __init__(self, has_leader: Callable[[int], bool]) -> None:
+        self._has_leader = has_leader
         self._used = 0
         self._waiting: OrderedDict[Hashable, OrderedDict[WindowPlace, None]] = OrderedDict()
 
-    def enter(self, fan_out: Hashable, size_of: Callable[[], int]) -> WindowPlace:
+    def enter(self, fan_out: Hashable, group_id: int, size_of: Callable[[], int]) -> WindowPlace:
         """`size_of` returns the bytes of the batch, which may grow while it waits.
 
         The caller must `leave`, whether or not it has waited for its admission.
         """
-        place = WindowPlace(size_of)
+        place = WindowPlace(group_id, size_of)
         self._waiting.setdefault(fan_out, OrderedDict())[place] = None
         self._admit()
         return place
+
+    @asynccontextmanager
+    async def passing(self, fan_out: Hashable, group_id: int, size: int) -> AsyncIterator[None]:
+        """Waits for the admission of a batch, which is sent within the block."""
+        place = self.enter(fan_out, group_id, lambda: size)
+        try:
+            await place.admitted
+            yield
+        finally:
+            self.leave(place)
 
     def leave(self, place: WindowPlace) -> None:
         place.admitted.cancel()
@@ -60,8 +83,10 @@ class FanOutWindow:
             place, _ = places.popitem(last=False)
             if places:
                 self._waiting[fan_out] = places
-            if not place.admitted.done():
+            if place.admitted.done():
+                continue
+            if self._has_leader(place.group_id):
                 place.weight = 1 + place.size_of() // _BATCH_BYTES
                 self._used += place.weight
                 place.timer = asyncio.get_running_loop().call_later(_HELD_S, self.leave, place)
-                place.admitted.set_result(None)
+            place.admitted.set_result(None)

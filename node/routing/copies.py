@@ -14,6 +14,7 @@ from node.metadata.model import Topic
 from node.metadata.routing_model import DEFAULT_EXCHANGE
 from node.metadata.tables import TopicTables
 from node.observability.counters import NodeCounters
+from node.produce.fan_out_window import is_wide
 from node.produce.publications import Outcome
 from node.produce.publisher import Publisher
 from node.queues.transient.service import TransientQueues
@@ -30,9 +31,6 @@ Failures = list[RequestRefused | None]
 COPY_BYTES = 512
 SLICE_BYTES = 4 << 20
 
-# A submission to more queues, or with more bytes in additional copies, is a wide fan-out.
-_NARROW_QUEUES_MAX = 8
-_NARROW_BYTES_MAX = 256 << 10
 _MESSAGES_PER_STEP = 1_000
 # These are the estimated costs of handing over a queue's copies, one of them, and a copy for
 # a queue in memory, and of validating a refused message.
@@ -223,9 +221,7 @@ class CopySender:
                     yield _TRANSIENT_COPY_US + len(data) // BYTES_PER_US
             extra_bytes += route.extra_copies * (len(data) + COPY_BYTES)
         fan_out = None
-        if len(copies) > _NARROW_QUEUES_MAX or (
-            len(copies) > 1 and extra_bytes > _NARROW_BYTES_MAX
-        ):
+        if is_wide(len(copies), extra_bytes):
             exchange = messages[part.start].route.exchange
             fan_out = exchange.namespace, exchange.name
         for number, (topic_id, to_topic) in enumerate(copies.items()):

@@ -129,6 +129,7 @@ def test_many_bindings_are_deleted_in_parts(monkeypatch, end):
 
 def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch):
     monkeypatch.setattr(fan_out_window, "WINDOW_BATCHES", 3)
+    monkeypatch.setattr(fan_out_window, "_NARROW_QUEUES_MAX", 4)
     names = [f"q{number}" for number in range(12)]
 
     async def scenario(cluster):
@@ -158,3 +159,23 @@ def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch
         assert await bodies(cluster, names[-1]) == [b"first", *mixed]
 
     simulate(scenario)
+
+
+def test_dead_letters_pass_the_same_window(monkeypatch):
+    monkeypatch.setattr(fan_out_window, "_NARROW_QUEUES_MAX", 2)
+    entered = calls_of(monkeypatch, fan_out_window.FanOutWindow, "enter")
+
+    async def scenario(cluster):
+        channel = await cluster.channel()
+        for name in "abc":
+            await channel.declare(name)
+            await channel.call(m.QueueBind(queue=name, exchange="amq.fanout"))
+        await channel.declare("delay", {"x-message-ttl": 1, "x-dead-letter-exchange": "amq.fanout"})
+        channel.publish("delay", b"late")
+        await cluster.until(
+            lambda: cluster.nodes[1].broker.counters.routed_messages == 2, "routing"
+        )
+        assert [await bodies(cluster, name) for name in "abc"] == [[b"late"]] * 3
+        assert len(entered) == 3
+
+    simulate(scenario, nodes=1)
