@@ -179,6 +179,7 @@ class Services:
             tasks=tasks,
             wall_ms=cluster.platform.clock.wall_ms,
             counters=counters,
+            window=self._publisher.window,
         )
         transient.dead_letters = self._consuming.dead_letters.exchanges = dead_letters
         views = QueueViews(router, self._consuming.leading, declarations, dead_letters, tasks)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 
 from cluster.tasks import TaskGroup, TaskGroupClosing
@@ -29,6 +30,7 @@ from node.metadata.partition_router import PartitionRouter
 from node.observability.counters import NodeCounters
 from node.partition.commands import ROUTED_LETTERS_VERSION, DeadLetterOrigin
 from node.partition.offset_bits import offsets_of
+from node.produce.fan_out_window import FanOutWindow, is_wide
 from node.records.deaths import add_death, cycle_queues
 from node.records.headers import remove_headers
 from node.records.ingest import RESERVED_PREFIX
@@ -89,7 +91,9 @@ class DeadLetterRouter:
         tasks: TaskGroup,
         wall_ms: Callable[[], int],
         counters: NodeCounters,
+        window: FanOutWindow,
     ) -> None:
+        self._window = window
         self.names_of = names_of
         self._router = router
         self._store = store
@@ -158,6 +162,7 @@ class DeadLetterRouter:
                 shares |= split_by_partition(topic, addressee, letters, new, origin.partition)
                 await self.spend(new.bit_count() if topic.partitions > 1 else 1)
         header, latest = exchange_field(exchange), (0, b"")
+        is_paced = is_wide(len(shares), (len(shares) - 1) * sum(map(len, records)))
 
         async def store(target: TargetPartition) -> int:
             nonlocal latest  # The queues of a fanout share one batch.
@@ -165,7 +170,9 @@ class DeadLetterRouter:
                 latest = bits, batch_of([records[place] + header for place in offsets_of(0, bits)])
             batch = latest[1]
             await self.spend(_BATCH_WORK + bits.bit_count() + work_of(len(batch)))
-            response = await self._store.store(target, replace(origin, bits=bits), batch)
+            place = self._window.passing(exchange, target.group_id, len(batch))
+            async with place if is_paced else nullcontext():
+                response = await self._store.store(target, replace(origin, bits=bits), batch)
             return response.refused_records
 
         targets, refused = [target for target, bits in shares.items() if bits], 0
