@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
+from cluster.controller.model import MACHINE_VERSION
 from node.backup.create import BackupCreation
 from node.backup.manifest import Manifest
 from node.backup.restore import BackupRestore
@@ -124,21 +125,28 @@ def once(condition: Callable[[Any], bool], action: Callable[[], Awaitable[Any]])
     return hook
 
 
+async def inline(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Replaces `asyncio.to_thread`, because virtual time would outrun a thread."""
+    return function(*arguments)
+
+
 def play(
-    scenario: Callable[[BackupScene], Awaitable[None]], *, nodes: int = 1, seed: int = 1
+    scenario: Callable[[BackupScene], Awaitable[None]],
+    *,
+    nodes: int = 1,
+    version: int = MACHINE_VERSION,
 ) -> None:
     async def main(random: Random) -> None:
         cluster = SimCluster(random, nodes=nodes)
+        for node in cluster.nodes.values():
+            node.machine_version_max = version
         await cluster.start()
         async with await ClusterBackend(cluster).connect() as client:
             await scenario(BackupScene(cluster, client))
         await cluster.close()
 
-    async def inline(function: Callable[..., Any], *arguments: Any) -> Any:
-        return function(*arguments)
-
-    with patch.object(asyncio, "to_thread", inline):  # Virtual time would outrun a thread.
-        run_simulation(main, seed=seed, until_s=900)
+    with patch.object(asyncio, "to_thread", inline):
+        run_simulation(main, seed=1, until_s=900)
 
 
 async def drain(

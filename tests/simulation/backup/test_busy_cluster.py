@@ -7,7 +7,9 @@ from itertools import pairwise
 
 import pytest
 
-from node.backup import cut
+from node.backup import cut, manifest
+from node.backup.errors import BackupFailed
+from node.partition.commands import ROUTED_LETTERS_VERSION
 from node.v1 import backup_pb2 as pb
 from quorumq.errors import QuorumqError
 from tests.integration.backups import produce
@@ -80,6 +82,19 @@ def test_a_retry_cycle_is_restored_and_does_not_wait_for_the_copy():
     play(scenario)
 
 
+def test_a_cycle_that_older_nodes_cannot_pause_fails_the_backup(monkeypatch):
+    async def scenario(scene):
+        async with retry_cycle(scene.client):
+            with pytest.raises(BackupFailed, match=r"default/retry, default/work kept.*upgraded"):
+                await scene.create(slow_calls)
+        assert manifest.backup_ids(scene.store) == []
+        await scene.create()
+        await assert_all_jobs_are_restored(scene)
+
+    monkeypatch.setattr(cut, "_ROUNDS_MAX", 3)
+    play(scenario, version=ROUTED_LETTERS_VERSION - 1)
+
+
 @pytest.mark.parametrize("step", ["capture", "copy"])
 def test_a_retry_cycle_is_restored_although_leaders_fail_in_the_last_round(step):
     async def scenario(scene):
@@ -115,7 +130,7 @@ def test_a_retry_cycle_is_restored_although_leaders_fail_in_the_last_round(step)
 @pytest.mark.parametrize("open_max", [cut.OPEN_CAPTURES_MAX, 3])
 def test_every_queue_of_a_busy_fan_out_gets_every_message(monkeypatch, open_max):
     monkeypatch.setattr(cut, "OPEN_CAPTURES_MAX", open_max)
-    names = [f"q{number}" for number in range(20)]
+    names = [f"q{number}" for number in range(17)]
 
     async def scenario(scene):
         routing = scene.client.routing

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from node.backup.calls import Place
+from node.partition.commands import ROUTED_LETTERS_VERSION
 from node.rpc.backup_methods import INSPECT_PARTITION
 from node.v1 import backup_pb2 as pb
 from tests.integration.backups import HookedCalls, produce
@@ -37,6 +38,7 @@ async def transient_alternate(routing):
 
 
 ROUTES = pytest.mark.parametrize("declare", [direct, chain_of_delays, transient_alternate])
+VERSIONS = pytest.mark.parametrize("version", [ROUTED_LETTERS_VERSION - 1, ROUTED_LETTERS_VERSION])
 
 
 async def reject_all(client):
@@ -44,7 +46,8 @@ async def reject_all(client):
 
 
 @ROUTES
-def test_letters_that_move_between_two_captures_are_restored(declare):
+@VERSIONS
+def test_letters_that_move_between_two_captures_are_restored(declare, version):
     async def scenario(scene):
         await scene.client.routing.declare_queue("failed")
         await declare(scene.client.routing)
@@ -54,7 +57,7 @@ def test_letters_that_move_between_two_captures_are_restored(declare):
             assert await drain(client, "jobs") == []
             assert await drain(client, "failed") == JOBS
 
-    play(scenario)
+    play(scenario, version=version)
 
 
 async def after_receiver(scene, action):
