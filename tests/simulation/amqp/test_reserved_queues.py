@@ -100,6 +100,25 @@ def test_exclusive_use_is_confirmed_only_when_it_would_survive_the_leader():
     simulate(scenario)
 
 
+def test_exclusive_use_outlasts_a_seek_unless_the_consumer_stays_away():
+    async def scenario(cluster):
+        queue = await declared(cluster)
+        seek = admin.SeekRequest(topic="q", subscription="queue", start={"earliest": {}})
+        consumer = await consume_one_at_a_time(cluster, 2, exclusive=True)
+        await queue.publish(*numbers(3))
+        poll = asyncio.create_task(queue.get(10, wait_ms=5_000))
+        await asyncio.sleep(1)
+        await queue.api.admin.seek(seek, ANYONE)
+        assert await poll == []
+        assert (await queue.info()).consumers == 1
+        await consumer.close()
+        assert await SharedSession(queue, "gone").attach(1, is_exclusive=True)
+        await queue.api.admin.seek(seek, ANYONE)
+        assert len(await queue.get(10, wait_ms=3_000)) == 3
+
+    simulate(scenario)
+
+
 def test_the_end_of_a_single_active_pull_wakes_the_next_one():
     async def scenario(cluster):
         queue = await declared(cluster, single_active_consumer=True)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Iterator
 
 from node.partition.presence import SessionPresence
 from node.partition.queue import Queue
+
+_HANDOVER_S = 2.0  # for an exclusive consumer's node to replace a session that a seek has ended
 
 
 class ConsumerCensus:
@@ -30,6 +33,7 @@ class ConsumerCensus:
             for number, presence in queue.presence.items()
         }
         self._unrecorded: dict[str, None] = {}
+        self._kept_until = 0.0  # loop time
         self._on_recorded: dict[str, Callable[[], None]] = {}
         self._exclusive_id = next((key for key, one in self._shared.items() if _excludes(one)), "")
 
@@ -53,9 +57,16 @@ class ConsumerCensus:
     @property
     def exclusive_session_id(self) -> str:
         """Names the session that has exclusive use, and is empty if there is none."""
-        if self._exclusive_id and not self._is_present(self._exclusive_id):
+        is_gone = self._exclusive_id and not self._is_present(self._exclusive_id)
+        if is_gone and asyncio.get_running_loop().time() >= self._kept_until:
             self._exclusive_id = ""
         return self._exclusive_id
+
+    def keep_exclusive_use(self) -> None:
+        """Keeps other consumers out for a while if a command has ended the exclusive session."""
+        session_id = self.exclusive_session_id
+        if session_id and session_id not in self._queue.session_numbers:
+            self._kept_until = asyncio.get_running_loop().time() + _HANDOVER_S
 
     def is_consumer(self, number: int) -> bool:
         """Returns whether an open session may become the single active consumer."""
@@ -83,8 +94,9 @@ class ConsumerCensus:
         self._shared[session_id] = presence
         self._unrecorded[session_id] = None
         self._on_recorded.pop(session_id, None)
-        if is_admitted and self.exclusive_session_id in ("", session_id):
+        if is_admitted and (_excludes(presence) or self._exclusive_id == session_id):
             self._exclusive_id = session_id if _excludes(presence) else ""
+            self._kept_until = 0.0
         return is_admitted
 
     def when_recorded(self, session_id: str, callback: Callable[[], None]) -> None:

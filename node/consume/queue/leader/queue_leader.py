@@ -255,12 +255,19 @@ class QueueLeader:
                 self._closing[number] = self.queue.sessions[number].timeout_ms > 0
                 self.wake()
         self.update_hold()
+        self._wake_standbys()
         if self._isolation.is_active or self.settings() != self._turn_settings:
             self.wake()
         selector = self._consumers.selector
         is_holding_back = selector.priority_min > 0 and self.has_records
         if self.supply.is_stalled(elapsed_ms, is_holding_back=is_holding_back):
             selector.lower_priority_min()
+            self.wake()
+
+    def _wake_standbys(self) -> None:
+        """Asks for a turn if the active session is gone, as a pull's is after its last lease."""
+        active = self._consumers.active_session_id
+        if active and active not in self.queue.session_numbers:
             self.wake()
 
     def close_session(self, session_id: str) -> asyncio.Future[bool]:
@@ -302,6 +309,7 @@ class QueueLeader:
         hold less."""
         self._scheduler.reoffer_oversized()
         self._timeouts.advance(0)
+        self.census.keep_exclusive_use()
         for consumer in self._consumers:
             if consumer.number:
                 self._check_session(consumer)
@@ -625,9 +633,7 @@ class QueueLeader:
             if number not in queue.sessions and not answer.done():
                 answer.set_result(True)
         self._closed_calls = [call for call in self._closed_calls if not call[1].done()]
-        active = self._consumers.active_session_id
-        if active and active not in queue.session_numbers:
-            self.wake()  # The session of a pull ends with its last lease.
+        self._wake_standbys()
         self.census.notify_recorded()
         self._scheduler.turn_ended()
         self.look()
