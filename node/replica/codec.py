@@ -457,20 +457,19 @@ def add_turn(deliver: pb.Deliver, turn: QueueTurn) -> None:
         purged_below=turn.purged_below,
         reclaimed=turn.reclaimed,
         sorted=map(_sorting_message, turn.sorted),
-        selected=[
-            pb.Selection(
-                session=chosen.session,
-                lease_ms=chosen.lease_ms,
-                source=chosen.source,
-                bits=bytes_of(chosen.bits),
-            )
-            for chosen in turn.selected
-        ],
+        selected=map(_selection_message, turn.selected),
         dead_lettered_below=turn.dead_lettered_below,
         granted=turn.granted,
         ahead=None
         if turn.ahead is None
         else pb.GrantsAhead(next_offset=turn.ahead.next_offset, granted=turn.ahead.granted),
+    )
+
+
+def _selection_message(chosen: Selection) -> pb.Selection:
+    bits = bytes_of(chosen.bits)
+    return pb.Selection(
+        session=chosen.session, lease_ms=chosen.lease_ms, source=chosen.source, bits=bits
     )
 
 
