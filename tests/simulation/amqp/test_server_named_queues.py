@@ -128,15 +128,15 @@ def test_ownership_outlasts_a_restart_and_yields_to_administrators(run):
     run(scenario)
 
 
-def test_a_stranger_to_the_namespace_can_neither_create_nor_reply(run):
+def test_an_outsider_to_the_namespace_can_neither_create_nor_reply(run):
     async def scenario(teams):
         await teams.user("billing", "admin default/billing*")
-        await teams.user("stranger", "admin other/*", "describe default/*")
+        await teams.user("outsider", "admin other/*", "describe default/*")
         name = (await (await teams.channel("billing")).declare()).queue
         for exclusive in (False, True):
             with closes("channel", 403):
-                await (await teams.channel("stranger")).declare(exclusive=exclusive)
-        channel = await teams.channel("stranger")
+                await (await teams.channel("outsider")).declare(exclusive=exclusive)
+        channel = await teams.channel("outsider")
         channel.publish(name)
         with closes("channel", 403):
             await channel.failure()
