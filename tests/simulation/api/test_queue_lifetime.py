@@ -6,7 +6,7 @@ import pytest
 
 from node.v1 import consume_pb2 as link_pb
 from quorumq.v1 import admin_pb2 as admin
-from tests.simulation.api.adapters import ANYONE, simulate, simulated
+from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
 from tests.simulation.api.declared import declared, numbers
 from tests.simulation.api.secured import refused
 from tests.simulation.api.test_declared_queues import SharedSession
@@ -69,22 +69,22 @@ async def delay_queues(cluster):
 )
 def test_an_unused_queue_stays_until_its_dead_letters_are_stored(config):
     async def scenario(cluster):
-        # Without a window for dedup ids, the destination refuses dead letters.
+        # The destination cannot store dead letters while its only replica is down.
+        request = admin.CreateTopicRequest(name="dead", config={"replication_factor": 1})
+        await api_of(cluster).admin.create_topic(request, ANYONE)
         dead = await declared(cluster, "dead")
-        alter = admin.AlterTopicRequest(name="dead", config={"dedup_window_count": 0})
-        await dead.api.admin.alter_topic(alter, ANYONE)
-        machine = cluster.leader(dead.group_id).store.machine
-        await cluster.until(lambda: not machine.settings.dedup_window_count, "the new settings")
-        queue = await declared(cluster, message_ttl_ms=100, **config, **into("dead"))
+        holder = dead.avoid_leader()
+        await holder.crash()
+        await asyncio.sleep(10)
+        queue = await declared(cluster, via=dead.via, message_ttl_ms=100, **config, **into("dead"))
         await queue.publish(*numbers(3))
         await asyncio.sleep(0.3)
         async with queue.consumer():
             pass
         await asyncio.sleep(4)
         assert await queue.exists()
-        alter.config.dedup_window_count = 100
-        await dead.api.admin.alter_topic(alter, ANYONE)
-        catalog = cluster.nodes[1].broker.catalog
+        holder.start()
+        catalog = cluster.nodes[dead.via].broker.catalog
         await cluster.until(lambda: not catalog.topic_by_name("default/q"), "deletion")
         assert await dead.values() == numbers(3)
 
