@@ -57,6 +57,10 @@ class AmqpBudget:
         # These are the received bytes at the last advance, and the checks since then.
         self._progress: dict[BudgetedConnection, tuple[int, int]] = {}
 
+    @property
+    def is_input_scarce(self) -> bool:
+        return self.receiving.total > RECEIVING_BYTES_MAX // 4
+
     def reserve(self, connection: BudgetedConnection, size: int) -> None:
         """Pauses the connection until there is room for a body.
 

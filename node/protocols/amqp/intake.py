@@ -11,6 +11,8 @@ from node.protocols.amqp.frame_input import FrameInput
 
 # Reading pauses while the commands that wait for their channels exceed this size.
 BACKLOG_BYTES_HIGH = 256 << 10
+# This replaces it while the node holds much input, so that blocked publishers are not evicted.
+SCARCE_BACKLOG_BYTES_HIGH = 8 << 10
 PARTIAL_BYTES_MAX = 64 << 20
 _BACKLOG, _TURN = "backlog", "turn"
 
@@ -98,9 +100,10 @@ class ConnectionIntake:
         self._backlog_bytes += size
         if abs(size) > LARGE_BODY_BYTES:
             self._budget.keep(self._connection, size)
-        if self._backlog_bytes > BACKLOG_BYTES_HIGH:
+        high = SCARCE_BACKLOG_BYTES_HIGH if self._budget.is_input_scarce else BACKLOG_BYTES_HIGH
+        if self._backlog_bytes > high:
             self.pause(_BACKLOG)
-        elif self._backlog_bytes <= BACKLOG_BYTES_HIGH // 2:
+        elif self._backlog_bytes <= high // 2:
             self.resume(_BACKLOG)
         if not self._backlog_bytes or abs(size) > LARGE_BODY_BYTES:
             self._schedule()  # This corrects the node's total.
