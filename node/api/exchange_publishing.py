@@ -22,7 +22,7 @@ from node.metadata.routing_model import DEFAULT_EXCHANGE
 from node.queues.transient.directory import reply_target
 from node.records.batches import batch_of
 from node.records.ingest import BatchRefused
-from node.routing.copies import COPY_BYTES, CopyLane, Failures, RoutedMessage, answered
+from node.routing.copies import COPY_BYTES, CopySequence, Failures, RoutedMessage, answered
 from node.routing.matching import TooManySteps
 from node.routing.origin import EXCHANGE_HEADER
 from node.routing.paced_work import NotQuick
@@ -71,7 +71,7 @@ class ExchangePublisher:
         self._namespace = ticket.context.namespace
         self._is_current = core.barrier.is_current
         self._router = core.router
-        self._lane = CopyLane(core.work, ignores_subscribers=True)
+        self._sequence = CopySequence(core.work, ignores_subscribers=True)
         self._last_topics: Sequence[Topic] = ()
         self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_look_for`.
         self._transient_bytes = 0
@@ -158,7 +158,7 @@ class ExchangePublisher:
         waits = self._context.deadline is None
         self._last_topics = self._core.copies.topics_of(messages)
         self._core.copies.send(
-            self._lane, messages, failures, self._deadline().at, done, waits_for_disk=waits
+            self._sequence, messages, failures, self._deadline().at, done, waits_for_disk=waits
         )
 
     async def store(self, messages: Sequence[RoutedMessage]) -> Failures:
@@ -169,14 +169,14 @@ class ExchangePublisher:
     def has_room(self) -> bool:
         """Returns whether the quotas, the disk and the queues of the last messages allow more."""
         return (
-            self._lane.is_idle
+            self._sequence.is_idle
             and self._transient_bytes < TRANSIENT_BYTES_MAX
             and not self._pause_s()
             and self._core.copies.has_room(self._last_topics)
         )
 
     async def room(self) -> None:
-        await self._lane.idle()
+        await self._sequence.idle()
         while self._transient_bytes >= TRANSIENT_BYTES_MAX:
             self._transient_answered.clear()
             await self._transient_answered.wait()

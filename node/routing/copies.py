@@ -116,7 +116,7 @@ class _Completion:
         self._done(self.failures)
 
 
-class CopyLane:
+class CopySequence:
     """Keeps the submissions of one caller in order while they wait for the work budget.
 
     The copies that a queue refuses fail their messages, unless the caller `ignores_subscribers`.
@@ -150,7 +150,7 @@ class CopyLane:
 
 
 class CopySender:
-    """Keeps the order of the calls of each lane, and of their messages, in each queue."""
+    """Keeps the order of the calls of each sequence, and of their messages, in each queue."""
 
     def __init__(
         self,
@@ -168,7 +168,7 @@ class CopySender:
 
     def send(
         self,
-        lane: CopyLane,
+        sequence: CopySequence,
         messages: Sequence[RoutedMessage],
         failures: Failures,
         answer_by: float,
@@ -181,9 +181,9 @@ class CopySender:
         `done` gets the completed list in a later turn of the event loop. A queue that has been
         deleted since the message was routed is not a failure.
         """
-        completion = _Completion(messages, failures, done, self._work, lane.ignores_subscribers)
+        completion = _Completion(messages, failures, done, self._work, sequence.ignores_subscribers)
         submit = partial(self._publisher.submit, answer_by=answer_by, waits_for_disk=waits_for_disk)
-        lane.add(self._hand_over(completion, submit))
+        sequence.add(self._hand_over(completion, submit))
 
     def _hand_over(self, completion: _Completion, submit: Callable[..., None]) -> Iterator[int]:
         """The first copy of a few messages is one step, so it never waits for the budget."""
@@ -245,10 +245,10 @@ class CopySender:
                 await self.room(self.topics_of(messages))
         except TimeoutError:
             raise no_room() from None
-        lane = CopyLane(self._work)
+        sequence = CopySequence(self._work)
         return await answered(
             messages,
-            lambda part, done: self.send(lane, part, [None] * len(part), deadline.at, done),
+            lambda part, done: self.send(sequence, part, [None] * len(part), deadline.at, done),
         )
 
     def topics_of(self, messages: Sequence[RoutedMessage]) -> list[Topic]:

@@ -14,6 +14,7 @@ from quorumq.v1.records_pb2 import Record
 from tests.simulation.admin_harness import ask
 from tests.simulation.api.adapters import simulated
 from tests.simulation.api.declared import declared
+from tests.simulation.backup import harness as backup
 from tests.simulation.compaction import harness as compaction
 from tests.simulation.produce.test_produce_order import GROUP_ID, leading, play_at
 from tests.simulation.produce.test_producing import play, produce, stored
@@ -122,6 +123,21 @@ def test_compaction_rewrites_an_entry_with_skipped_records():
         await topic.becomes([1, 3, 4, topic.end - 1])
 
     compaction.play(scenario)
+
+
+def test_a_backup_has_the_stored_records_and_their_ids():
+    async def scenario(scene):
+        await scene.client.admin.create_topic("t")
+        for names in ("ab", "cadb"):
+            await results(scene.cluster, named(names))
+        await scene.create()
+        async with scene.restored() as client:
+            read = [(r.offset, r.value) async for r in client.reader("t", follow=False)]
+            assert read == list(enumerate([b"a", b"b", b"c", b"d"]))
+            repeat = await client.send("t", b"again", dedup_id="d")
+            assert (repeat.offset, repeat.duplicate) == (3, True)
+
+    backup.play(scenario)
 
 
 @simulated
