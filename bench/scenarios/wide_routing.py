@@ -61,13 +61,15 @@ async def _bind(client: Client, bindings: Sequence[Binding]) -> None:
 
 async def _longest_wait(client: Client, disturbance: Awaitable[object]) -> float:
     """Publishes one message at a time until the disturbance has ended."""
-    latencies, task = Latencies(), asyncio.ensure_future(disturbance)
-    try:
+    latencies = Latencies()
+
+    async def disturb() -> None:
+        await disturbance
+
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(disturb())
         while not task.done():
             began = perf_counter()
             await client.routing.publish("", b"x", routing_key=_UNRELATED)
             latencies.add(perf_counter() - began)
-        await task
-    finally:
-        task.cancel()
     return latencies.figures()["max_ms"]
