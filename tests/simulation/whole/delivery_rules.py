@@ -37,8 +37,10 @@ def _early(ledger):
 def _has_one_copy(ledger, message, queue):
     """Returns whether the queue can hold only one copy of the message at a time."""
     reachable = message.route.reachable()
-    if message.attempts > 1 and any(one.has_grown for one in message.route.queues):
-        return False  # Dedup ids stay in their partition.
+    # Dedup ids stay in their partition, and each refused attempt becomes a dead letter.
+    forgets = any(q.has_grown or q.overflow == "reject-publish-dlx" for q in message.route.queues)
+    if message.dedup_id and forgets:
+        return False
     if ledger.origin is not None:  # What moved during a backup can appear twice.
         return queue in message.route.queues and not (queue.is_in_cycle or ledger.redrives)
     if len(reachable) > len(set(reachable)):

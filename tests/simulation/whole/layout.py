@@ -75,6 +75,15 @@ class RoutePlan:
     exchange: str = ""
     exchange_type: str = ""
     indirection: str = ""  # A second exchange is reached by a "binding" or as the "alternate".
+    has_full_subscriber: bool = False  # An exclusive queue with `reject-publish` is also bound.
+
+    @property
+    def may_refuse(self):
+        return self.has_full_subscriber or any(q.overflow != "drop-head" for q in self.queues)
+
+    @property
+    def last_exchange(self):
+        return "inner" if self.indirection else self.exchange
 
     def reachable(self):
         return [one for queue in self.queues for one in queue.reachable()]
@@ -219,7 +228,7 @@ async def _subscribe(client, queue):
 
 
 async def _bind(routing, route):
-    last = "inner" if route.indirection else route.exchange
+    last = route.last_exchange
     await routing.declare_exchange(last, route.exchange_type)
     if route.indirection == "alternate":
         await routing.declare_exchange(route.exchange, "direct", alternate_exchange=last)

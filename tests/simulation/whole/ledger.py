@@ -47,7 +47,7 @@ class SentMessage:
 
     def refuse(self, *, is_full=False):
         """Notes a refusal. After a repeat, it says nothing about the earlier attempts."""
-        if self.attempts == 1 and len(self.route.queues) == 1:
+        if self.attempts == 1 and len(self.route.queues) + self.route.has_full_subscriber == 1:
             self.refused_at, self.met_full_queue = now(), is_full
 
     def due_at(self, queue):

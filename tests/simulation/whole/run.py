@@ -53,11 +53,13 @@ def run_seed(seed):
 async def _run(random, report):
     layout = Layout(Random(random.random()))
     has_faults = random.random() < 0.6
-    cluster = WholeCluster(random, nodes=random.choice([1, 3]))
+    cluster = WholeCluster(random, nodes=random.choice([1, 1, 1, 3, 3]))
     world = World(cluster, WholeLedger(layout), Random(random.random()), has_faults=has_faults)
     world.facts, world.violations = report.facts, report.violations
     report.context += [f"{len(cluster.nodes)} nodes"]
     report.context += [f"{q} -> {[target.name for target in q.targets]}" for q in layout.queues]
+    for prepare in features.offering("prepare"):
+        prepare(world, world.fork_random())
     try:
         await cluster.start()
         async with world.connected():
@@ -91,7 +93,9 @@ async def _traffic(world):
                 tasks.start(_take_turns(world, "consume", queue), name="consumer")
         for operate in features.offering("operate"):
             tasks.start(operate(world, world.fork_random()), name=operate.__module__)
-        if world.has_faults:
+        if world.disturb is not None:
+            await world.disturb()
+        elif world.has_faults:
             await cluster.faults.storm(_TRAFFIC_S - 0.7)
             await cluster.faults.calm()
 

@@ -29,6 +29,7 @@ class World:
         self.before_drain = []  # These are awaited once the faults and the clients have ended.
         self.after_drain = []
         self.client = None
+        self.disturb = None  # A feature may set a coroutine that replaces the random faults.
         self._random = random
         self._numbers = itertools.count(1)
         self._delay_chance = random.choice([0.0, 0.15, 0.5])
@@ -124,7 +125,7 @@ class World:
 
     def failed(self, message, error):
         """Enters a QuorumqError with which a message was answered."""
-        is_full = error.reason == "QUOTA"
+        is_full = error.reason == "QUOTA" and message.route.may_refuse
         if error.outcome_known:
             message.refuse(is_full=is_full)
         if not is_full:

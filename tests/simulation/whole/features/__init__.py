@@ -1,12 +1,13 @@
 """Holds one module for each protocol or operation. A new module joins the simulation by itself.
 
-A module defines any of these coroutines, and uses only public interfaces of the broker:
+A module defines any of these functions, and uses only public interfaces of the broker:
 
+    prepare(world, random)          configures the cluster before it starts
     produce(world, random, route)   sends for a while, and enters the answers in the ledger
     consume(world, random, queue)   receives and settles for a while, and does the same
     operate(world, random)          runs once beside the traffic, and may register final checks
 
-A coroutine returns at once if it does not apply to its route, queue or layout.
+All but `prepare` are coroutines. Each returns at once if it does not apply to its arguments.
 """
 
 import importlib
@@ -16,7 +17,7 @@ from functools import cache
 
 @cache
 def offering(name):
-    """Returns the coroutine of this name from each module that has one."""
+    """Returns the function of this name from each module that has one."""
     found = sorted(one.name for one in pkgutil.iter_modules(__path__))
     modules = [importlib.import_module(f"{__name__}.{one}") for one in found]
     return [getattr(module, name) for module in modules if hasattr(module, name)]

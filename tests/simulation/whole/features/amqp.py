@@ -14,7 +14,7 @@ _ACCESS_REFUSED = 403
 
 
 @asynccontextmanager
-async def _channel(world, random):
+async def open_channel(world, random):
     client = world.cluster.socket((await world.some_node(random)).node_id)
     try:
         await client.open()
@@ -34,9 +34,8 @@ def _properties(message):
 
 
 async def produce(world, random, route):
-    may_refuse = any(queue.overflow != "drop-head" for queue in route.queues)
     with world.tolerating(ClosedByServer):
-        async with _channel(world, random) as channel:
+        async with open_channel(world, random) as channel:
             await channel.call(m.ConfirmSelect())
             count = 0
             for batch in world.batches(random, route, "AMQP", "priority", "ttl_ms"):
@@ -50,7 +49,7 @@ async def produce(world, random, route):
                 for message, is_stored in zip(batch, outcomes, strict=True):
                     if is_stored:
                         message.confirm()
-                    elif not may_refuse:
+                    elif not route.may_refuse:
                         world.tolerate(f"basic.nack for {message}")
                     elif not world.has_faults:  # Otherwise, a nack leaves the outcome open.
                         message.refuse(is_full=True)
@@ -59,7 +58,7 @@ async def produce(world, random, route):
 
 async def consume(world, random, queue):
     with world.tolerating(ClosedByServer):
-        async with _channel(world, random) as channel:
+        async with open_channel(world, random) as channel:
             try:
                 # basic.get shares the session of its node's active consumer.
                 if random.random() < 0.2 and not queue.is_single_active:

@@ -22,7 +22,7 @@ async def produce(world, random, route):
         if isinstance(result, int):
             for message in batch:
                 message.confirm()
-        elif result != "NOT_LEADER_OR_FOLLOWER" and route.queues[0].overflow == "drop-head":
+        elif result != "NOT_LEADER_OR_FOLLOWER" and not route.may_refuse:
             world.tolerate(result)
         await world.pause(random)
     client.close()
@@ -58,13 +58,13 @@ async def _check_topic(world, random, queue):
         elif not count:
             world.violations.append(("lost from the log", f"{message} in {queue.name}"))
         elif count > message.route.reachable().count(queue) and not (
-            message.attempts > 1 and queue.has_grown
+            message.dedup_id and queue.has_grown
         ):
             world.violations.append(("stored twice", f"{message} in {queue.name}"))
 
 
 def _may_follow(later, earlier):
-    return later.confirmed_at > earlier.sent_at or bool(later.route.queues[0].role == "delay")
+    return later.confirmed_at >= earlier.sent_at or later.route.queues[0].role == "delay"
 
 
 async def _fetch_all(world, random, queue):

@@ -29,7 +29,7 @@ async def produce(world, random, route):
                 if result.HasField("error"):
                     world.failed(message, from_message(result.error))
                 else:
-                    assert result.queue_count == len(route.queues), f"{message}: {result}"
+                    assert {one.name for one in route.queues} <= {*result.queues}, f"{result}"
                     message.confirm()
         await world.pause(random)
 

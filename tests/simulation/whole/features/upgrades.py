@@ -1,0 +1,30 @@
+"""Starts a cluster at the last release's machine version, and upgrades it during the traffic."""
+
+import asyncio
+
+from cluster.controller.model import MACHINE_VERSION
+
+_RELEASED_VERSION = 9
+
+
+def prepare(world, random):
+    if not world.has_faults or random.random() < 0.8:
+        return
+    for node in world.cluster.nodes.values():
+        node.machine_version_max = _RELEASED_VERSION
+
+    async def upgrade():
+        await world.some_time(random, latest=0.5)
+        for node in world.cluster.nodes.values():
+            await (node.crash() if random.random() < 0.3 else node.stop())
+            node.machine_version_max = MACHINE_VERSION
+            node.start()
+            await asyncio.sleep(random.uniform(0.2, 0.6))
+        async with asyncio.timeout(30):
+            while True:
+                if (await world.client.admin.get_cluster()).machine_version == MACHINE_VERSION:
+                    break
+                await asyncio.sleep(0.2)
+        world.facts["rolling upgrade"] += 1
+
+    world.disturb = upgrade
