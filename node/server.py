@@ -149,14 +149,7 @@ class Node:
         )
         broker = self.broker = self._broker(folder, identity)
         logs.name_groups(broker.catalog.place_of)
-        watch = DiskWatch(
-            folder,
-            disk_free_bytes_min=config.disk_free_bytes_min,
-            flush_slow_ms=config.flush_slow_ms,
-            hand_over=lambda: broker.hand_over_leaderships(within_s=config.grace_ms / 1000),
-            set_avoids_leadership=broker.cluster.set_avoids_leadership,
-            set_disk_full=broker.cluster.set_disk_full,
-        )
+        watch = self._disk_watch(folder, broker)
         self._spill = SpillFolder(
             folder.path / SPILL, watch, disk_free_bytes_min=config.disk_free_bytes_min
         )
@@ -195,6 +188,17 @@ class Node:
         self._tasks.start(watch.run(), name="disk watch")
         self._report_health(broker)
         logger.info("this node serves clients at %s", config.listen)
+
+    def _disk_watch(self, folder: DataFolder, broker: Broker) -> DiskWatch:
+        config = self.config
+        return DiskWatch(
+            folder,
+            disk_free_bytes_min=config.disk_free_bytes_min,
+            flush_slow_ms=config.flush_slow_ms,
+            hand_over=lambda: broker.hand_over_leaderships(within_s=config.grace_ms / 1000),
+            set_avoids_leadership=broker.cluster.set_avoids_leadership,
+            set_disk_full=broker.cluster.set_disk_full,
+        )
 
     def _report_health(self, broker: Broker) -> None:
         node_id, endpoints = self.config.node_id, self.config.protocol_endpoints

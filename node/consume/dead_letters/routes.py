@@ -159,7 +159,7 @@ class RoutePlanner:
 def split_by_partition(
     topic: Topic, addressee: str, letters: Sequence[RoutedLetter], bits: int, source_partition: int
 ) -> dict[TargetPartition, int]:
-    """Places each letter by its key. Those without one stay together, which keeps their order."""
+    """Assigns each letter by its key. Those without one stay together, which keeps their order."""
     shares = {0: bits}
     if topic.partitions > 1:
         shares = {}

@@ -196,8 +196,8 @@ BAD_INPUT = {
 
 
 @one_node
-async @pytest.mark.logs_exception("RuntimeError: a bug")
-def test_bad_input_closes_its_connection_after_the_earlier_responses(cluster, echo):
+@pytest.mark.logs_exception("RuntimeError: a bug")
+async def test_bad_input_closes_its_connection_after_the_earlier_responses(cluster, echo):
     bystander = await opened(cluster)
     for name, data in BAD_INPUT.items():
         client = await opened(cluster)
