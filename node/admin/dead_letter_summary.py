@@ -6,8 +6,9 @@ import asyncio
 from functools import partial
 
 from node.admin.scans import BATCH_COST_BYTES, RECORDS_PER_TURN, STEP_S, scan_page
-from node.consume.dead_letters.letters import Letter, letter_of, may_be_letter
+from node.consume.dead_letters.letters import Letter, may_be_letter
 from node.consume.dead_letters.pending import PendingLetters
+from node.consume.dead_letters.recognition import LetterRecognizer
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter, topic_deleted
@@ -126,7 +127,7 @@ async def _scan(
     store, tally, within = local.store, _Tally(), Deadline(STEP_S)
     if (topic := catalog.topic(local.topic)) is None:
         raise topic_deleted()
-    pending = PendingLetters(catalog, local)
+    pending, recognizer = PendingLetters(catalog, local), LetterRecognizer(catalog, topic, local)
     position = first = store.machine.live_offset(pending.next_candidate(request.position))
     records = size = 0
     while found := store.read(position, bytes_max=0):
@@ -142,7 +143,7 @@ async def _scan(
             if offset in wanted:
                 letter = None
                 if may_be_letter(body):
-                    letter = letter_of(records_pb2.Record.FromString(body), catalog, topic)
+                    letter = recognizer.letter_of(records_pb2.Record.FromString(body), row)
                 tally.add_record(local.partition, offset, letter)
                 if letter is not None and request.lists_letters:
                     tally.letters.append(_listed(local.partition, offset, letter))

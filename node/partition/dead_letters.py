@@ -71,16 +71,24 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
                 row = StoredNumbers(last, bits | origin.bits >> ahead)
             else:
                 row = StoredNumbers(origin.number - 1, bits >> -ahead | origin.bits)
-        self._change(subscription_bucket(origin.subscription_id))[_key(origin)] = row
+        self._set(_key(origin), row)
 
-    def upgrade(self, version_before: int, version: int, queues: Iterable[Queue]) -> None:
-        """Notes the dead letters that are in transit when the partition reaches
-        ROUTED_LETTERS_VERSION. An earlier leader may have stored some of them by dedup id."""
+    def upgrade(
+        self, version_before: int, version: int, queues: Iterable[Queue], next_offset: int
+    ) -> None:
+        """Notes what precedes ROUTED_LETTERS_VERSION: the records that may be dead letters without
+        an origin, and the letters in transit, which a leader may have stored by dedup id."""
         for queue in queues if version_before < ROUTED_LETTERS_VERSION <= version else ():
+            if next_offset:
+                self._set((_BEFORE_UPGRADE, 0, ""), StoredNumbers(next_offset))
             if queue.dead_letters:
-                rows = self._change(subscription_bucket(queue.subscription_id))
                 key = _BEFORE_UPGRADE, 0, queue.subscription_id
-                rows[key] = StoredNumbers(queue.next_dead_letter - 1)
+                self._set(key, StoredNumbers(queue.next_dead_letter - 1))
+
+    def precedes_upgrade(self, machine_version: int, offset: int) -> bool:
+        """Returns whether a queue's record was stored before routed letters had an origin."""
+        end = self._get((_BEFORE_UPGRADE, 0, "")).last
+        return machine_version < ROUTED_LETTERS_VERSION or offset < end
 
     def unnumbered(self, machine_version: int, queue: Queue) -> int:
         """Returns how many of the next dead letters of this partition's queue, at most, an exchange
@@ -100,6 +108,9 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
     def ids_in(self, bucket: int) -> list[str]:
         """Of the subscriptions in one of `bucket_count` buckets."""
         return sorted({key[2] for key in self._rows(bucket) if key[2]})
+
+    def _set(self, key: _Key, row: StoredNumbers) -> None:
+        self._change(subscription_bucket(key[2]))[key] = row
 
     def _get(self, key: _Key) -> StoredNumbers:
         return self._rows(subscription_bucket(key[2])).get(key, StoredNumbers())

@@ -6,13 +6,11 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from node.consume.dead_letters.targets import address_of
-from node.metadata.catalog import TopicCatalog
-from node.metadata.model import Topic, namespace_of
+from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition.commands import Append, Appended
 from node.produce.overflow import AppendGate
-from node.records.deaths import DEATHS_HEADER, LETTER_PREFIX, deaths_of, reason_of
+from node.records.deaths import DEATHS_HEADER, LETTER_PREFIX, deaths_of
 from node.records.headers import remove_headers
 from node.records.ingest import BYTES_LIMIT, BatchLimits
 from node.replica.local import LocalReplica
@@ -68,27 +66,18 @@ def encoded(headers: Sequence[tuple[str, str | int]]) -> bytes:
     return record.SerializeToString()
 
 
-def letter_of(record: records_pb2.Record, catalog: TopicCatalog, topic: Topic) -> Letter | None:
-    """Returns how a record of this topic was last given up, or None if it is no dead letter."""
+def letter_of(record: records_pb2.Record) -> Letter | None:
+    """Returns how a dead-letter topic's record was last given up, or None for other records."""
     told = {header.name: header.value for header in record.headers}
-    if _FIRST in told:  # An exchange removes these headers, so they are the later ones.
-        return Letter(
-            told[_FIRST].decode(),
-            told[PREFIX + "topic"].decode(),
-            int.from_bytes(told[PREFIX + "partition"], "big"),
-            told[PREFIX + "subscription"].decode(),
-            int.from_bytes(told.get(PREFIX + "last-at-ms", b""), "big"),
-        )
-    if (history := deaths_of(record)) is None:
+    if _FIRST not in told:
         return None
-    # A producer can write this header, so only the queue's name within the namespace is trusted.
-    death, origin = history.deaths[0], history.origin
-    source = address_of(catalog, namespace_of(topic.name), death.queue)
-    if not source.topic:
-        return None
-    partition = origin.partition if origin.topic else None
-    at_ms = origin.at_ms or death.first_at_ms
-    return Letter(reason_of(history), source.topic, partition, source.subscription, at_ms)
+    return Letter(
+        told[_FIRST].decode(),
+        told[PREFIX + "topic"].decode(),
+        int.from_bytes(told[PREFIX + "partition"], "big"),
+        told[PREFIX + "subscription"].decode(),
+        int.from_bytes(told.get(PREFIX + "last-at-ms", b""), "big"),
+    )
 
 
 def may_be_letter(data: bytes) -> bool:
@@ -96,7 +85,7 @@ def may_be_letter(data: bytes) -> bool:
     return _FIRST.encode() in data or DEATHS_HEADER.encode() in data
 
 
-def without_letter(data: bytes) -> bytes:
+def without_letter(data: bytes, *, is_letter: bool) -> bytes:
     """Returns the record as it was before it was dead-lettered, without its delay and expiry.
 
     Neither applies after a redrive, and a client would enforce the expiry in its own buffer.
@@ -105,7 +94,7 @@ def without_letter(data: bytes) -> bytes:
     firsts = [n for n, header in enumerate(record.headers) if header.name == _FIRST]
     if firsts:
         del record.headers[firsts[-1] :]
-    elif (history := deaths_of(record)) is not None:
+    elif is_letter and (history := deaths_of(record)) is not None:
         if history.HasField("origin"):
             exchange, key = history.origin.exchange, history.origin.routing_key
         else:

@@ -27,15 +27,16 @@ from node.consume.dead_letters.letters import (
     RETURN_PREFIX,
     Letter,
     batch_of,
-    letter_of,
     numbered_by,
     store_once,
     without_letter,
 )
 from node.consume.dead_letters.pending import PendingLetters
 from node.consume.dead_letters.provenance import NotesBuilder, append_of
+from node.consume.dead_letters.recognition import LetterRecognizer
 from node.consume.dead_letters.selection import decode_arguments, is_move, selected_offsets
 from node.consume.dead_letters.targets import has_owned, partition_of_key
+from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, propose
@@ -57,6 +58,7 @@ from node.replica.local import LocalReplica
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.storage.disk_watch import DiskRoom
+from node.storage.record_index import RecordRow
 from node.v1 import command_pb2
 from node.v1 import consume_pb2 as pb
 from quorumq.v1 import admin_pb2 as admin
@@ -73,6 +75,8 @@ _GONE = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted m
 _FIRST_EPOCH = 1  # Every partition that existed before a growth refuses it.
 # What a partition says of the records themselves: it would say so again.
 _REFUSED_FOR_GOOD = ("MALFORMED_BATCH", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
+
+_Original = tuple[Letter | None, records_pb2.Record]
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,7 +264,7 @@ class Redriver:
             return _GONE
         if source is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
-        originals, records, notes = await _read_departing(local, source, letters)
+        originals, records, notes = await _read_departing(catalog, local, source, letters)
         if not records:
             return None  # retention was faster
         request = pb.DeadLettersRequest(
@@ -270,7 +274,7 @@ class Redriver:
             first_number=letters.first_number,
             batch=batch_of(records),
             redrive_notes=notes,
-            partition_epoch=await self._epoch_of(source, target, letters, originals),
+            partition_epoch=_epoch_of(target, letters.partition, originals),
         )
         try:
             group_id = target.group_ids[letters.partition]
@@ -282,21 +286,6 @@ class Redriver:
                 return refused
             raise
         return None
-
-    async def _epoch_of(
-        self, source: Topic, target: Topic, letters: DepartingLetters, originals: Sequence[bytes]
-    ) -> int:
-        """Returns an epoch that the partition refuses if a key has moved since the letters left."""
-        if not target.growths:
-            return target.partition_epoch
-        for record in map(records_pb2.Record.FromString, originals):
-            letter = letter_of(record, self._router.catalog, source)
-            if (
-                record.HasField("key")
-                and _partition_of(target, letter, record) != letters.partition
-            ):
-                return _FIRST_EPOCH
-        return target.partition_epoch
 
     # --- which ones ------------------------------------------------------------------------------
 
@@ -313,13 +302,14 @@ class Redriver:
         if (topic := catalog.topic(local.topic)) is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
         pending = PendingLetters(catalog, local, wanted.subscription)
+        recognizer = LetterRecognizer(catalog, topic, local)
         selected = selected_offsets(wanted, local.partition)
         found = _Found(_next_candidate(local, selected, pending.next_candidate(position), end))
         looked_at_max = found.next_offset + _LOOKED_AT_MAX
         queues: dict[tuple[str, str], tuple[Topic, Subscription] | RequestRefused] = {}
         while found.next_offset < min(end, looked_at_max):
             await asyncio.sleep(0)
-            for offset, body in _pending_records(local, pending, found.next_offset, end):
+            for row, offset, body in _pending_records(local, pending, found.next_offset, end):
                 if found.count >= min(count_max, _STEP_RECORDS) or found.size >= _STEP_BYTES:
                     return found
                 found.next_offset = offset + 1
@@ -328,7 +318,7 @@ class Redriver:
                 if selected is not None and _next_candidate(local, selected, offset, end) != offset:
                     continue
                 record = records_pb2.Record.FromString(body)
-                letter = letter_of(record, catalog, topic)
+                letter = recognizer.letter_of(record, row)
                 if letter is None and wanted.subscription:  # A move takes other records too.
                     letter = Letter("", "", local.partition, "")
                 if letter is None or not _is_wanted(wanted, letter, record):
@@ -409,11 +399,12 @@ class Redriver:
 
 
 async def _read_departing(
-    local: LocalReplica, topic: Topic, letters: DepartingLetters
-) -> tuple[list[bytes], list[bytes], bytes]:
+    catalog: TopicCatalog, local: LocalReplica, topic: Topic, letters: DepartingLetters
+) -> tuple[list[_Original], list[bytes], bytes]:
     """Returns the dead letters, their copies and the notes. A selection may be sparse, so each
     batch is read once."""
-    originals, records, notes = list[bytes](), list[bytes](), NotesBuilder(topic, local.partition)
+    originals, recognizer = list[_Original](), LetterRecognizer(catalog, topic, local)
+    records, notes = list[bytes](), NotesBuilder(topic, local.partition)
     offsets, done = offsets_of(letters.base_offset, letters.bits), 0
     while done < len(offsets) and (found := local.store.read(offsets[done], bytes_max=0)):
         row, append = found[0].row, append_of(local, found[0].row)
@@ -421,8 +412,9 @@ async def _read_departing(
         done = bisect_left(offsets, row.next_offset)
         for offset in offsets[bisect_left(offsets, row.base_offset) : done]:
             body = bodies[offset - row.base_offset]
-            originals.append(body)
-            records.append(without_letter(body))
+            record = records_pb2.Record.FromString(body)
+            originals.append((letter := recognizer.letter_of(record, row), record))
+            records.append(without_letter(body, is_letter=letter is not None))
             notes.add(offset, body, append)
         await asyncio.sleep(0)
     return originals, records, notes.encode()
@@ -446,7 +438,7 @@ def _next_candidate(
 
 def _pending_records(
     local: LocalReplica, pending: PendingLetters, first: int, end: int
-) -> Iterator[tuple[int, bytes | None]]:
+) -> Iterator[tuple[RecordRow, int, bytes | None]]:
     """Yields the pending records of the next batch with their offsets, and then its last offset
     with None. Raises CorruptRow, CorruptEntry."""
     for stored in local.store.read(first, bytes_max=0, end_offset=end):
@@ -455,8 +447,8 @@ def _pending_records(
         if bits := pending.among(begin, end - begin):
             bodies = records_of(stored.batch, uncompressed_bytes_max=BYTES_LIMIT)
             for offset in offsets_of(begin, bits):
-                yield offset, bodies[offset - row.base_offset]
-        yield end - 1, None
+                yield row, offset, bodies[offset - row.base_offset]
+        yield row, end - 1, None
 
 
 def _is_wanted(wanted: admin.RedriveRequest, letter: Letter, record: records_pb2.Record) -> bool:
@@ -482,6 +474,14 @@ def _partition_of(topic: Topic, letter: Letter | None, record: records_pb2.Recor
         if former is None or not is_return or has_owned(topic, former, record.key):
             return partition_of_key(topic, record.key)
     return (former or 0) % topic.partitions
+
+
+def _epoch_of(target: Topic, partition: int, originals: Sequence[_Original]) -> int:
+    """Returns an epoch that the partition refuses if a key has moved since the letters left."""
+    for letter, record in originals if target.growths else ():
+        if record.HasField("key") and _partition_of(target, letter, record) != partition:
+            return _FIRST_EPOCH
+    return target.partition_epoch
 
 
 def _without_names(refused: RequestRefused, wanted: admin.RedriveRequest) -> RequestRefused:

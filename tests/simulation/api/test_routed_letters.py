@@ -129,6 +129,9 @@ def test_letters_in_transit_during_an_upgrade_arrive_once():
         await asyncio.sleep(25)
         await reject(source, 5)
         await asyncio.sleep(2)
+        request = admin.SummarizeDeadLettersRequest(dead_letter_topic="late")
+        summary = await api_of(cluster).admin.summarize_dead_letters(request, ANYONE)
+        assert [group.record_count for group in summary.groups] == [10]
         assert await early.values() == await late.values() == numbers(10)
 
     simulate(scenario, prepare=prepare)

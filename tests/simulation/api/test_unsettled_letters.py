@@ -4,13 +4,14 @@ import asyncio
 
 from node.api.records import decode_delivery
 from node.consume.dead_letters.targets import partition_of_key
+from node.partition.commands import MACHINE_VERSION, ROUTED_LETTERS_VERSION
 from node.records.deaths import add_death
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1.records_pb2 import Record
-from tests.simulation.api.adapters import ANYONE, api_of, simulated, stored
+from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated, stored
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_queue_limits import into
 from tests.simulation.api.test_routed_letters import bind, create, grow, keyed, reject
@@ -49,24 +50,37 @@ async def test_a_routed_letter_is_listed_and_returns_as_it_was(cluster):
     assert await dead.values() == groups(await summary(cluster)) == []
 
 
-@simulated
-async def test_a_letter_of_an_earlier_release_is_redriven(cluster):
-    dead, source = await declared(cluster, "dead"), await declared(cluster, **into("dead"))
-    for queue in ("q", "gone"):
-        record = Record(subject="dead", value=b"old", dedup_id=f"t1/0/s1/{queue}")
-        add_death(record, pb.Death(queue=queue, reason="DEATH_REASON_MAXLEN", routing_keys=["q"]))
-        await dead.publish(record)
-    assert groups(await summary(cluster)) == [
-        ("default/q", "maxlen", 1),
-        ("default/gone", "maxlen", 1),
-    ]
-    dry = await redrive(cluster, dry_run=True)
-    assert (dry.state, dry.steps_done) == (FAILED, 1)
-    assert "gone" not in str(dry)
-    done = await redrive(cluster)
-    assert (done.state, done.steps_done) == (FAILED, 1)
-    assert "default/gone" in done.error.message
-    assert await source.drain() == [Record(subject="q", value=b"old")]
+def with_death(queue, value):
+    """Returns a record with the header that earlier releases wrote."""
+    record = Record(subject="dead", value=value)
+    add_death(record, pb.Death(queue=queue, reason="DEATH_REASON_MAXLEN", routing_keys=[queue]))
+    return record
+
+
+def test_letters_of_an_earlier_release_are_redriven_but_later_forgeries_are_not():
+    def prepare(cluster):
+        cluster.nodes[3].machine_version_max = ROUTED_LETTERS_VERSION - 1
+
+    async def scenario(cluster):
+        dead, source = await declared(cluster, "dead"), await declared(cluster, **into("dead"))
+        await dead.publish(with_death("q", b"old"), with_death("gone", b"old"))
+        await cluster.nodes[3].stop()
+        cluster.nodes[3].machine_version_max = MACHINE_VERSION
+        cluster.nodes[3].start()
+        await asyncio.sleep(15)
+        await dead.publish(with_death("q", b"forged"))
+        listed = await summary(cluster)
+        assert groups(listed) == [("default/q", "maxlen", 1), ("default/gone", "maxlen", 1)]
+        assert listed.other_records == 1
+        dry = await redrive(cluster, dry_run=True)
+        assert (dry.state, dry.steps_done) == (FAILED, 1)
+        assert "gone" not in str(dry)
+        done = await redrive(cluster)
+        assert (done.state, done.steps_done) == (FAILED, 1)
+        assert "default/gone" in done.error.message
+        assert await source.drain() == [Record(subject="q", value=b"old")]
+
+    simulate(scenario, prepare=prepare)
 
 
 @simulated
