@@ -21,8 +21,8 @@ _PREFIX = b"origins/"
 _ROW = struct.Struct("<HHIQ")  # lengths of the topic's and the subscription's id, partition, number
 _HAS_BITS = 1 << 31  # in the partition: the row ends with a length and bits
 _BITS_BYTES = struct.Struct("<I")
-# This takes the place of a topic id in the rows that `upgrade` adds for this partition's queues.
-_BEFORE_UPGRADE = "before routed letters"
+# These take the place of a topic id in the rows that describe this partition itself.
+_BEFORE_UPGRADE, _BEFORE_RESTORE = "before routed letters", "before the restore"
 
 _Key = tuple[str, int, str]  # topic id, partition, subscription id
 
@@ -89,6 +89,24 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
         """Returns whether a queue's record was stored before routed letters had an origin."""
         end = self._get((_BEFORE_UPGRADE, 0, "")).last
         return machine_version < ROUTED_LETTERS_VERSION or offset < end
+
+    def imported(self, machine_version: int, next_offset: int) -> None:
+        """Notes the end of the restored records, whose commands have lost their origins."""
+        if machine_version >= ROUTED_LETTERS_VERSION and next_offset:
+            self._set((_BEFORE_RESTORE, 0, ""), StoredNumbers(next_offset))
+
+    def is_imported(self, offset: int) -> bool:
+        return offset < self._get((_BEFORE_RESTORE, 0, "")).last
+
+    def opened(self, subscription_id: str, position: int) -> None:
+        """Notes where a queue begins that is created after a restore. The catalog cannot tell it
+        from a restored one."""
+        if position and self.is_imported(0):
+            self._set((_BEFORE_RESTORE, 0, subscription_id), StoredNumbers(position))
+
+    def start_after_restore(self, subscription_id: str) -> int:
+        """Returns what `opened` has noted, and 0 for a restored queue."""
+        return self._get((_BEFORE_RESTORE, 0, subscription_id)).last
 
     def unnumbered(self, machine_version: int, queue: Queue) -> int:
         """Returns how many of the next dead letters of this partition's queue, at most, an exchange

@@ -25,6 +25,7 @@ from node.consume.dead_letters.routes import (
     split_by_partition,
 )
 from node.consume.dead_letters.storing import LetterStore, TargetPartition
+from node.consume.queue.scheduling.budget import BYTES_PER_US, RECORD_US
 from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
 from node.observability.counters import NodeCounters
@@ -34,7 +35,6 @@ from node.produce.fan_out_window import FanOutWindow, is_wide
 from node.records.deaths import add_death, cycle_queues
 from node.records.headers import remove_headers
 from node.records.ingest import RESERVED_PREFIX
-from node.replica.pacing import WorkPace, work_of
 from node.routing.origin import exchange_field, exchange_of, remove_exchange
 from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_all, ask_each
@@ -48,7 +48,7 @@ _RECORD_OVERHEAD_BYTES = 512
 _MEMORY_ATTEMPTS_MAX = (
     12  # They take about a minute, which outlasts an election or a backup's hold.
 )
-_BATCH_WORK = 300  # to send and store a batch, in the units of WorkPace; a record counts as 1
+_BATCH_US = 300  # to send and store a batch, without its records
 # The queue is full, or can never store the record. An operator can remove any other obstacle.
 _FINAL = frozenset({"QUOTA", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH"})
 
@@ -101,8 +101,7 @@ class DeadLetterRouter:
         self._tasks = tasks
         self._wall_ms = wall_ms
         self._counters = counters
-        # All senders share the pace, so that many queues together cannot stall the node either.
-        self._pace, self._turn = WorkPace(), asyncio.Lock()
+        self._turn = asyncio.Lock()
         # By namespace and exchange, so that a slow exchange delays no other.
         self._pending: dict[tuple[str, str], deque[tuple[RoutedLetter, int]]] = {}
         self._pending_bytes = 0
@@ -111,10 +110,11 @@ class DeadLetterRouter:
         self._process = f"memory of node {router.node_id} since {wall_ms()}"
         self._next_number = 1
 
-    async def spend(self, work: int) -> None:
-        """Waits until this node's dead letters may do that much work, in the units of WorkPace."""
+    async def spend(self, cost_us: int) -> None:
+        """Waits until the node's work budget allows this much."""
+        # Concurrent senders take turns, or they would all resume in the same iteration.
         async with self._turn:
-            await self._pace.spend(work)
+            await self._exchanges.pace(cost_us)
 
     async def route(
         self,
@@ -160,7 +160,7 @@ class DeadLetterRouter:
             if (topic := self._router.catalog.topic_by_id(topic_id)) is not None:
                 new = bits & ~await self._stored_before_growth(topic, addressee, origin, bits)
                 shares |= split_by_partition(topic, addressee, letters, new, origin.partition)
-                await self.spend(new.bit_count() if topic.partitions > 1 else 1)
+                await self.spend(RECORD_US * (new.bit_count() if topic.partitions > 1 else 1))
         header, latest = exchange_field(exchange), (0, b"")
         is_paced = is_wide(len(shares), (len(shares) - 1) * sum(map(len, records)))
 
@@ -169,7 +169,7 @@ class DeadLetterRouter:
             if latest[0] != (bits := shares[target]):
                 latest = bits, batch_of([records[place] + header for place in offsets_of(0, bits)])
             batch = latest[1]
-            await self.spend(_BATCH_WORK + bits.bit_count() + work_of(len(batch)))
+            await self.spend(_BATCH_US + RECORD_US * bits.bit_count() + len(batch) // BYTES_PER_US)
             place = self._window.passing(exchange, target.group_id, len(batch))
             async with place if is_paced else nullcontext():
                 response = await self._store.store(target, replace(origin, bits=bits), batch)

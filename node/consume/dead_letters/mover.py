@@ -39,7 +39,6 @@ from node.partition.queue_rows import DeadLetters, FailedAttempt
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
-from node.replica.pacing import work_of
 from node.replica.store import StoredBatch
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
@@ -51,7 +50,7 @@ logger = logging.getLogger(__name__)
 
 _BATCHES_READ_MAX, _READ_BYTES_MAX = 256, 4 << 20  # for one batch of dead letters
 _RECORD_COST_BYTES = 64  # decoding takes time even for an empty record
-_DEATH_WORK = 25  # to add a death to a record, in the units of WorkPace
+_DEATH_US, _DEATHS_PER_STEP = 25, 50  # to add a death to a record
 _ASK_S = 10.0
 _REJECTED = "rejected"  # the reason that protocol adapters give
 
@@ -178,7 +177,8 @@ class DeadLetterMover:
                 record.dedup_id = (
                     f"{origin.topic_id}/{origin.partition}/{origin.subscription_id}/{number}"
                 )
-            await self.exchanges.spend(_DEATH_WORK + work_of(len(data)))
+            if len(letters) % _DEATHS_PER_STEP == 0:
+                await self.exchanges.spend(_DEATH_US * _DEATHS_PER_STEP)
         await self.exchanges.route(
             names[0],
             rules.dead_letter_exchange,

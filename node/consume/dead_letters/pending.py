@@ -77,11 +77,10 @@ def _deciding_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscri
 
 def _start_of(local: LocalReplica, topic: Topic, row: Subscription) -> int:
     """Returns the first offset that the subscription has received."""
+    if topic.restored_by:
+        return local.store.machine.origins.start_after_restore(row.subscription_id)
     start = StartPosition.FromString(row.start)
-    # A restore does not keep when a subscription was created.
-    if start.HasField("earliest") or topic.restored_by:
-        return 0
-    if topic.was_added_after(local.partition, row):
+    if start.HasField("earliest") or topic.was_added_after(local.partition, row):
         return 0
     if start.HasField("offset"):
         return start.offset

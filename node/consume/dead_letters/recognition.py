@@ -61,7 +61,7 @@ class LetterRecognizer:
             return True
         topic = catalog.topic_by_name(source.topic)
         queue = topic and catalog.subscription_by_name(topic.number, source.subscription)
-        if self._topic.restored_by and row.append_time_ms <= self._topic.created_at_ms:
+        if machine.origins.is_imported(row.base_offset):
             return not queue or self._topic.name in self._targets.targets_of(queue)
         match = _EARLIER_ID.fullmatch(record.dedup_id)
         return match is not None and (not queue or queue.subscription_id == match[1])

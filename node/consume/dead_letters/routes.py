@@ -13,11 +13,10 @@ from node.metadata.model import Topic
 from node.metadata.subscription_settings import queue_settings
 from node.metadata.topic_settings import settings_of
 from node.partition.offset_bits import offsets_of
-from node.replica.pacing import WorkPace
 from node.rpc.errors import RequestRefused
 from quorumq.v1.records_pb2 import Record
 
-_ROUTE_WORK = 5  # to look up a route, in the units of WorkPace
+_QUEUE_US = 2  # to examine a destination
 
 
 class ReceivingQueue(Protocol):
@@ -42,12 +41,15 @@ class LetterCopy(NamedTuple):
 
 
 class Exchanges(Protocol):
-    """Is the part of node/routing that dead letters use. Both calls raise RequestRefused."""
+    """Is the part of node/routing that dead letters use. Its calls may raise RequestRefused."""
 
     async def route_letter(
         self, namespace: str, exchange: str, record: Record
     ) -> Sequence[ReceivingQueue]:
         """Returns the queues of the record's route, and none if the exchange is missing."""
+
+    async def pace(self, cost_us: int) -> None:
+        """Charges the node's work budget, and waits if it is exhausted."""
 
     async def copy_letters(
         self, namespace: str, exchange: str, copies: Sequence[LetterCopy]
@@ -93,7 +95,6 @@ class RoutePlanner:
         self._uses_publisher = uses_publisher
         self._is_upgraded = is_upgraded
         self._plan = RoutePlan()
-        self._pace = WorkPace()
 
     async def plan(
         self, exchanges: Exchanges, exchange: str, letters: Sequence[RoutedLetter]
@@ -104,15 +105,15 @@ class RoutePlanner:
         shares: dict[tuple[int, frozenset[str], bool], int] = {}
         for place, (record, skipped, _) in enumerate(letters):
             queues = await exchanges.route_letter(self._namespace, exchange, record)
-            await self._pace.spend(_ROUTE_WORK + (0 if id(queues) in routes else len(queues)))
             routes[id(queues)] = queues
             share = id(queues), skipped, record.HasField("key")
             shares[share] = shares.get(share, 0) | 1 << place
         for (route, skipped, has_key), bits in shares.items():
-            await self._add(routes[route], skipped, has_key, bits)
+            self._add(routes[route], skipped, has_key, bits)
+            await exchanges.pace(_QUEUE_US * (len(routes[route]) + len(skipped)))
         return self._plan
 
-    async def _add(
+    def _add(
         self, queues: Sequence[ReceivingQueue], skipped: frozenset[str], has_key: bool, bits: int
     ) -> None:
         plan, catalog, copied = self._plan, self._catalog, []
@@ -135,7 +136,6 @@ class RoutePlanner:
             plan.copied.update(dict.fromkeys(offsets_of(0, bits), copied))
         if queues and all(map(self._is_delay_queue, queues)):
             plan.retried |= bits
-        await self._pace.spend(2 * (len(queues) + len(skipped)))
 
     def _is_delay_queue(self, queue: ReceivingQueue) -> bool:
         topic = self._catalog.topic_by_id(queue.topic_id)

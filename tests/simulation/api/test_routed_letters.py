@@ -174,3 +174,15 @@ async def test_a_letter_does_not_circulate_between_queues_that_share_a_topic(clu
     while delivered := await receive(api, twin):
         received += [one.record.subject for one in delivered]
     assert received == ["", "twin"]
+
+
+@simulated
+async def test_letters_from_memory_wait_for_their_destination(cluster):
+    dead, overflow = await declared(cluster, "dead"), "QUEUE_OVERFLOW_REJECT_PUBLISH_DLX"
+    source = await declared(cluster, length_max=0, overflow=overflow, **into("dead"))
+    hold(dead)
+    assert await source.publish(*numbers(3)) == ["QUOTA"] * 3
+    await asyncio.sleep(20)
+    hold(dead, 0)
+    await asyncio.sleep(11)
+    assert await dead.values() == numbers(3)

@@ -14,8 +14,8 @@ from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated, stored
 from tests.simulation.api.declared import Declared, declared, numbers
 from tests.simulation.api.test_queue_limits import into
-from tests.simulation.api.test_routed_letters import bind, create, grow, keyed, reject
-from tests.simulation.consume.test_redriving import FAILED, SUCCEEDED, redrive
+from tests.simulation.api.test_routed_letters import bind, create, grow, hold, keyed, reject
+from tests.simulation.consume.test_redriving import FAILED, SUCCEEDED, begin, ended, redrive
 
 
 async def summary(cluster):
@@ -164,3 +164,25 @@ async def test_compaction_keeps_letters_at_their_source_and_in_their_topic(clust
     assert [record.value for record in kept.values()] == [b"0", b"2", b"4", b"new"]
     assert (await redrive(cluster)).steps_done == 3
     assert await source.values() == [b"0", b"2", b"4"]
+
+
+@simulated
+async def test_letters_that_are_on_their_way_back_follow_a_growth(cluster):
+    await create(cluster, "dead", partitions=1)
+    await create(cluster, "q", partitions=1, queue={"dead_letter_topic": "dead"})
+    source = Declared(cluster, "q")
+    await source.publish(*keyed(20))
+    await reject(source, 20)
+    await asyncio.sleep(1)
+    hold(source)
+    operation = await begin(cluster)
+    redrives = cluster.leader(Declared(cluster, "dead").group_id).store.machine.redrives
+    await cluster.until(lambda: redrives.departing, "departing letters")
+    await grow(cluster, "q", 2)
+    hold(source, 0)
+    done = await ended(cluster, operation)
+    assert (done.state, done.steps_done) == (SUCCEEDED, 20)
+    topic = cluster.nodes[1].broker.catalog.topic_by_name("default/q")
+    moved = sum(partition_of_key(topic, record.key) for record in keyed(20))
+    ends = [cluster.leader(group_id).store.machine.next_offset for group_id in topic.group_ids]
+    assert ends == [40 - moved, moved] != [40, 0]
