@@ -232,6 +232,8 @@ class PartitionMachine:
             case OpenQueue():
                 position = self._within(command.position)
                 owner = command.exclusive_session(self.machine_version)
+                if self.queues.get(command.subscription_id) is None:
+                    self.origins.opened(command.subscription_id, position)
                 reply = self.queues.open(command.subscription_id, position, owner, index=index)
             case SeekQueue():
                 reply = self._seek(command)
@@ -298,6 +300,7 @@ class PartitionMachine:
         self.holes = state.holes
         self.compacted, self.compaction = state.compacted, state.compaction
         self.compacted.forget_sizes()
+        self.origins.imported(self.machine_version, self.next_offset)
         self.imports.complete()
         self.mark_all_changed()
         return None
@@ -615,7 +618,9 @@ class PartitionMachine:
 
     def _set_machine_version(self, command: SetMachineVersion) -> MachineVersionSet:
         check_machine_version(command.machine_version)
-        self.origins.upgrade(self.machine_version, command.machine_version, self.queues)
+        self.origins.upgrade(
+            self.machine_version, command.machine_version, self.queues, self.next_offset
+        )
         self.machine_version = max(self.machine_version, command.machine_version)
         return MachineVersionSet(self.machine_version)
 

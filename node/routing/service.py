@@ -59,6 +59,10 @@ class RoutingCore:
         route = await self.router.resolve(namespace, exchange, keys, lambda: record.headers)
         return () if route is None else route.destinations
 
+    async def pace(self, cost_us: int) -> None:
+        """Charges the work budget, and waits for a later iteration if that exhausts it."""
+        await self.work.run(cost for cost in (cost_us,))
+
     async def copy_letters(
         self, namespace: str, exchange: str, copies: Sequence[LetterCopy]
     ) -> Failures:
