@@ -29,7 +29,7 @@ _REFERRED_TO = ("topics", "subscriptions", "exchanges")
 _READS_MAX = 3
 
 
-class TopicPartitionId(NamedTuple):
+class PartitionId(NamedTuple):
     """Identifies a partition."""
 
     topic_id: str
@@ -39,10 +39,10 @@ class TopicPartitionId(NamedTuple):
         return pb.BackupPlace(topic_id=self.topic_id, partition=self.partition)
 
 
-def places_of(topics: Iterable[Topic]) -> dict[TopicPartitionId, Topic]:
+def places_of(topics: Iterable[Topic]) -> dict[PartitionId, Topic]:
     """Returns the partitions of the topics that are not hidden, each with its topic."""
     return {
-        TopicPartitionId(topic.topic_id, number): topic
+        PartitionId(topic.topic_id, number): topic
         for topic in topics
         if not topic.is_hidden
         for number in range(topic.partitions)
@@ -87,7 +87,7 @@ class BackupCalls:
         return catalog
 
     async def inspect(
-        self, place: TopicPartitionId, hold: pb.LetterHold = pb.LETTER_HOLD_UNSPECIFIED
+        self, place: PartitionId, hold: pb.LetterHold = pb.LETTER_HOLD_UNSPECIFIED
     ) -> pb.InspectPartitionResponse:
         request = pb.InspectPartitionRequest(place=place.message(), hold=hold)
         return await self.call(methods.INSPECT_PARTITION, request)

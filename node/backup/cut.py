@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from cluster.tasks import TaskGroup
-from node.backup.calls import BackupCalls, ClusterCatalog, TopicPartitionId, places_of
+from node.backup.calls import BackupCalls, ClusterCatalog, PartitionId, places_of
 from node.backup.errors import BackupFailed
 from node.backup.partition_copy import CopiedPartition, Destination, PartitionCopy
 from node.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress, for_each
@@ -45,19 +45,17 @@ class ConsistentCut:
     def __init__(
         self, calls: BackupCalls, destination: Destination, pace: Pace, progress: TransferProgress
     ) -> None:
-        self.copied: dict[TopicPartitionId, CopiedPartition] = {}
+        self.copied: dict[PartitionId, CopiedPartition] = {}
         self._calls = calls
         self._progress = progress
         self._destination = destination
         self._pace = pace
         self._unnumbered = UnnumberedLetters(calls, self._new_copy)
         # The partition epoch that the topic had reached before each partition's latest capture.
-        self._epochs: dict[TopicPartitionId, int] = {}
-        self._open: dict[
-            TopicPartitionId, PartitionCopy
-        ] = {}  # These are captured but not yet copied.
-        self._lost: set[TopicPartitionId] = set()  # Their latest captures could not be copied.
-        self._held: dict[TopicPartitionId, None] = {}
+        self._epochs: dict[PartitionId, int] = {}
+        self._open: dict[PartitionId, PartitionCopy] = {}  # These are captured but not yet copied.
+        self._lost: set[PartitionId] = set()  # Their latest captures could not be copied.
+        self._held: dict[PartitionId, None] = {}
         self._holding = asyncio.Lock()  # A renewal must not overtake the release.
 
     async def copy(self, first: ClusterCatalog) -> ClusterCatalog:
@@ -77,7 +75,7 @@ class ConsistentCut:
         await self._copy_new_partitions(catalog)
         return catalog
 
-    def _new_copy(self, place: TopicPartitionId) -> PartitionCopy:
+    def _new_copy(self, place: PartitionId) -> PartitionCopy:
         return PartitionCopy(self._calls, self._destination, self._pace, place.message())
 
     async def _converge(self) -> ClusterCatalog:
@@ -105,7 +103,7 @@ class ConsistentCut:
 
     def _is_outdated(
         self,
-        place: TopicPartitionId,
+        place: PartitionId,
         topic: Topic,
         now: pb.InspectPartitionResponse | None,
         round_number: int,
@@ -123,19 +121,19 @@ class ConsistentCut:
         return now.letters_digest != then.letters_digest or now.letters_end > then.next_offset
 
     async def _inspect(
-        self, places: Iterable[TopicPartitionId]
-    ) -> dict[TopicPartitionId, pb.InspectPartitionResponse]:
-        found: dict[TopicPartitionId, pb.InspectPartitionResponse] = {}
+        self, places: Iterable[PartitionId]
+    ) -> dict[PartitionId, pb.InspectPartitionResponse]:
+        found: dict[PartitionId, pb.InspectPartitionResponse] = {}
 
-        async def inspect(place: TopicPartitionId) -> None:
+        async def inspect(place: PartitionId) -> None:
             with suppress(TopicNotFound):
                 found[place] = await self._calls.inspect(place)
 
         await for_each(places, inspect, CALLS_AT_ONCE)
         return found
 
-    async def _copy_whole(self, stage: str, places: dict[TopicPartitionId, Topic]) -> None:
-        async def copy(place: TopicPartitionId) -> None:
+    async def _copy_whole(self, stage: str, places: dict[PartitionId, Topic]) -> None:
+        async def copy(place: PartitionId) -> None:
             with suppress(TopicNotFound):  # The catalog will confirm that it was deleted.
                 self.copied[place] = await self._new_copy(place).run()
                 self._epochs[place] = places[place].partition_epoch
@@ -162,10 +160,10 @@ class ConsistentCut:
             del catalog.rows.topics[:]
             catalog.rows.topics.extend(remaining)
 
-    async def _capture(self, places: dict[TopicPartitionId, Topic], machine_version: int) -> None:
+    async def _capture(self, places: dict[PartitionId, Topic], machine_version: int) -> None:
         """If there are too many to keep open, the earlier ones are copied while letters wait."""
 
-        async def capture(place: TopicPartitionId) -> None:
+        async def capture(place: PartitionId) -> None:
             if (earlier := self._open.pop(place, None)) is not None:
                 await earlier.release()
             self._lost.add(place)
@@ -185,8 +183,8 @@ class ConsistentCut:
             await self._copy_open(others[: max(0, len(others) + len(part) - open_max)])
             await for_each(part, capture, CALLS_AT_ONCE)
 
-    async def _copy_open(self, places: list[TopicPartitionId]) -> None:
-        async def copy(place: TopicPartitionId) -> None:
+    async def _copy_open(self, places: list[PartitionId]) -> None:
+        async def copy(place: PartitionId) -> None:
             copied = None
             with suppress(TopicNotFound):
                 copied = await self._open[place].finish()
@@ -201,7 +199,7 @@ class ConsistentCut:
             self._progress.begin("copying changes", len(places))
             await for_each(places, copy, COPIES_AT_ONCE)
 
-    async def _hold(self, places: Iterable[TopicPartitionId]) -> None:
+    async def _hold(self, places: Iterable[PartitionId]) -> None:
         """Also repeats earlier holds, which a new leader or another backup may have ended."""
         self._held.update(dict.fromkeys(places))
         await self._change_holds(pb.LETTER_HOLD_RENEW)
@@ -212,7 +210,7 @@ class ConsistentCut:
     async def _change_holds(self, hold: pb.LetterHold) -> None:
         """A hold only helps the rounds to end, so a failure does no harm."""
 
-        async def change(place: TopicPartitionId) -> None:
+        async def change(place: PartitionId) -> None:
             with suppress(QuorumqError):
                 await self._calls.inspect(place, hold)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from node.backup.calls import BackupCalls, TopicPartitionId, places_of
+from node.backup.calls import BackupCalls, PartitionId, places_of
 from node.backup.partition_copy import PartitionCopy
 from node.backup.topology import dead_letter_exchanges
 from node.backup.transfer import for_each
@@ -28,19 +28,19 @@ class UnnumberedLetters:
     """Watches the partitions that may send such letters. An upgraded cluster has none."""
 
     def __init__(
-        self, calls: BackupCalls, new_copy: Callable[[TopicPartitionId], PartitionCopy]
+        self, calls: BackupCalls, new_copy: Callable[[PartitionId], PartitionCopy]
     ) -> None:
         self._calls = calls
         self._new_copy = new_copy
-        self._senders: dict[TopicPartitionId, _Progress] = {}
+        self._senders: dict[PartitionId, _Progress] = {}
 
-    async def possible_receivers(self, rows: BackupCatalog) -> set[TopicPartitionId]:
+    async def possible_receivers(self, rows: BackupCatalog) -> set[PartitionId]:
         """Returns the partitions of all queues if a letter may have moved since the last call."""
         routed = dead_letter_exchanges(rows)
         sending = {row.topic for row in rows.subscriptions if row.number in routed}
-        senders: dict[TopicPartitionId, _Progress] = {}
+        senders: dict[PartitionId, _Progress] = {}
 
-        async def read(place: TopicPartitionId) -> None:
+        async def read(place: PartitionId) -> None:
             with suppress(TopicNotFound):
                 if not (await self._calls.inspect(place)).numbers_letters:
                     machine = await self._new_copy(place).read_state()

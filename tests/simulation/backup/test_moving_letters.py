@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.backup.calls import TopicPartitionId
+from node.backup.calls import PartitionId
 from node.partition.commands import ROUTED_LETTERS_VERSION
 from node.rpc.backup_methods import INSPECT_PARTITION
 from node.v1 import backup_pb2 as pb
@@ -124,7 +124,7 @@ def test_letters_are_restored_although_their_topic_has_forgotten_the_sender():
         await admin.create_topic("jobs")
         await admin.create_subscription("jobs", "queue", kind="queue", dead_letter_topic="failed")
         await produce(scene.client, "jobs", JOBS)
-        failed = TopicPartitionId(await scene.topic_id("failed"), 0)
+        failed = PartitionId(await scene.topic_id("failed"), 0)
 
         async def is_forgotten():
             await asyncio.sleep(1)
