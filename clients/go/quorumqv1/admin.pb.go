@@ -2341,6 +2341,7 @@ type DescribeSubscriptionRequest struct {
 	SubscriptionId *string                `protobuf:"bytes,3,opt,name=subscription_id,json=subscriptionId,proto3,oneof" json:"subscription_id,omitempty"`
 	Partitions     []uint32               `protobuf:"varint,4,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
 	Refresh        bool                   `protobuf:"varint,5,opt,name=refresh,proto3" json:"refresh,omitempty"`
+	AcceptStale    bool                   `protobuf:"varint,6,opt,name=accept_stale,json=acceptStale,proto3" json:"accept_stale,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -2406,6 +2407,13 @@ func (x *DescribeSubscriptionRequest) GetPartitions() []uint32 {
 func (x *DescribeSubscriptionRequest) GetRefresh() bool {
 	if x != nil {
 		return x.Refresh
+	}
+	return false
+}
+
+func (x *DescribeSubscriptionRequest) GetAcceptStale() bool {
+	if x != nil {
+		return x.AcceptStale
 	}
 	return false
 }
@@ -7326,6 +7334,7 @@ type SummarizeDeadLettersRequest struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	DeadLetterTopic string                 `protobuf:"bytes,1,opt,name=dead_letter_topic,json=deadLetterTopic,proto3" json:"dead_letter_topic,omitempty"`
 	PageToken       string                 `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	ListLetters     bool                   `protobuf:"varint,3,opt,name=list_letters,json=listLetters,proto3" json:"list_letters,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -7372,6 +7381,13 @@ func (x *SummarizeDeadLettersRequest) GetPageToken() string {
 		return x.PageToken
 	}
 	return ""
+}
+
+func (x *SummarizeDeadLettersRequest) GetListLetters() bool {
+	if x != nil {
+		return x.ListLetters
+	}
+	return false
 }
 
 type DeadLetterGroup struct {
@@ -7473,6 +7489,7 @@ type SummarizeDeadLettersResponse struct {
 	OtherRecords     uint64                 `protobuf:"varint,3,opt,name=other_records,json=otherRecords,proto3" json:"other_records,omitempty"`
 	Scanned          []*ScannedRange        `protobuf:"bytes,4,rep,name=scanned,proto3" json:"scanned,omitempty"`
 	NextPageToken    string                 `protobuf:"bytes,5,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	Letters          []*ListedDeadLetter    `protobuf:"bytes,6,rep,name=letters,proto3" json:"letters,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -7542,6 +7559,81 @@ func (x *SummarizeDeadLettersResponse) GetNextPageToken() string {
 	return ""
 }
 
+func (x *SummarizeDeadLettersResponse) GetLetters() []*ListedDeadLetter {
+	if x != nil {
+		return x.Letters
+	}
+	return nil
+}
+
+type ListedDeadLetter struct {
+	state              protoimpl.MessageState `protogen:"open.v1"`
+	Partition          uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
+	Offset             uint64                 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	SourceTopic        string                 `protobuf:"bytes,3,opt,name=source_topic,json=sourceTopic,proto3" json:"source_topic,omitempty"`
+	SourceSubscription string                 `protobuf:"bytes,4,opt,name=source_subscription,json=sourceSubscription,proto3" json:"source_subscription,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *ListedDeadLetter) Reset() {
+	*x = ListedDeadLetter{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListedDeadLetter) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListedDeadLetter) ProtoMessage() {}
+
+func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListedDeadLetter.ProtoReflect.Descriptor instead.
+func (*ListedDeadLetter) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+}
+
+func (x *ListedDeadLetter) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *ListedDeadLetter) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *ListedDeadLetter) GetSourceTopic() string {
+	if x != nil {
+		return x.SourceTopic
+	}
+	return ""
+}
+
+func (x *ListedDeadLetter) GetSourceSubscription() string {
+	if x != nil {
+		return x.SourceSubscription
+	}
+	return ""
+}
+
 type TraceRecordRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Topic     string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -7561,7 +7653,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7573,7 +7665,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7586,7 +7678,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -7693,7 +7785,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7705,7 +7797,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7718,7 +7810,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *TraceRecordResponse) GetTraces() []*RecordTrace {
@@ -7777,7 +7869,7 @@ type RecordTrace struct {
 
 func (x *RecordTrace) Reset() {
 	*x = RecordTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7789,7 +7881,7 @@ func (x *RecordTrace) String() string {
 func (*RecordTrace) ProtoMessage() {}
 
 func (x *RecordTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7802,7 +7894,7 @@ func (x *RecordTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTrace.ProtoReflect.Descriptor instead.
 func (*RecordTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *RecordTrace) GetTopic() string {
@@ -7908,7 +8000,7 @@ type TracedProducer struct {
 
 func (x *TracedProducer) Reset() {
 	*x = TracedProducer{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7920,7 +8012,7 @@ func (x *TracedProducer) String() string {
 func (*TracedProducer) ProtoMessage() {}
 
 func (x *TracedProducer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7933,7 +8025,7 @@ func (x *TracedProducer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedProducer.ProtoReflect.Descriptor instead.
 func (*TracedProducer) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *TracedProducer) GetProducerId() uint64 {
@@ -7977,7 +8069,7 @@ type RecordOrigin struct {
 
 func (x *RecordOrigin) Reset() {
 	*x = RecordOrigin{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7989,7 +8081,7 @@ func (x *RecordOrigin) String() string {
 func (*RecordOrigin) ProtoMessage() {}
 
 func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8002,7 +8094,7 @@ func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordOrigin.ProtoReflect.Descriptor instead.
 func (*RecordOrigin) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *RecordOrigin) GetKind() OriginKind {
@@ -8051,7 +8143,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8063,7 +8155,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8076,7 +8168,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *SubscriptionTrace) GetName() string {
@@ -8112,7 +8204,7 @@ type TraceWait struct {
 
 func (x *TraceWait) Reset() {
 	*x = TraceWait{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8124,7 +8216,7 @@ func (x *TraceWait) String() string {
 func (*TraceWait) ProtoMessage() {}
 
 func (x *TraceWait) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8137,7 +8229,7 @@ func (x *TraceWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceWait.ProtoReflect.Descriptor instead.
 func (*TraceWait) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *TraceWait) GetReason() WaitReason {
@@ -8178,7 +8270,7 @@ type TracedAttempt struct {
 
 func (x *TracedAttempt) Reset() {
 	*x = TracedAttempt{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8190,7 +8282,7 @@ func (x *TracedAttempt) String() string {
 func (*TracedAttempt) ProtoMessage() {}
 
 func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8203,7 +8295,7 @@ func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedAttempt.ProtoReflect.Descriptor instead.
 func (*TracedAttempt) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *TracedAttempt) GetAtMs() int64 {
@@ -8232,7 +8324,7 @@ type TracedHolder struct {
 
 func (x *TracedHolder) Reset() {
 	*x = TracedHolder{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8244,7 +8336,7 @@ func (x *TracedHolder) String() string {
 func (*TracedHolder) ProtoMessage() {}
 
 func (x *TracedHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8257,7 +8349,7 @@ func (x *TracedHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedHolder.ProtoReflect.Descriptor instead.
 func (*TracedHolder) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *TracedHolder) GetSessionId() string {
@@ -8300,7 +8392,7 @@ type TracedDeadLetter struct {
 
 func (x *TracedDeadLetter) Reset() {
 	*x = TracedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8312,7 +8404,7 @@ func (x *TracedDeadLetter) String() string {
 func (*TracedDeadLetter) ProtoMessage() {}
 
 func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8325,7 +8417,7 @@ func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedDeadLetter.ProtoReflect.Descriptor instead.
 func (*TracedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *TracedDeadLetter) GetTopic() string {
@@ -8369,13 +8461,14 @@ type DeliveryTrace struct {
 	DeadLetter     *TracedDeadLetter      `protobuf:"bytes,9,opt,name=dead_letter,json=deadLetter,proto3,oneof" json:"dead_letter,omitempty"`
 	Position       *uint64                `protobuf:"varint,10,opt,name=position,proto3,oneof" json:"position,omitempty"`
 	Notes          []string               `protobuf:"bytes,11,rep,name=notes,proto3" json:"notes,omitempty"`
+	Partition      *uint32                `protobuf:"varint,12,opt,name=partition,proto3,oneof" json:"partition,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *DeliveryTrace) Reset() {
 	*x = DeliveryTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8387,7 +8480,7 @@ func (x *DeliveryTrace) String() string {
 func (*DeliveryTrace) ProtoMessage() {}
 
 func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8400,7 +8493,7 @@ func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryTrace.ProtoReflect.Descriptor instead.
 func (*DeliveryTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *DeliveryTrace) GetOffset() uint64 {
@@ -8480,6 +8573,13 @@ func (x *DeliveryTrace) GetNotes() []string {
 	return nil
 }
 
+func (x *DeliveryTrace) GetPartition() uint32 {
+	if x != nil && x.Partition != nil {
+		return *x.Partition
+	}
+	return 0
+}
+
 type GetStatisticsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Topics        []string               `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
@@ -8490,7 +8590,7 @@ type GetStatisticsRequest struct {
 
 func (x *GetStatisticsRequest) Reset() {
 	*x = GetStatisticsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8502,7 +8602,7 @@ func (x *GetStatisticsRequest) String() string {
 func (*GetStatisticsRequest) ProtoMessage() {}
 
 func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8515,7 +8615,7 @@ func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *GetStatisticsRequest) GetTopics() []string {
@@ -8543,7 +8643,7 @@ type LatencyHistogram struct {
 
 func (x *LatencyHistogram) Reset() {
 	*x = LatencyHistogram{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8555,7 +8655,7 @@ func (x *LatencyHistogram) String() string {
 func (*LatencyHistogram) ProtoMessage() {}
 
 func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8568,7 +8668,7 @@ func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyHistogram.ProtoReflect.Descriptor instead.
 func (*LatencyHistogram) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *LatencyHistogram) GetBoundsSeconds() []float64 {
@@ -8612,7 +8712,7 @@ type NodeStatistics struct {
 
 func (x *NodeStatistics) Reset() {
 	*x = NodeStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8624,7 +8724,7 @@ func (x *NodeStatistics) String() string {
 func (*NodeStatistics) ProtoMessage() {}
 
 func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8637,7 +8737,7 @@ func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatistics.ProtoReflect.Descriptor instead.
 func (*NodeStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *NodeStatistics) GetNodeId() uint64 {
@@ -8736,7 +8836,7 @@ type ProtocolStatistics struct {
 
 func (x *ProtocolStatistics) Reset() {
 	*x = ProtocolStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8748,7 +8848,7 @@ func (x *ProtocolStatistics) String() string {
 func (*ProtocolStatistics) ProtoMessage() {}
 
 func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8761,7 +8861,7 @@ func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtocolStatistics.ProtoReflect.Descriptor instead.
 func (*ProtocolStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *ProtocolStatistics) GetProtocol() string {
@@ -8802,7 +8902,7 @@ type UnreachableNode struct {
 
 func (x *UnreachableNode) Reset() {
 	*x = UnreachableNode{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8814,7 +8914,7 @@ func (x *UnreachableNode) String() string {
 func (*UnreachableNode) ProtoMessage() {}
 
 func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8827,7 +8927,7 @@ func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreachableNode.ProtoReflect.Descriptor instead.
 func (*UnreachableNode) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *UnreachableNode) GetNodeId() uint64 {
@@ -8855,13 +8955,15 @@ type TopicStatistics struct {
 	StoredBytes               uint64                 `protobuf:"varint,7,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
 	AppendedRecords           uint64                 `protobuf:"varint,8,opt,name=appended_records,json=appendedRecords,proto3" json:"appended_records,omitempty"`
 	IsDeadLetterTopic         bool                   `protobuf:"varint,9,opt,name=is_dead_letter_topic,json=isDeadLetterTopic,proto3" json:"is_dead_letter_topic,omitempty"`
+	DeadLetterRecords         uint64                 `protobuf:"varint,10,opt,name=dead_letter_records,json=deadLetterRecords,proto3" json:"dead_letter_records,omitempty"`
+	IsDelayTarget             bool                   `protobuf:"varint,11,opt,name=is_delay_target,json=isDelayTarget,proto3" json:"is_delay_target,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *TopicStatistics) Reset() {
 	*x = TopicStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8873,7 +8975,7 @@ func (x *TopicStatistics) String() string {
 func (*TopicStatistics) ProtoMessage() {}
 
 func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8886,7 +8988,7 @@ func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatistics.ProtoReflect.Descriptor instead.
 func (*TopicStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *TopicStatistics) GetName() string {
@@ -8952,6 +9054,20 @@ func (x *TopicStatistics) GetIsDeadLetterTopic() bool {
 	return false
 }
 
+func (x *TopicStatistics) GetDeadLetterRecords() uint64 {
+	if x != nil {
+		return x.DeadLetterRecords
+	}
+	return 0
+}
+
+func (x *TopicStatistics) GetIsDelayTarget() bool {
+	if x != nil {
+		return x.IsDelayTarget
+	}
+	return false
+}
+
 type SubscriptionStatistics struct {
 	state                   protoimpl.MessageState `protogen:"open.v1"`
 	Topic                   string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
@@ -8968,13 +9084,14 @@ type SubscriptionStatistics struct {
 	Consumers               uint32                 `protobuf:"varint,12,opt,name=consumers,proto3" json:"consumers,omitempty"`
 	DeadLetterTopic         string                 `protobuf:"bytes,13,opt,name=dead_letter_topic,json=deadLetterTopic,proto3" json:"dead_letter_topic,omitempty"`
 	RetentionDroppedRecords uint64                 `protobuf:"varint,14,opt,name=retention_dropped_records,json=retentionDroppedRecords,proto3" json:"retention_dropped_records,omitempty"`
+	ExpiredRecords          uint64                 `protobuf:"varint,15,opt,name=expired_records,json=expiredRecords,proto3" json:"expired_records,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
 
 func (x *SubscriptionStatistics) Reset() {
 	*x = SubscriptionStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8986,7 +9103,7 @@ func (x *SubscriptionStatistics) String() string {
 func (*SubscriptionStatistics) ProtoMessage() {}
 
 func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8999,7 +9116,7 @@ func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatistics.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *SubscriptionStatistics) GetTopic() string {
@@ -9100,6 +9217,13 @@ func (x *SubscriptionStatistics) GetRetentionDroppedRecords() uint64 {
 	return 0
 }
 
+func (x *SubscriptionStatistics) GetExpiredRecords() uint64 {
+	if x != nil {
+		return x.ExpiredRecords
+	}
+	return 0
+}
+
 type StatisticsTotals struct {
 	state                     protoimpl.MessageState `protogen:"open.v1"`
 	Topics                    uint32                 `protobuf:"varint,1,opt,name=topics,proto3" json:"topics,omitempty"`
@@ -9118,7 +9242,7 @@ type StatisticsTotals struct {
 
 func (x *StatisticsTotals) Reset() {
 	*x = StatisticsTotals{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9130,7 +9254,7 @@ func (x *StatisticsTotals) String() string {
 func (*StatisticsTotals) ProtoMessage() {}
 
 func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9143,7 +9267,7 @@ func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsTotals.ProtoReflect.Descriptor instead.
 func (*StatisticsTotals) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *StatisticsTotals) GetTopics() uint32 {
@@ -9231,7 +9355,7 @@ type GetStatisticsResponse struct {
 
 func (x *GetStatisticsResponse) Reset() {
 	*x = GetStatisticsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9243,7 +9367,7 @@ func (x *GetStatisticsResponse) String() string {
 func (*GetStatisticsResponse) ProtoMessage() {}
 
 func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9256,7 +9380,7 @@ func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *GetStatisticsResponse) GetNodes() []*NodeStatistics {
@@ -9515,7 +9639,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fsubscription_id\x18\x03 \x01(\tH\x00R\x0esubscriptionId\x88\x01\x01B\x12\n" +
 	"\x10_subscription_id\"E\n" +
 	"\x1aDeleteSubscriptionResponse\x12'\n" +
-	"\x0fsubscription_id\x18\x01 \x01(\tR\x0esubscriptionId\"\xc3\x01\n" +
+	"\x0fsubscription_id\x18\x01 \x01(\tR\x0esubscriptionId\"\xe6\x01\n" +
 	"\x1bDescribeSubscriptionRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12,\n" +
@@ -9523,7 +9647,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x04 \x03(\rR\n" +
 	"partitions\x12\x18\n" +
-	"\arefresh\x18\x05 \x01(\bR\arefreshB\x12\n" +
+	"\arefresh\x18\x05 \x01(\bR\arefresh\x12!\n" +
+	"\faccept_stale\x18\x06 \x01(\bR\vacceptStaleB\x12\n" +
 	"\x10_subscription_id\"\xf8\x04\n" +
 	"\x15SubscriptionPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x1b\n" +
@@ -9995,11 +10120,12 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0fscanned_records\x18\x04 \x01(\x04R\x0escannedRecords\x12+\n" +
 	"\x11remaining_records\x18\x05 \x01(\x04R\x10remainingRecords\x12,\n" +
 	"\x05error\x18\x06 \x01(\v2\x11.quorumq.v1.ErrorH\x00R\x05error\x88\x01\x01B\b\n" +
-	"\x06_error\"h\n" +
+	"\x06_error\"\x8b\x01\n" +
 	"\x1bSummarizeDeadLettersRequest\x12*\n" +
 	"\x11dead_letter_topic\x18\x01 \x01(\tR\x0fdeadLetterTopic\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x02 \x01(\tR\tpageToken\"\x97\x02\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\x12!\n" +
+	"\flist_letters\x18\x03 \x01(\bR\vlistLetters\"\x97\x02\n" +
 	"\x0fDeadLetterGroup\x12!\n" +
 	"\fsource_topic\x18\x01 \x01(\tR\vsourceTopic\x12/\n" +
 	"\x13source_subscription\x18\x02 \x01(\tR\x12sourceSubscription\x12\x16\n" +
@@ -10008,13 +10134,19 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\vfirst_at_ms\x18\x05 \x01(\x03R\tfirstAtMs\x12\x1c\n" +
 	"\n" +
 	"last_at_ms\x18\x06 \x01(\x03R\blastAtMs\x127\n" +
-	"\bexamples\x18\a \x03(\v2\x1b.quorumq.v1.PartitionOffsetR\bexamples\"\x81\x02\n" +
+	"\bexamples\x18\a \x03(\v2\x1b.quorumq.v1.PartitionOffsetR\bexamples\"\xb9\x02\n" +
 	"\x1cSummarizeDeadLettersResponse\x123\n" +
 	"\x06groups\x18\x01 \x03(\v2\x1b.quorumq.v1.DeadLetterGroupR\x06groups\x12+\n" +
 	"\x11ungrouped_records\x18\x02 \x01(\x04R\x10ungroupedRecords\x12#\n" +
 	"\rother_records\x18\x03 \x01(\x04R\fotherRecords\x122\n" +
 	"\ascanned\x18\x04 \x03(\v2\x18.quorumq.v1.ScannedRangeR\ascanned\x12&\n" +
-	"\x0fnext_page_token\x18\x05 \x01(\tR\rnextPageToken\"\x8c\x02\n" +
+	"\x0fnext_page_token\x18\x05 \x01(\tR\rnextPageToken\x126\n" +
+	"\aletters\x18\x06 \x03(\v2\x1c.quorumq.v1.ListedDeadLetterR\aletters\"\x9c\x01\n" +
+	"\x10ListedDeadLetter\x12\x1c\n" +
+	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12!\n" +
+	"\fsource_topic\x18\x03 \x01(\tR\vsourceTopic\x12/\n" +
+	"\x13source_subscription\x18\x04 \x01(\tR\x12sourceSubscription\"\x8c\x02\n" +
 	"\x12TraceRecordRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12!\n" +
 	"\tpartition\x18\x02 \x01(\rH\x01R\tpartition\x88\x01\x01\x12\x18\n" +
@@ -10096,7 +10228,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\bposition\x18\x02 \x01(\v2\x1b.quorumq.v1.PartitionOffsetH\x00R\bposition\x88\x01\x01\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x13\n" +
 	"\x05at_ms\x18\x04 \x01(\x03R\x04atMsB\v\n" +
-	"\t_position\"\xba\x04\n" +
+	"\t_position\"\xeb\x04\n" +
 	"\rDeliveryTrace\x12\x16\n" +
 	"\x06offset\x18\x01 \x01(\x04R\x06offset\x12$\n" +
 	"\x0eappend_time_ms\x18\x02 \x01(\x03R\fappendTimeMs\x12,\n" +
@@ -10110,12 +10242,15 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"deadLetter\x88\x01\x01\x12\x1f\n" +
 	"\bposition\x18\n" +
 	" \x01(\x04H\x04R\bposition\x88\x01\x01\x12\x14\n" +
-	"\x05notes\x18\v \x03(\tR\x05notesB\t\n" +
+	"\x05notes\x18\v \x03(\tR\x05notes\x12!\n" +
+	"\tpartition\x18\f \x01(\rH\x05R\tpartition\x88\x01\x01B\t\n" +
 	"\a_holderB\x11\n" +
 	"\x0f_delivery_countB\x12\n" +
 	"\x10_failed_attemptsB\x0e\n" +
 	"\f_dead_letterB\v\n" +
-	"\t_position\"K\n" +
+	"\t_positionB\f\n" +
+	"\n" +
+	"_partition\"K\n" +
 	"\x14GetStatisticsRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x12\x1b\n" +
 	"\tmax_items\x18\x02 \x01(\rR\bmaxItems\"r\n" +
@@ -10158,7 +10293,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"D\n" +
 	"\x0fUnreachableNode\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
-	"\amessage\x18\x02 \x01(\tR\amessage\"\x8d\x03\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"\xe5\x03\n" +
 	"\x0fTopicStatistics\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
 	"\n" +
@@ -10170,7 +10305,10 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\frecord_count\x18\x06 \x01(\x04R\vrecordCount\x12!\n" +
 	"\fstored_bytes\x18\a \x01(\x04R\vstoredBytes\x12)\n" +
 	"\x10appended_records\x18\b \x01(\x04R\x0fappendedRecords\x12/\n" +
-	"\x14is_dead_letter_topic\x18\t \x01(\bR\x11isDeadLetterTopic\"\xcb\x04\n" +
+	"\x14is_dead_letter_topic\x18\t \x01(\bR\x11isDeadLetterTopic\x12.\n" +
+	"\x13dead_letter_records\x18\n" +
+	" \x01(\x04R\x11deadLetterRecords\x12&\n" +
+	"\x0fis_delay_target\x18\v \x01(\bR\risDelayTarget\"\xf4\x04\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x120\n" +
@@ -10187,7 +10325,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x13oldest_unsettled_ms\x18\v \x01(\x03R\x11oldestUnsettledMs\x12\x1c\n" +
 	"\tconsumers\x18\f \x01(\rR\tconsumers\x12*\n" +
 	"\x11dead_letter_topic\x18\r \x01(\tR\x0fdeadLetterTopic\x12:\n" +
-	"\x19retention_dropped_records\x18\x0e \x01(\x04R\x17retentionDroppedRecords\"\xb1\x03\n" +
+	"\x19retention_dropped_records\x18\x0e \x01(\x04R\x17retentionDroppedRecords\x12'\n" +
+	"\x0fexpired_records\x18\x0f \x01(\x04R\x0eexpiredRecords\"\xb1\x03\n" +
 	"\x10StatisticsTotals\x12\x16\n" +
 	"\x06topics\x18\x01 \x01(\rR\x06topics\x12$\n" +
 	"\rsubscriptions\x18\x02 \x01(\rR\rsubscriptions\x12\x1e\n" +
@@ -10351,7 +10490,7 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 123)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 124)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                   // 0: quorumq.v1.DedupOverflow
 	(ReplicaRole)(0),                     // 1: quorumq.v1.ReplicaRole
@@ -10462,45 +10601,46 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*SummarizeDeadLettersRequest)(nil),  // 106: quorumq.v1.SummarizeDeadLettersRequest
 	(*DeadLetterGroup)(nil),              // 107: quorumq.v1.DeadLetterGroup
 	(*SummarizeDeadLettersResponse)(nil), // 108: quorumq.v1.SummarizeDeadLettersResponse
-	(*TraceRecordRequest)(nil),           // 109: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),          // 110: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                  // 111: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),               // 112: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                 // 113: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),            // 114: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                    // 115: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                // 116: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                 // 117: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),             // 118: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                // 119: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),         // 120: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),             // 121: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),               // 122: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),           // 123: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),              // 124: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),              // 125: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),       // 126: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),             // 127: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),        // 128: quorumq.v1.GetStatisticsResponse
-	nil,                                  // 129: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                  // 130: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                  // 131: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                  // 132: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                  // 133: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),        // 134: google.protobuf.FieldMask
-	(*Leader)(nil),                       // 135: quorumq.v1.Leader
-	(*Error)(nil),                        // 136: quorumq.v1.Error
-	(*QueueConfig)(nil),                  // 137: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                // 138: quorumq.v1.StartPosition
-	(*PartitionGrowth)(nil),              // 139: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                          // 140: quorumq.v1.TimeBy
-	(*Record)(nil),                       // 141: quorumq.v1.Record
-	(*DeliveryRange)(nil),                // 142: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),            // 143: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),               // 144: quorumq.v1.SettlementOutcome
-	(Feature)(0),                         // 145: quorumq.v1.Feature
-	(Codec)(0),                           // 146: quorumq.v1.Codec
-	(*Limit)(nil),                        // 147: quorumq.v1.Limit
+	(*ListedDeadLetter)(nil),             // 109: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),           // 110: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),          // 111: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                  // 112: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),               // 113: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                 // 114: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),            // 115: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                    // 116: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                // 117: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                 // 118: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),             // 119: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                // 120: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),         // 121: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),             // 122: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),               // 123: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),           // 124: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),              // 125: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),              // 126: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),       // 127: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),             // 128: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),        // 129: quorumq.v1.GetStatisticsResponse
+	nil,                                  // 130: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                  // 131: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                  // 132: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                  // 133: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                  // 134: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),        // 135: google.protobuf.FieldMask
+	(*Leader)(nil),                       // 136: quorumq.v1.Leader
+	(*Error)(nil),                        // 137: quorumq.v1.Error
+	(*QueueConfig)(nil),                  // 138: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                // 139: quorumq.v1.StartPosition
+	(*PartitionGrowth)(nil),              // 140: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                          // 141: quorumq.v1.TimeBy
+	(*Record)(nil),                       // 142: quorumq.v1.Record
+	(*DeliveryRange)(nil),                // 143: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),            // 144: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),               // 145: quorumq.v1.SettlementOutcome
+	(Feature)(0),                         // 146: quorumq.v1.Feature
+	(Codec)(0),                           // 147: quorumq.v1.Codec
+	(*Limit)(nil),                        // 148: quorumq.v1.Limit
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -10508,199 +10648,200 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	11,  // 2: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
 	12,  // 3: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	11,  // 4: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	134, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	135, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
 	12,  // 6: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	1,   // 7: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	135, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	136, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
 	20,  // 9: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	136, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	137, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
 	12,  // 11: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	21,  // 12: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	12,  // 13: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
 	2,   // 14: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	137, // 15: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	137, // 16: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	138, // 15: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	138, // 16: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
 	25,  // 17: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
 	25,  // 18: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	138, // 19: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	139, // 19: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
 	26,  // 20: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	25,  // 21: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	134, // 22: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	135, // 22: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
 	26,  // 23: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	136, // 24: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	137, // 24: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
 	26,  // 25: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	34,  // 26: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
 	26,  // 27: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	135, // 28: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	136, // 28: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
 	40,  // 29: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	136, // 30: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	139, // 31: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	137, // 30: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	140, // 31: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
 	39,  // 32: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
 	41,  // 33: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	135, // 34: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	138, // 35: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	136, // 34: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	139, // 35: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
 	43,  // 36: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	140, // 37: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	136, // 38: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	141, // 37: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	137, // 38: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
 	45,  // 39: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	141, // 40: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	142, // 40: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
 	49,  // 41: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
 	49,  // 42: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
 	53,  // 43: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	142, // 44: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	143, // 44: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
 	56,  // 45: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
 	58,  // 46: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
 	62,  // 47: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	138, // 48: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	138, // 49: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	139, // 48: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	139, // 49: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
 	66,  // 50: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	143, // 51: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	144, // 51: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
 	3,   // 52: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
 	3,   // 53: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	141, // 54: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	142, // 54: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
 	72,  // 55: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
 	74,  // 56: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	144, // 57: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	145, // 57: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
 	76,  // 58: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
 	79,  // 59: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
 	49,  // 60: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
 	98,  // 61: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
 	4,   // 62: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	129, // 63: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	145, // 64: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	135, // 65: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	130, // 63: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	146, // 64: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	136, // 65: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
 	82,  // 66: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
 	84,  // 67: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
 	83,  // 68: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	146, // 69: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	147, // 70: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	147, // 69: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	148, // 70: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
 	98,  // 71: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
 	98,  // 72: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
 	98,  // 73: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
 	98,  // 74: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	135, // 75: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	135, // 76: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	136, // 75: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	136, // 76: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
 	5,   // 77: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
 	6,   // 78: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	136, // 79: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	137, // 79: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
 	98,  // 80: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
 	98,  // 81: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
 	98,  // 82: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	136, // 83: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	137, // 83: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
 	49,  // 84: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
 	107, // 85: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
 	105, // 86: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	111, // 87: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	111, // 88: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	105, // 89: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	7,   // 90: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	141, // 91: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	112, // 92: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	113, // 93: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	114, // 94: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	8,   // 95: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	2,   // 96: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	119, // 97: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	10,  // 98: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	49,  // 99: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	9,   // 100: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	115, // 101: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	117, // 102: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	116, // 103: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	118, // 104: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	130, // 105: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	131, // 106: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	121, // 107: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	121, // 108: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	121, // 109: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	123, // 110: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	132, // 111: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	133, // 112: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	2,   // 113: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	122, // 114: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	124, // 115: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	125, // 116: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	126, // 117: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	127, // 118: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	13,  // 119: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	15,  // 120: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	17,  // 121: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	19,  // 122: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	23,  // 123: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	27,  // 124: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	29,  // 125: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	31,  // 126: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	33,  // 127: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	36,  // 128: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	38,  // 129: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	44,  // 130: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	47,  // 131: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	50,  // 132: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	52,  // 133: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	55,  // 134: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	59,  // 135: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	61,  // 136: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	64,  // 137: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	67,  // 138: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	69,  // 139: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	71,  // 140: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	75,  // 141: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	78,  // 142: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	106, // 143: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	109, // 144: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	120, // 145: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	81,  // 146: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	86,  // 147: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	88,  // 148: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	90,  // 149: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	92,  // 150: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	94,  // 151: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	96,  // 152: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	99,  // 153: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	101, // 154: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	103, // 155: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	14,  // 156: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	16,  // 157: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	18,  // 158: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	22,  // 159: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	24,  // 160: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	28,  // 161: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	30,  // 162: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	32,  // 163: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	35,  // 164: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	37,  // 165: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	42,  // 166: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	46,  // 167: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	48,  // 168: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	51,  // 169: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	54,  // 170: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	57,  // 171: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	60,  // 172: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	63,  // 173: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	65,  // 174: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	68,  // 175: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	70,  // 176: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	73,  // 177: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	77,  // 178: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	80,  // 179: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	108, // 180: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	110, // 181: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	128, // 182: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	85,  // 183: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	87,  // 184: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	89,  // 185: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	91,  // 186: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	93,  // 187: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	95,  // 188: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	97,  // 189: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	100, // 190: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	102, // 191: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	104, // 192: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	156, // [156:193] is the sub-list for method output_type
-	119, // [119:156] is the sub-list for method input_type
-	119, // [119:119] is the sub-list for extension type_name
-	119, // [119:119] is the sub-list for extension extendee
-	0,   // [0:119] is the sub-list for field type_name
+	109, // 87: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	112, // 88: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	112, // 89: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	105, // 90: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	7,   // 91: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	142, // 92: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	113, // 93: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	114, // 94: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	115, // 95: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	8,   // 96: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	2,   // 97: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	120, // 98: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	10,  // 99: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	49,  // 100: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	9,   // 101: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	116, // 102: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	118, // 103: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	117, // 104: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	119, // 105: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	131, // 106: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	132, // 107: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	122, // 108: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	122, // 109: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	122, // 110: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	124, // 111: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	133, // 112: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	134, // 113: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	2,   // 114: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	123, // 115: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	125, // 116: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	126, // 117: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	127, // 118: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	128, // 119: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	13,  // 120: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	15,  // 121: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	17,  // 122: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	19,  // 123: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	23,  // 124: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	27,  // 125: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	29,  // 126: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	31,  // 127: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	33,  // 128: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	36,  // 129: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	38,  // 130: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	44,  // 131: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	47,  // 132: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	50,  // 133: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	52,  // 134: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	55,  // 135: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	59,  // 136: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	61,  // 137: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	64,  // 138: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	67,  // 139: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	69,  // 140: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	71,  // 141: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	75,  // 142: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	78,  // 143: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	106, // 144: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	110, // 145: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	121, // 146: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	81,  // 147: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	86,  // 148: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	88,  // 149: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	90,  // 150: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	92,  // 151: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	94,  // 152: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	96,  // 153: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	99,  // 154: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	101, // 155: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	103, // 156: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	14,  // 157: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	16,  // 158: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	18,  // 159: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	22,  // 160: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	24,  // 161: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	28,  // 162: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	30,  // 163: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	32,  // 164: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	35,  // 165: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	37,  // 166: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	42,  // 167: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	46,  // 168: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	48,  // 169: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	51,  // 170: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	54,  // 171: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	57,  // 172: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	60,  // 173: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	63,  // 174: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	65,  // 175: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	68,  // 176: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	70,  // 177: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	73,  // 178: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	77,  // 179: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	80,  // 180: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	108, // 181: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	111, // 182: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	129, // 183: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	85,  // 184: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	87,  // 185: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	89,  // 186: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	91,  // 187: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	93,  // 188: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	95,  // 189: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	97,  // 190: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	100, // 191: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	102, // 192: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	104, // 193: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	157, // [157:194] is the sub-list for method output_type
+	120, // [120:157] is the sub-list for method input_type
+	120, // [120:120] is the sub-list for extension type_name
+	120, // [120:120] is the sub-list for extension extendee
+	0,   // [0:120] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -10755,24 +10896,24 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[94].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[98].OneofWrappers = []any{
+	file_quorumq_v1_admin_proto_msgTypes[99].OneofWrappers = []any{
 		(*TraceRecordRequest_Offset)(nil),
 		(*TraceRecordRequest_Key)(nil),
 		(*TraceRecordRequest_DedupId)(nil),
 	}
-	file_quorumq_v1_admin_proto_msgTypes[100].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[102].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[104].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[106].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[101].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[103].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[105].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[107].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[108].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[109].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
 			NumEnums:      11,
-			NumMessages:   123,
+			NumMessages:   124,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -2559,6 +2559,7 @@ func (x *DeadLetter) GetHeaders() []*Header {
 type Extend struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	LeaseMs       int64                  `protobuf:"varint,1,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
+	Reclaim       bool                   `protobuf:"varint,2,opt,name=reclaim,proto3" json:"reclaim,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2598,6 +2599,13 @@ func (x *Extend) GetLeaseMs() int64 {
 		return x.LeaseMs
 	}
 	return 0
+}
+
+func (x *Extend) GetReclaim() bool {
+	if x != nil {
+		return x.Reclaim
+	}
+	return false
 }
 
 type Settlement struct {
@@ -4717,9 +4725,10 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\n" +
 	"DeadLetter\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12,\n" +
-	"\aheaders\x18\x02 \x03(\v2\x12.quorumq.v1.HeaderR\aheaders\"#\n" +
+	"\aheaders\x18\x02 \x03(\v2\x12.quorumq.v1.HeaderR\aheaders\"=\n" +
 	"\x06Extend\x12\x19\n" +
-	"\blease_ms\x18\x01 \x01(\x03R\aleaseMs\"\x8e\x03\n" +
+	"\blease_ms\x18\x01 \x01(\x03R\aleaseMs\x12\x18\n" +
+	"\areclaim\x18\x02 \x01(\bR\areclaim\"\x8e\x03\n" +
 	"\n" +
 	"Settlement\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x19\n" +

@@ -364,6 +364,7 @@ type DeathHistory struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Deaths        []*Death               `protobuf:"bytes,1,rep,name=deaths,proto3" json:"deaths,omitempty"`
 	First         *Death                 `protobuf:"bytes,2,opt,name=first,proto3" json:"first,omitempty"`
+	Origin        *DeathOrigin           `protobuf:"bytes,3,opt,name=origin,proto3,oneof" json:"origin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -412,6 +413,121 @@ func (x *DeathHistory) GetFirst() *Death {
 	return nil
 }
 
+func (x *DeathHistory) GetOrigin() *DeathOrigin {
+	if x != nil {
+		return x.Origin
+	}
+	return nil
+}
+
+type DeathOrigin struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Topic          string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Subscription   string                 `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	Partition      uint32                 `protobuf:"varint,3,opt,name=partition,proto3" json:"partition,omitempty"`
+	Offset         uint64                 `protobuf:"varint,4,opt,name=offset,proto3" json:"offset,omitempty"`
+	FailedAttempts uint32                 `protobuf:"varint,5,opt,name=failed_attempts,json=failedAttempts,proto3" json:"failed_attempts,omitempty"`
+	AtMs           int64                  `protobuf:"varint,6,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"`
+	Reason         string                 `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
+	Exchange       string                 `protobuf:"bytes,8,opt,name=exchange,proto3" json:"exchange,omitempty"`
+	RoutingKey     string                 `protobuf:"bytes,9,opt,name=routing_key,json=routingKey,proto3" json:"routing_key,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *DeathOrigin) Reset() {
+	*x = DeathOrigin{}
+	mi := &file_quorumq_v1_queues_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeathOrigin) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeathOrigin) ProtoMessage() {}
+
+func (x *DeathOrigin) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_queues_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeathOrigin.ProtoReflect.Descriptor instead.
+func (*DeathOrigin) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *DeathOrigin) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *DeathOrigin) GetSubscription() string {
+	if x != nil {
+		return x.Subscription
+	}
+	return ""
+}
+
+func (x *DeathOrigin) GetPartition() uint32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *DeathOrigin) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *DeathOrigin) GetFailedAttempts() uint32 {
+	if x != nil {
+		return x.FailedAttempts
+	}
+	return 0
+}
+
+func (x *DeathOrigin) GetAtMs() int64 {
+	if x != nil {
+		return x.AtMs
+	}
+	return 0
+}
+
+func (x *DeathOrigin) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *DeathOrigin) GetExchange() string {
+	if x != nil {
+		return x.Exchange
+	}
+	return ""
+}
+
+func (x *DeathOrigin) GetRoutingKey() string {
+	if x != nil {
+		return x.RoutingKey
+	}
+	return ""
+}
+
 type QueueInfo struct {
 	state                  protoimpl.MessageState `protogen:"open.v1"`
 	Name                   string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -430,7 +546,7 @@ type QueueInfo struct {
 
 func (x *QueueInfo) Reset() {
 	*x = QueueInfo{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[3]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -442,7 +558,7 @@ func (x *QueueInfo) String() string {
 func (*QueueInfo) ProtoMessage() {}
 
 func (x *QueueInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[3]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -455,7 +571,7 @@ func (x *QueueInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueInfo.ProtoReflect.Descriptor instead.
 func (*QueueInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{3}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *QueueInfo) GetName() string {
@@ -540,7 +656,7 @@ type DeclareQueueRequest struct {
 
 func (x *DeclareQueueRequest) Reset() {
 	*x = DeclareQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[4]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -552,7 +668,7 @@ func (x *DeclareQueueRequest) String() string {
 func (*DeclareQueueRequest) ProtoMessage() {}
 
 func (x *DeclareQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[4]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -565,7 +681,7 @@ func (x *DeclareQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareQueueRequest.ProtoReflect.Descriptor instead.
 func (*DeclareQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{4}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DeclareQueueRequest) GetName() string {
@@ -606,7 +722,7 @@ type DeclareQueueResponse struct {
 
 func (x *DeclareQueueResponse) Reset() {
 	*x = DeclareQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -618,7 +734,7 @@ func (x *DeclareQueueResponse) String() string {
 func (*DeclareQueueResponse) ProtoMessage() {}
 
 func (x *DeclareQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -631,7 +747,7 @@ func (x *DeclareQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareQueueResponse.ProtoReflect.Descriptor instead.
 func (*DeclareQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{5}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *DeclareQueueResponse) GetQueue() *QueueInfo {
@@ -659,7 +775,7 @@ type GetQueueRequest struct {
 
 func (x *GetQueueRequest) Reset() {
 	*x = GetQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -671,7 +787,7 @@ func (x *GetQueueRequest) String() string {
 func (*GetQueueRequest) ProtoMessage() {}
 
 func (x *GetQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -684,7 +800,7 @@ func (x *GetQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQueueRequest.ProtoReflect.Descriptor instead.
 func (*GetQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{6}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GetQueueRequest) GetName() string {
@@ -717,7 +833,7 @@ type GetQueueResponse struct {
 
 func (x *GetQueueResponse) Reset() {
 	*x = GetQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -729,7 +845,7 @@ func (x *GetQueueResponse) String() string {
 func (*GetQueueResponse) ProtoMessage() {}
 
 func (x *GetQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -742,7 +858,7 @@ func (x *GetQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQueueResponse.ProtoReflect.Descriptor instead.
 func (*GetQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{7}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetQueueResponse) GetQueue() *QueueInfo {
@@ -766,7 +882,7 @@ type ListQueuesRequest struct {
 
 func (x *ListQueuesRequest) Reset() {
 	*x = ListQueuesRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -778,7 +894,7 @@ func (x *ListQueuesRequest) String() string {
 func (*ListQueuesRequest) ProtoMessage() {}
 
 func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -791,7 +907,7 @@ func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{8}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListQueuesRequest) GetNamespace() string {
@@ -846,7 +962,7 @@ type ListQueuesResponse struct {
 
 func (x *ListQueuesResponse) Reset() {
 	*x = ListQueuesResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -858,7 +974,7 @@ func (x *ListQueuesResponse) String() string {
 func (*ListQueuesResponse) ProtoMessage() {}
 
 func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -871,7 +987,7 @@ func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{9}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListQueuesResponse) GetQueues() []*QueueInfo {
@@ -894,13 +1010,14 @@ type DeleteQueueRequest struct {
 	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	IfUnused      bool                   `protobuf:"varint,3,opt,name=if_unused,json=ifUnused,proto3" json:"if_unused,omitempty"`
 	IfEmpty       bool                   `protobuf:"varint,4,opt,name=if_empty,json=ifEmpty,proto3" json:"if_empty,omitempty"`
+	Force         bool                   `protobuf:"varint,5,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteQueueRequest) Reset() {
 	*x = DeleteQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -912,7 +1029,7 @@ func (x *DeleteQueueRequest) String() string {
 func (*DeleteQueueRequest) ProtoMessage() {}
 
 func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -925,7 +1042,7 @@ func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueRequest.ProtoReflect.Descriptor instead.
 func (*DeleteQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{10}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DeleteQueueRequest) GetName() string {
@@ -956,6 +1073,13 @@ func (x *DeleteQueueRequest) GetIfEmpty() bool {
 	return false
 }
 
+func (x *DeleteQueueRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 type DeleteQueueResponse struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	Existed         bool                   `protobuf:"varint,1,opt,name=existed,proto3" json:"existed,omitempty"`
@@ -966,7 +1090,7 @@ type DeleteQueueResponse struct {
 
 func (x *DeleteQueueResponse) Reset() {
 	*x = DeleteQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -978,7 +1102,7 @@ func (x *DeleteQueueResponse) String() string {
 func (*DeleteQueueResponse) ProtoMessage() {}
 
 func (x *DeleteQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -991,7 +1115,7 @@ func (x *DeleteQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueResponse.ProtoReflect.Descriptor instead.
 func (*DeleteQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{11}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteQueueResponse) GetExisted() bool {
@@ -1012,13 +1136,14 @@ type PurgeQueueRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Namespace     string                 `protobuf:"bytes,2,opt,name=namespace,proto3" json:"namespace,omitempty"`
+	Force         bool                   `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PurgeQueueRequest) Reset() {
 	*x = PurgeQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1030,7 +1155,7 @@ func (x *PurgeQueueRequest) String() string {
 func (*PurgeQueueRequest) ProtoMessage() {}
 
 func (x *PurgeQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1043,7 +1168,7 @@ func (x *PurgeQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeQueueRequest.ProtoReflect.Descriptor instead.
 func (*PurgeQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{12}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PurgeQueueRequest) GetName() string {
@@ -1060,6 +1185,13 @@ func (x *PurgeQueueRequest) GetNamespace() string {
 	return ""
 }
 
+func (x *PurgeQueueRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 type PurgeQueueResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	PurgedMessages uint64                 `protobuf:"varint,1,opt,name=purged_messages,json=purgedMessages,proto3" json:"purged_messages,omitempty"`
@@ -1069,7 +1201,7 @@ type PurgeQueueResponse struct {
 
 func (x *PurgeQueueResponse) Reset() {
 	*x = PurgeQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1081,7 +1213,7 @@ func (x *PurgeQueueResponse) String() string {
 func (*PurgeQueueResponse) ProtoMessage() {}
 
 func (x *PurgeQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1094,7 +1226,7 @@ func (x *PurgeQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeQueueResponse.ProtoReflect.Descriptor instead.
 func (*PurgeQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{13}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PurgeQueueResponse) GetPurgedMessages() uint64 {
@@ -1143,10 +1275,23 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\bexchange\x18\x05 \x01(\tR\bexchange\x12!\n" +
 	"\frouting_keys\x18\x06 \x03(\tR\vroutingKeys\x12+\n" +
 	"\x0foriginal_ttl_ms\x18\a \x01(\x03H\x00R\roriginalTtlMs\x88\x01\x01B\x12\n" +
-	"\x10_original_ttl_ms\"b\n" +
+	"\x10_original_ttl_ms\"\xa3\x01\n" +
 	"\fDeathHistory\x12)\n" +
 	"\x06deaths\x18\x01 \x03(\v2\x11.quorumq.v1.DeathR\x06deaths\x12'\n" +
-	"\x05first\x18\x02 \x01(\v2\x11.quorumq.v1.DeathR\x05first\"\xfa\x03\n" +
+	"\x05first\x18\x02 \x01(\v2\x11.quorumq.v1.DeathR\x05first\x124\n" +
+	"\x06origin\x18\x03 \x01(\v2\x17.quorumq.v1.DeathOriginH\x00R\x06origin\x88\x01\x01B\t\n" +
+	"\a_origin\"\x90\x02\n" +
+	"\vDeathOrigin\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\"\n" +
+	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12\x1c\n" +
+	"\tpartition\x18\x03 \x01(\rR\tpartition\x12\x16\n" +
+	"\x06offset\x18\x04 \x01(\x04R\x06offset\x12'\n" +
+	"\x0ffailed_attempts\x18\x05 \x01(\rR\x0efailedAttempts\x12\x13\n" +
+	"\x05at_ms\x18\x06 \x01(\x03R\x04atMs\x12\x16\n" +
+	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
+	"\bexchange\x18\b \x01(\tR\bexchange\x12\x1f\n" +
+	"\vrouting_key\x18\t \x01(\tR\n" +
+	"routingKey\"\xfa\x03\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1191,18 +1336,20 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x0eall_namespaces\x18\x06 \x01(\bR\rallNamespaces\"k\n" +
 	"\x12ListQueuesResponse\x12-\n" +
 	"\x06queues\x18\x01 \x03(\v2\x15.quorumq.v1.QueueInfoR\x06queues\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"~\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x94\x01\n" +
 	"\x12DeleteQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x1b\n" +
 	"\tif_unused\x18\x03 \x01(\bR\bifUnused\x12\x19\n" +
-	"\bif_empty\x18\x04 \x01(\bR\aifEmpty\"Z\n" +
+	"\bif_empty\x18\x04 \x01(\bR\aifEmpty\x12\x14\n" +
+	"\x05force\x18\x05 \x01(\bR\x05force\"Z\n" +
 	"\x13DeleteQueueResponse\x12\x18\n" +
 	"\aexisted\x18\x01 \x01(\bR\aexisted\x12)\n" +
-	"\x10deleted_messages\x18\x02 \x01(\x04R\x0fdeletedMessages\"E\n" +
+	"\x10deleted_messages\x18\x02 \x01(\x04R\x0fdeletedMessages\"[\n" +
 	"\x11PurgeQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
-	"\tnamespace\x18\x02 \x01(\tR\tnamespace\"=\n" +
+	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x14\n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\"=\n" +
 	"\x12PurgeQueueResponse\x12'\n" +
 	"\x0fpurged_messages\x18\x01 \x01(\x04R\x0epurgedMessages*\x97\x01\n" +
 	"\rQueueOverflow\x12\x1e\n" +
@@ -1233,42 +1380,44 @@ func file_quorumq_v1_queues_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_quorumq_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_quorumq_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_quorumq_v1_queues_proto_goTypes = []any{
 	(QueueOverflow)(0),           // 0: quorumq.v1.QueueOverflow
 	(DeathReason)(0),             // 1: quorumq.v1.DeathReason
 	(*QueueConfig)(nil),          // 2: quorumq.v1.QueueConfig
 	(*Death)(nil),                // 3: quorumq.v1.Death
 	(*DeathHistory)(nil),         // 4: quorumq.v1.DeathHistory
-	(*QueueInfo)(nil),            // 5: quorumq.v1.QueueInfo
-	(*DeclareQueueRequest)(nil),  // 6: quorumq.v1.DeclareQueueRequest
-	(*DeclareQueueResponse)(nil), // 7: quorumq.v1.DeclareQueueResponse
-	(*GetQueueRequest)(nil),      // 8: quorumq.v1.GetQueueRequest
-	(*GetQueueResponse)(nil),     // 9: quorumq.v1.GetQueueResponse
-	(*ListQueuesRequest)(nil),    // 10: quorumq.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),   // 11: quorumq.v1.ListQueuesResponse
-	(*DeleteQueueRequest)(nil),   // 12: quorumq.v1.DeleteQueueRequest
-	(*DeleteQueueResponse)(nil),  // 13: quorumq.v1.DeleteQueueResponse
-	(*PurgeQueueRequest)(nil),    // 14: quorumq.v1.PurgeQueueRequest
-	(*PurgeQueueResponse)(nil),   // 15: quorumq.v1.PurgeQueueResponse
+	(*DeathOrigin)(nil),          // 5: quorumq.v1.DeathOrigin
+	(*QueueInfo)(nil),            // 6: quorumq.v1.QueueInfo
+	(*DeclareQueueRequest)(nil),  // 7: quorumq.v1.DeclareQueueRequest
+	(*DeclareQueueResponse)(nil), // 8: quorumq.v1.DeclareQueueResponse
+	(*GetQueueRequest)(nil),      // 9: quorumq.v1.GetQueueRequest
+	(*GetQueueResponse)(nil),     // 10: quorumq.v1.GetQueueResponse
+	(*ListQueuesRequest)(nil),    // 11: quorumq.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),   // 12: quorumq.v1.ListQueuesResponse
+	(*DeleteQueueRequest)(nil),   // 13: quorumq.v1.DeleteQueueRequest
+	(*DeleteQueueResponse)(nil),  // 14: quorumq.v1.DeleteQueueResponse
+	(*PurgeQueueRequest)(nil),    // 15: quorumq.v1.PurgeQueueRequest
+	(*PurgeQueueResponse)(nil),   // 16: quorumq.v1.PurgeQueueResponse
 }
 var file_quorumq_v1_queues_proto_depIdxs = []int32{
 	0,  // 0: quorumq.v1.QueueConfig.overflow:type_name -> quorumq.v1.QueueOverflow
 	1,  // 1: quorumq.v1.Death.reason:type_name -> quorumq.v1.DeathReason
 	3,  // 2: quorumq.v1.DeathHistory.deaths:type_name -> quorumq.v1.Death
 	3,  // 3: quorumq.v1.DeathHistory.first:type_name -> quorumq.v1.Death
-	2,  // 4: quorumq.v1.QueueInfo.config:type_name -> quorumq.v1.QueueConfig
-	2,  // 5: quorumq.v1.QueueInfo.policy:type_name -> quorumq.v1.QueueConfig
-	2,  // 6: quorumq.v1.DeclareQueueRequest.config:type_name -> quorumq.v1.QueueConfig
-	2,  // 7: quorumq.v1.DeclareQueueRequest.policy:type_name -> quorumq.v1.QueueConfig
-	5,  // 8: quorumq.v1.DeclareQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
-	5,  // 9: quorumq.v1.GetQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
-	5,  // 10: quorumq.v1.ListQueuesResponse.queues:type_name -> quorumq.v1.QueueInfo
-	11, // [11:11] is the sub-list for method output_type
-	11, // [11:11] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	5,  // 4: quorumq.v1.DeathHistory.origin:type_name -> quorumq.v1.DeathOrigin
+	2,  // 5: quorumq.v1.QueueInfo.config:type_name -> quorumq.v1.QueueConfig
+	2,  // 6: quorumq.v1.QueueInfo.policy:type_name -> quorumq.v1.QueueConfig
+	2,  // 7: quorumq.v1.DeclareQueueRequest.config:type_name -> quorumq.v1.QueueConfig
+	2,  // 8: quorumq.v1.DeclareQueueRequest.policy:type_name -> quorumq.v1.QueueConfig
+	6,  // 9: quorumq.v1.DeclareQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
+	6,  // 10: quorumq.v1.GetQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
+	6,  // 11: quorumq.v1.ListQueuesResponse.queues:type_name -> quorumq.v1.QueueInfo
+	12, // [12:12] is the sub-list for method output_type
+	12, // [12:12] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_queues_proto_init() }
@@ -1278,15 +1427,16 @@ func file_quorumq_v1_queues_proto_init() {
 	}
 	file_quorumq_v1_queues_proto_msgTypes[0].OneofWrappers = []any{}
 	file_quorumq_v1_queues_proto_msgTypes[1].OneofWrappers = []any{}
-	file_quorumq_v1_queues_proto_msgTypes[3].OneofWrappers = []any{}
+	file_quorumq_v1_queues_proto_msgTypes[2].OneofWrappers = []any{}
 	file_quorumq_v1_queues_proto_msgTypes[4].OneofWrappers = []any{}
+	file_quorumq_v1_queues_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_queues_proto_rawDesc), len(file_quorumq_v1_queues_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   14,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
