@@ -34,7 +34,7 @@ def _early(ledger):
             yield f"{one} was due at {due_at:.3f}"
 
 
-def _has_one_copy(ledger, message, queue):
+def has_one_copy(ledger, message, queue):
     """Returns whether the queue can hold only one copy of the message at a time."""
     reachable = message.route.reachable()
     # Dedup ids stay in their partition, and each refused attempt becomes a dead letter.
@@ -55,11 +55,11 @@ def _returned(ledger):
         message, queue = ack.message, ack.queue
         if ack.action != "ack" or ack.confirmed_at >= ledger.complete_until:
             continue
-        if not _has_one_copy(ledger, message, queue) or _may_be_redriven(ledger, ack):
+        if not has_one_copy(ledger, message, queue) or _may_be_redriven(ledger, ack):
             continue
         for other in dict.fromkeys(message.route.reachable()):
             is_related = other in queue.reachable() or queue in other.reachable()
-            if is_related and _has_one_copy(ledger, message, other):
+            if is_related and has_one_copy(ledger, message, other):
                 for later in ledger.of(message, other):
                     if later.granted_after > ack.confirmed_at:
                         yield f"{later} after {ack}"
@@ -81,7 +81,7 @@ def _overlap(held, other):
 
 def _leased_twice(ledger):
     for (message, queue), handlings in ledger.handlings.items():
-        if _has_one_copy(ledger, message, queue):
+        if has_one_copy(ledger, message, queue):
             for held, other in permutations(handlings, 2):
                 if _overlap(held, other) and not _may_be_redriven(ledger, held):
                     yield f"{other} during {held}"
@@ -108,7 +108,7 @@ def _out_of_order(ledger):
         for first, second in permutations(handlings, 2):
             if not _precedes(first.message, second.message):
                 continue
-            if not _has_one_copy(ledger, first.message, queue):
+            if not has_one_copy(ledger, first.message, queue):
                 continue
             if may_return and _may_have_returned(ledger, first):
                 continue

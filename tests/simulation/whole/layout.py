@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from tests.simulation.sqs.harness import Sqs, arn
 
 SUBSCRIPTION = "queue"
+VALUE_BYTES = 5  # All values have this size, so a limit in bytes is also one in records.
 
 
 @dataclass(eq=False)
@@ -23,6 +24,7 @@ class QueuePlan:
     targets: list = field(default_factory=list, repr=False)
     ttl_ms: int | None = None
     length_max: int | None = None
+    limits_bytes: bool = False
     overflow: str = "drop-head"
     deliveries_max: int | None = None
     priority_max: int | None = None
@@ -52,6 +54,7 @@ class QueuePlan:
             "delay queue": self.role == "delay",
             "queue TTL": self.role == "work" and self.ttl_ms is not None,
             f"length limit, {self.overflow}": self.length_max,
+            "length limit in bytes": self.limits_bytes,
             "delivery limit": self.deliveries_max,
             "priorities": self.priority_max,
             "key order": self.is_ordered,
@@ -148,6 +151,7 @@ class Layout:
         queue.ttl_ms = self._maybe(0.25, 300, 1_500)
         queue.priority_max = self._maybe(0.3, 3, 9)
         queue.length_max = self._maybe(0.45, 2, 5, 10)
+        queue.limits_bytes = bool(queue.length_max) and random.random() < 0.3
         if queue.length_max and random.random() < 0.4:
             queue.overflow = random.choice(["reject-publish", "reject-publish-dlx"])
         return queue
@@ -201,6 +205,8 @@ async def _declare(client, queue):
         priority_max=queue.priority_max,
         single_active_consumer=queue.is_single_active,
     )
+    if queue.limits_bytes:
+        settings["length_bytes_max"] = settings.pop("length_max") * VALUE_BYTES
     if len(queue.targets) > 1:
         settings["dead_letter_exchange"] = f"from-{queue.name}"
     elif queue.targets:

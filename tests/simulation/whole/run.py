@@ -53,7 +53,7 @@ def run_seed(seed):
 async def _run(random, report):
     layout = Layout(Random(random.random()))
     has_faults = random.random() < 0.6
-    cluster = WholeCluster(random, nodes=random.choice([1, 1, 1, 3, 3]))
+    cluster = WholeCluster(random, nodes=random.choices([1, 3, 4], [12, 7, 1])[0])
     world = World(cluster, WholeLedger(layout), Random(random.random()), has_faults=has_faults)
     world.facts, world.violations = report.facts, report.violations
     report.context += [f"{len(cluster.nodes)} nodes"]

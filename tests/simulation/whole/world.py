@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, contextmanager
 from random import Random
 
 import quorumq
+from tests.simulation.whole.layout import VALUE_BYTES
 from tests.simulation.whole.ledger import LONG_DELAY_MS, NEVER, Handling, SentMessage, now
 
 # Without faults, a delivery reaches its consumer this soon. Nodes lease ahead for up to 150 ms.
@@ -81,13 +82,19 @@ class World:
     def interrupt(self, queue):
         self.ledger.interruptions[queue].append(now())
 
+    def new_message(self, route, producer, key, batch):
+        """Enters a message in the ledger, and appends it to the batch."""
+        value = b"m%0*d" % (VALUE_BYTES - 1, len(self.ledger.messages))
+        batch.append(SentMessage(value, route, producer, key, now(), batch=batch))
+        self.ledger.messages[value] = batch[-1]
+        return batch[-1]
+
     def _draw_batch(self, random, route, producer, *options, keys="abc"):
         """Enters messages in the ledger. `options` names the fields that the protocol can send."""
         queues, batch = route.queues, []
         has_dedup_ids = "dedup_id" in options and random.random() < 0.4
         for _ in range(random.choice([1, 1, 2, 5])):
-            value, key = b"m%d" % next(self._numbers), random.choice(keys).encode()
-            message = SentMessage(value, route, producer, key, now(), batch=batch)
+            message = self.new_message(route, producer, random.choice(keys).encode(), batch)
             if "priority" in options and random.random() < 0.3:
                 message.priority = random.randrange(10)
             if "delay_ms" in options and random.random() < self._delay_chance:
@@ -99,9 +106,7 @@ class World:
                 has_cycle = any(queue.is_in_cycle for queue in queues)
                 message.ttl_ms = 0 if has_cycle else random.choice([100, 1_000])
             if has_dedup_ids:
-                message.dedup_id = value.decode()
-            batch.append(message)
-            self.ledger.messages[value] = message
+                message.dedup_id = message.value.decode()
         return batch
 
     def rounds(self, random):

@@ -13,6 +13,7 @@ from quorumq.errors import QuorumqError
 from tests.integration import backups
 from tests.simulation.whole import audit
 from tests.simulation.whole.environment import WholeCluster
+from tests.simulation.whole.features.redrives import redrive_all
 from tests.simulation.whole.ledger import now
 from tests.simulation.whole.world import World
 
@@ -62,6 +63,10 @@ async def _restore(world, random, folder, backup, ledger):
                 if restored.has_faults:
                     tasks.start(_crash(restored, random), name="crash")
                 await backups.restore(restored.client, folder, backup_id=backup.backup_id)
+            # Dead letters must still know their origin.
+            for queue in world.layout.queues:
+                if queue.role == "dead" and random.random() < 0.3:
+                    await redrive_all(restored, random, queue)
             state = await audit.drain(restored)
     finally:
         await cluster.close()

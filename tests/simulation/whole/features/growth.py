@@ -7,7 +7,9 @@ async def operate(world, random):
     if random.random() < 0.6:
         return
     await world.some_time(random)
-    queue = random.choice(world.layout.queues)
+    queue = random.choice(
+        [one for one in world.layout.queues for _ in range(1 + 2 * one.is_ordered)]
+    )
     queue.partitions += 1
     queue.has_grown = True
 

@@ -5,7 +5,8 @@ from functools import partial
 from quorumq.errors import QuorumqError
 from quorumq.v1.admin_pb2 import OPERATION_STATE_SUCCEEDED
 from tests.simulation.whole.audit import unsettled
-from tests.simulation.whole.layout import SUBSCRIPTION
+from tests.simulation.whole.delivery_rules import has_one_copy
+from tests.simulation.whole.layout import SUBSCRIPTION, RoutePlan
 from tests.simulation.whole.ledger import Period, now
 
 
@@ -16,7 +17,7 @@ async def operate(world, random):
     queue = random.choice(dead)
     world.before_drain.append(partial(_await_running, world))
     if random.random() < 0.4:
-        world.before_drain.append(partial(_redrive_all, world, random, queue))
+        world.before_drain.append(partial(redrive_all, world, random, queue))
     await world.some_time(random)
     with world.tolerating(QuorumqError):
         await _redrive(world, random, queue, records_per_s_max=random.choice([0, 10]))
@@ -41,12 +42,37 @@ async def _await_running(world):
                 pass
 
 
-async def _redrive_all(world, random, queue):
+async def redrive_all(world, random, queue):
     if any(source.overflow != "drop-head" for source in world.layout.sources_of(queue)):
         return  # A full queue may refuse its dead letters.
-    before = {(one.partition, one.offset) for one in await unsettled(world, queue)}
+    letters = await unsettled(world, queue)
+    before = {(one.partition, one.offset) for one in letters}
     operation = await _redrive(world, random, queue)
     left = before & {(one.partition, one.offset) for one in await unsettled(world, queue)}
     if left or operation.state != OPERATION_STATE_SUCCEEDED:
         text = f"{len(left)} of {len(before)} remain in {queue.name}: {operation.progress}"
         world.violations.append(("incomplete redrive", f"{text} {operation.error.message}"))
+    for source in world.layout.sources_of(queue):
+        if source.is_ordered and source.partitions > 1 and world.ledger.origin is None:
+            await _check_partitions(world, source, {one.record.value for one in letters})
+
+
+async def _check_partitions(world, source, values):
+    """A redriven record must be in the partition to which its key is sent now."""
+    owners = {}
+    for one in await unsettled(world, source):
+        message = world.ledger.messages[one.record.value]
+        # Kafka clients choose partitions themselves.
+        if message.value not in values or message.producer == "Kafka":
+            continue
+        if not has_one_copy(world.ledger, message, source):
+            continue
+        if message.key not in owners:
+            probe = world.new_message(RoutePlan([source], source.name), "probe", message.key, [])
+            stored = await world.client.send(source.name, probe.value, key=probe.key)
+            probe.confirm()
+            owners[message.key] = stored.partition
+        world.facts["partition of a redriven record checked"] += 1
+        if one.partition != owners[message.key]:
+            text = f"{message} is in partition {one.partition} of {source.name}"
+            world.violations.append(("redriven to another key's partition", text))
