@@ -15,6 +15,9 @@ from functools import partial
 from node.partition.commands import CommandRefused, Reason, StageState
 from node.partition.state import FORMAT_VERSION, FrozenSegment, UnknownFormat, check_version
 
+# A queue's number is the index of the entry that opened it. No log reaches this index.
+RESTORED_QUEUE_NUMBER_MIN = 1 << 48
+
 _COMPLETE = b"import/complete"
 _PART = b"import/part/%08x"
 _VERSION = bytes((FORMAT_VERSION,))

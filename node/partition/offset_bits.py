@@ -27,6 +27,10 @@ def run_bits(first: int, count: int) -> int:
     return ((1 << count) - 1) << first
 
 
+def bytes_of(bits: int) -> bytes:
+    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+
+
 def bits_at(places: Sequence[int], count: int) -> int:
     """Those places of `count`."""
     if len(places) == count:
