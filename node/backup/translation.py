@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from node.partition.commands import ADDRESSED, GroupMark, PositionCommit
 from node.partition.dead_letters import DeadLetterOrigins
-from node.partition.imports import pack_segments
+from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN, pack_segments
 from node.partition.machine import PartitionMachine
 from node.partition.positions import Positions
 from node.partition.producers import Producers
@@ -20,8 +20,6 @@ from node.v1 import command_pb2
 from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE, Subscription
 from quorumq.v1.messaging_pb2 import StartPosition
 
-# A queue's number is the index of the entry that opened it. No log reaches this index.
-_FIRST_QUEUE_NUMBER = 1 << 48
 # The old cluster may have issued this many further lease ids and generations after the backup.
 _SKIPPED_IDS = 1 << 32
 # These describe the old log, and the new partition has its own.
@@ -73,7 +71,7 @@ class Translation:
             start = 0 if row.number < older_below else _start_offset(machine, row)
             position = machine.live_offset(start)
             if row.kind == SUBSCRIPTION_KIND_QUEUE:
-                machine.queues.open(old_id, position, index=2 * _FIRST_QUEUE_NUMBER + number)
+                machine.queues.open(old_id, position, index=2 * RESTORED_QUEUE_NUMBER_MIN + number)
             else:
                 commit = PositionCommit(old_id, position)
                 machine.positions.commit(
@@ -86,7 +84,7 @@ class Translation:
                 machine.queues.drop(queue.subscription_id)
         # This also ends all sessions, and their records wait again without a failed attempt.
         machine.queues.skip_ids(_SKIPPED_IDS)
-        for number, queue in enumerate(machine.queues, _FIRST_QUEUE_NUMBER):
+        for number, queue in enumerate(machine.queues, RESTORED_QUEUE_NUMBER_MIN):
             queue.number = number
             queue.subscription_id = self.subscription_ids[queue.subscription_id]
 

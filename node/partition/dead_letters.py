@@ -13,7 +13,7 @@ from node.partition.commands import (
     DeadLetterOrigin,
     Reason,
 )
-from node.partition.offset_bits import run_bits
+from node.partition.offset_bits import bytes_of, run_bits
 from node.partition.queue import Queue
 from node.partition.state import FORMAT_VERSION, SegmentReader
 
@@ -98,16 +98,6 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
     def is_imported(self, offset: int) -> bool:
         return offset < self._get((_BEFORE_RESTORE, 0, "")).last
 
-    def opened(self, subscription_id: str, position: int) -> None:
-        """Notes where a queue begins that is created after a restore. The catalog cannot tell it
-        from a restored one."""
-        if position and self.is_imported(0):
-            self._set((_BEFORE_RESTORE, 0, subscription_id), StoredNumbers(position))
-
-    def start_after_restore(self, subscription_id: str) -> int:
-        """Returns what `opened` has noted, and 0 for a restored queue."""
-        return self._get((_BEFORE_RESTORE, 0, subscription_id)).last
-
     def unnumbered(self, machine_version: int, queue: Queue) -> int:
         """Returns how many of the next dead letters of this partition's queue, at most, an exchange
         must route with dedup ids instead of an origin."""
@@ -134,10 +124,6 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
         return self._rows(subscription_bucket(key[2])).get(key, StoredNumbers())
 
 
-def bytes_of_bits(bits: int) -> bytes:
-    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
-
-
 def _key(origin: DeadLetterOrigin) -> _Key:
     return origin.topic_id, origin.partition, origin.subscription_id
 
@@ -149,7 +135,7 @@ def _encode(rows: dict[_Key, StoredNumbers]) -> bytes:
         partition = key[1] | _HAS_BITS if bits else key[1]
         parts.append(_ROW.pack(len(topic_id), len(subscription_id), partition, last))
         parts += (topic_id, subscription_id)
-        if data := bytes_of_bits(bits):
+        if data := bytes_of(bits):
             parts += (_BITS_BYTES.pack(len(data)), data)
     return b"".join(parts)
 

@@ -232,8 +232,6 @@ class PartitionMachine:
             case OpenQueue():
                 position = self._within(command.position)
                 owner = command.exclusive_session(self.machine_version)
-                if self.queues.get(command.subscription_id) is None:
-                    self.origins.opened(command.subscription_id, position)
                 reply = self.queues.open(command.subscription_id, position, owner, index=index)
             case SeekQueue():
                 reply = self._seek(command)

@@ -18,7 +18,7 @@ def batch_without(batch: bytes, skipped: int) -> bytes:
     opened = open_batch(batch, BYTES_LIMIT)
     if opened.offset_deltas:  # Compaction has rewritten the entry from the stored records.
         return batch
-    return select_records(opened, _kept(opened.record_count, skipped))
+    return select_records(opened, kept_places(opened.record_count, skipped))
 
 
 def columns_without(columns: bytes, stored_count: int, skipped: int) -> bytes:
@@ -26,7 +26,7 @@ def columns_without(columns: bytes, stored_count: int, skipped: int) -> bytes:
     if not columns:
         return columns
     parsed = command_pb2.Columns.FromString(columns)
-    kept = _kept(stored_count + skipped.bit_count(), skipped)
+    kept = kept_places(stored_count + skipped.bit_count(), skipped)
     if priorities := parsed.priorities:
         parsed.priorities = bytes(priorities[place] for place in kept)
     for name in _TIME_COLUMNS:
@@ -35,6 +35,7 @@ def columns_without(columns: bytes, stored_count: int, skipped: int) -> bytes:
     return parsed.SerializeToString()
 
 
-def _kept(count: int, skipped: int) -> list[int]:
+def kept_places(count: int, skipped: int) -> list[int]:
+    """Returns the places of the stored records among the `count` that were produced."""
     marks = f"{skipped:0{count}b}"[::-1]
     return [place for place, mark in enumerate(marks) if mark == "0"]

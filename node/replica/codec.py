@@ -53,6 +53,7 @@ from node.partition.commands import (
     check_machine_version,
 )
 from node.partition.holes import Hole
+from node.partition.offset_bits import bytes_of
 from node.partition.queue_turn import (
     Eviction,
     GiveUp,
@@ -519,10 +520,6 @@ def decode_turn(turn: pb.QueueTurn) -> QueueTurn:
         turn.purged_below,
         reclaimed=tuple(turn.reclaimed),
     )
-
-
-def bytes_of(bits: int) -> bytes:
-    return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
 
 
 def bits_of(data: bytes) -> int:

@@ -50,9 +50,10 @@ from node.partition.delayed_batches import BatchDue
 from node.partition.due_trims import DueTrims
 from node.partition.holes import Hole
 from node.partition.machine import PartitionMachine
+from node.partition.offset_bits import bytes_of
 from node.partition.retention import BatchPlace
 from node.records.ingest import FEATURES
-from node.records.skipped import batch_without, columns_without
+from node.records.skipped import batch_without, columns_without, kept_places
 from node.replica import codec
 from node.storage import keys
 from node.storage.finished_entries import FinishedEntries
@@ -550,7 +551,13 @@ def row_columns(row: RecordRow) -> bytes:
 def stored_batch(row: RecordRow, entry_data: bytes | memoryview) -> bytes:
     """Returns the row's records from its entry, which may also hold skipped ones."""
     batch, skipped = codec.batch_of(entry_data), row.columns[_skipped_slice(row)]
-    return batch_without(batch, int.from_bytes(skipped, "little")) if skipped else batch
+    return batch_without(batch, codec.bits_of(skipped)) if skipped else batch
+
+
+def produced_place(row: RecordRow, offset: int) -> int:
+    """Returns the record's place in the batch as it was produced, with any skipped records."""
+    skipped = codec.bits_of(row.columns[_skipped_slice(row)])
+    return kept_places(row.record_count + skipped.bit_count(), skipped)[offset - row.base_offset]
 
 
 def _skipped_slice(row: RecordRow) -> slice:
@@ -563,7 +570,7 @@ def _skipped_slice(row: RecordRow) -> slice:
 def _row(appended: RecordsAppended) -> RecordRow:
     features, columns = appended.features, appended.columns
     if skipped := appended.skipped:
-        bits = codec.bytes_of(skipped)
+        bits = bytes_of(skipped)
         columns = columns_without(columns, appended.record_count, skipped)
         features, columns = features | _HAS_SKIPPED, _SKIPPED_BYTES.pack(len(bits)) + bits + columns
     return RecordRow(

@@ -26,6 +26,7 @@ from node.partition.queue_rows import DeadLetters, History, Lease, Row, Waiting,
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
+from node.replica.store import produced_place
 from node.storage.record_index import RecordRow
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -118,7 +119,7 @@ class Inspection:
             producer = response.producer
             producer.producer_id = append.producer.producer_id
             producer.epoch = append.producer.epoch
-            producer.sequence = append.producer.base_sequence + place
+            producer.sequence = append.producer.base_sequence + produced_place(row, offset)
             if named := self._catalog.producer_by_id(producer.producer_id):
                 producer.name = named.name
         if (redrive := redrive_of(row)) is not None and not is_given_up(append):

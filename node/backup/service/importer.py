@@ -43,6 +43,7 @@ from node.v1 import backup_pb2 as pb
 from node.v1 import command_pb2
 from quorumq.channel import M
 from quorumq.v1 import admin_pb2
+from quorumq.v1.messaging_pb2 import StartPosition
 
 BATCHES_MAX = 1_000
 ROWS_MAX = 500
@@ -232,7 +233,7 @@ class BackupImporter:
             name=row.name,
             kind=row.kind,
             settings=row.settings,
-            start=row.start,
+            start=_restored_start(row),
         )
         created = await self._access.command(lambda: command, t.SubscriptionCreated, deadline)
         return created.subscription_id
@@ -260,6 +261,16 @@ class BackupImporter:
         return pb.ImportPartitionResponse(
             next_offset=machine.next_offset, is_complete=machine.imports.is_complete
         )
+
+
+def _restored_start(row: Subscription) -> bytes:
+    """Turns a start that depends on the creation time, which a restore changes, into a time."""
+    start = _parsed(StartPosition, row.start, "subscriptions.start")
+    if start.HasField("time_ms"):
+        start.time_ms = min(start.time_ms, row.created_at_ms)
+    elif start.WhichOneof("at") not in ("earliest", "offset"):
+        start.time_ms = row.created_at_ms
+    return start.SerializeToString()
 
 
 async def _append(local: LocalReplica, page: pb.BackupBatches) -> None:

@@ -6,6 +6,7 @@ from node.consume.dead_letters.targets import named_subscriptions
 from node.metadata.catalog import TopicCatalog
 from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.subscription_settings import queue_settings
+from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN
 from node.partition.offset_bits import bits_at, run_bits
 from node.partition.queue import Queue
 from node.partition.queue_rows import within
@@ -35,7 +36,7 @@ class PendingLetters:
             for row in _deciding_subscriptions(catalog, topic):
                 if (queue := machine.queues.get(row.subscription_id)) is not None:
                     self._queues.append(queue)
-                    starts.append(_start_of(local, topic, row))
+                    starts.append(_start_of(local, topic, row, queue))
             self._first_offset = min(starts, default=machine.next_offset)
 
     def among(self, first: int, count: int) -> int:
@@ -75,17 +76,18 @@ def _deciding_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscri
     ]
 
 
-def _start_of(local: LocalReplica, topic: Topic, row: Subscription) -> int:
+def _start_of(local: LocalReplica, topic: Topic, row: Subscription, queue: Queue) -> int:
     """Returns the first offset that the subscription has received."""
-    if topic.restored_by:
-        return local.store.machine.origins.start_after_restore(row.subscription_id)
     start = StartPosition.FromString(row.start)
+    if start.HasField("time_ms"):
+        return local.store.offset_appended_at(min(start.time_ms, row.created_at_ms))
     if start.HasField("earliest") or topic.was_added_after(local.partition, row):
         return 0
     if start.HasField("offset"):
         return start.offset
-    time_ms = start.time_ms if start.HasField("time_ms") else row.created_at_ms
-    return local.store.offset_appended_at(time_ms)
+    if queue.number >= RESTORED_QUEUE_NUMBER_MIN:
+        return 0  # An earlier release has restored it, and has not kept the time of its start.
+    return local.store.offset_appended_at(row.created_at_ms)
 
 
 def _unsettled(queue: Queue, first: int, count: int) -> int:

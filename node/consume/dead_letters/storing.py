@@ -9,8 +9,7 @@ from dataclasses import dataclass, replace
 from node.consume.dead_letters.letters import LIMITS, batch_of, store_once
 from node.metadata.partition_router import PartitionRouter
 from node.partition.commands import ADDRESSED, ROUTED_LETTERS_VERSION, Append, DeadLetterOrigin
-from node.partition.dead_letters import bytes_of_bits
-from node.partition.offset_bits import lowest, offsets_of
+from node.partition.offset_bits import bytes_of, lowest, offsets_of
 from node.produce.overflow import AppendGate, overflow_of
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT, SCHEDULED, ingest
@@ -60,7 +59,7 @@ class LetterStore:
             subscription_id=origin.subscription_id,
             first_number=origin.number,
             batch=batch,
-            bits=bytes_of_bits(origin.bits),
+            bits=bytes_of(origin.bits),
             partition_epoch=target.partition_epoch,
             addressee=target.addressee,
         )
@@ -93,7 +92,7 @@ class LetterStore:
             refused = await self._enqueue(local, origin, request)
         else:
             await local.group.read_index()
-        stored = bytes_of_bits(local.store.machine.origins.stored(origin))
+        stored = bytes_of(local.store.machine.origins.stored(origin))
         return pb.DeadLettersResponse(stored_bits=stored, refused_records=refused)
 
     async def _enqueue(
