@@ -55,3 +55,19 @@ def test_a_subscription_begins_late_in_a_topic_that_was_restored_empty():
             assert await redriven(restored) == [b"never received"]
 
     play(scenario)
+
+
+def test_restored_subscriptions_can_be_created_again():
+    async def scenario(scene):
+        await scene.client.admin.create_topic("jobs", partitions=1)
+        await scene.client.send("jobs", b"before")
+        for kind in ("queue", "stream"):
+            await scene.client.admin.create_subscription("jobs", kind, kind=kind, start="latest")
+        await scene.client.send("jobs", b"after")
+        await scene.create()
+        async with scene.restored() as restored:
+            for kind in ("queue", "stream"):
+                await restored.admin.create_subscription("jobs", kind, kind=kind, start="latest")
+            assert await drain(restored, "jobs") == [b"after"]
+
+    play(scenario)
