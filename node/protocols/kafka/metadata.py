@@ -119,7 +119,9 @@ class MetadataRequests(KafkaModule):
         return names
 
     async def _find(self, call: KafkaCall, names: Iterable[str]) -> dict[str, Topic | KafkaCode]:
-        found = await find_topics(self._topology, call, names, within_s=ELECTION_WAIT_S)
+        found = await find_topics(
+            self._topology, call, names, within_s=ELECTION_WAIT_S, is_for_sending=True
+        )
         return {name: one if isinstance(one, Topic) else _code(one) for name, one in found.items()}
 
     async def _create_missing(

@@ -25,7 +25,12 @@ _TIMEOUT_MS_MIN, _TIMEOUT_MS_MAX = 5_000, 120_000
 
 
 async def find_topics(
-    topology: TopologyApi, call: KafkaCall, names: Iterable[str], *, within_s: float = CATCH_UP_S
+    topology: TopologyApi,
+    call: KafkaCall,
+    names: Iterable[str],
+    *,
+    within_s: float = CATCH_UP_S,
+    is_for_sending: bool = False,
 ) -> dict[str, Topic | RequestRefused]:
     """Returns each topic by its Kafka name, or why the caller cannot have it."""
     full_names: dict[str, str | RequestRefused] = {}
@@ -39,7 +44,9 @@ async def find_topics(
         if count % _NAMES_PER_TURN == 0:
             await asyncio.sleep(0)
     valid = [name for name in full_names.values() if isinstance(name, str)]
-    topics = await topology.find_topics(valid, call.context, within_s=within_s)
+    topics = await topology.find_topics(
+        valid, call.context, within_s=within_s, is_for_sending=is_for_sending
+    )
     return {
         name: topics[full] if isinstance(full, str) else full for name, full in full_names.items()
     }

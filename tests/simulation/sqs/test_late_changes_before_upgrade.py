@@ -1,0 +1,26 @@
+"""Checks late visibility changes in a cluster whose machine version cannot reclaim a lease."""
+
+import asyncio
+
+from node.partition.commands import RECLAIM_VERSION
+from tests.simulation.api.adapters import simulate
+from tests.simulation.sqs.harness import FIFO, Sqs, bodies
+from tests.simulation.sqs.test_fifo import QUEUE
+
+
+def test_a_late_change_succeeds_and_the_message_stays_visible():
+    def prepare(cluster):
+        cluster.nodes[3].machine_version_max = RECLAIM_VERSION - 1
+
+    async def scenario(cluster):
+        sqs = Sqs(cluster)
+        await sqs.create("jobs", VisibilityTimeout=1)
+        await sqs.create(QUEUE, **FIFO, VisibilityTimeout=1)
+        for name in ("jobs", QUEUE):
+            await sqs.send(name, "a", MessageGroupId="g")
+            (message,) = await sqs.receive(name)
+            await asyncio.sleep(1.5)
+            await sqs.hide(name, message, 60)
+            assert bodies(await sqs.drain(name)) == ["a"]
+
+    simulate(scenario, prepare=prepare)
