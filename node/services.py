@@ -169,6 +169,7 @@ class Services:
             barrier=barrier,
             counters=counters,
             budget=self._consuming.leading.budget,
+            tasks=tasks,
         )
         declarations = QueueDeclarations(self._objects, admin.topics, admin.subscriptions)
         dead_letters = DeadLetterRouter(
@@ -184,12 +185,12 @@ class Services:
         transient.dead_letters = self._consuming.dead_letters.exchanges = dead_letters
         views = QueueViews(router, self._consuming.leading, declarations, dead_letters, tasks)
         self._producing.gate = self._consuming.dead_letters.store.gate = views.admit
-        sources = self._consuming.sources
-        replicated = ReplicatedServices(router, declarations, views, sources, barrier.spread)
-        inspector = TransientInspector(cluster, router, transient)
-        self._queues = NamedQueues(
-            router.catalog, replicated, transient, inspector, self._routing.topology.unbind_most
+        sources, unbound = self._consuming.sources, self._routing.topology.delete_queue
+        replicated = ReplicatedServices(
+            router, declarations, views, sources, barrier.spread, unbound
         )
+        inspector = TransientInspector(cluster, router, transient)
+        self._queues = NamedQueues(router.catalog, replicated, transient, inspector)
 
     def _new_publisher(
         self, cluster: Cluster, router: PartitionRouter, options: ServiceOptions

@@ -52,25 +52,35 @@ class TopologyApi:
             return [topic for topic in self._catalog.topics() if context.may_list(topic.name)]
 
     async def find_topics(
-        self, names: Collection[str], context: RequestContext, *, within_s: float
+        self,
+        names: Collection[str],
+        context: RequestContext,
+        *,
+        within_s: float,
+        is_for_sending: bool,
     ) -> dict[str, Topic | RequestRefused]:
         """Returns each topic by its full name, or why the caller cannot have it.
 
-        It waits up to `within_s` for changes that were made through other nodes.
+        It waits up to `within_s` for changes that were made through other nodes. See Permission
+        for `is_for_sending`.
         """
         with AS_REFUSALS, await self._admission.admit("GetMetadata", context):
             is_fresh = not names or await self._topology.catch_up(Deadline(within_s))
             found = {}
             for count, name in enumerate(names, 1):
-                found[name] = self._find(name, context, is_fresh=is_fresh)
+                found[name] = self._find(
+                    name, context, is_fresh=is_fresh, is_for_sending=is_for_sending
+                )
                 if count % _NAMES_PER_TURN == 0:
                     await asyncio.sleep(0)
             return found
 
     def _find(
-        self, name: str, context: RequestContext, *, is_fresh: bool
+        self, name: str, context: RequestContext, *, is_fresh: bool, is_for_sending: bool
     ) -> Topic | RequestRefused:
-        needed = Permission(Action.DESCRIBE, name, via_subscription=True, is_for_sending=True)
+        needed = Permission(
+            Action.DESCRIBE, name, via_subscription=True, is_for_sending=is_for_sending
+        )
         may_list = context.has(needed)
         if may_list and (topic := self._catalog.topic_by_name(name)) is not None:
             return topic

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from node.metadata.catalog import TopicCatalog
@@ -38,9 +38,7 @@ class NamedQueues:
         replicated: ReplicatedServices,
         transient: TransientQueues,
         inspector: TransientInspector,
-        unbind_most: Callable[[str, Deadline], Awaitable[None]],
     ) -> None:
-        self._unbind_most = unbind_most
         self.declarations = replicated.declarations
         self.transient = transient
         self._catalog = catalog
@@ -129,8 +127,6 @@ class NamedQueues:
         if queue is None:
             return None
         check(queue)
-        if not (request.if_unused or request.if_empty):
-            await self._unbind_most(key, Deadline.of(call))
         return await queue.delete(request, call)
 
     async def list(self, namespace: str | None, call: Call) -> Sequence[QueueHandle]:

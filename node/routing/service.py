@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import cast
 
 from cluster.api import Cluster
+from cluster.tasks import TaskGroup
 from node.consume.dead_letters.routes import LetterCopy
 from node.consume.queue.scheduling.budget import WorkBudget
 from node.metadata.catalog_access import CatalogAccess
@@ -37,12 +38,15 @@ class RoutingCore:
         barrier: TopologyBarrier,
         counters: NodeCounters,
         budget: WorkBudget,
+        tasks: TaskGroup,
     ) -> None:
         self.work = PacedWork(budget)
         self.catalog = catalog = partitions.catalog
         queues, access = QueueDirectory(catalog), CatalogAccess(cluster.controller, catalog)
         self.barrier = barrier
-        self.topology = RoutingTopology(partitions, access, queues, transient.directory, barrier)
+        self.topology = RoutingTopology(
+            partitions, access, queues, transient.directory, barrier, tasks
+        )
         self.router = ExchangeRouter(catalog, queues, transient.directory, self.work)
         self.copies = CopySender(catalog, publisher, transient, counters, self.work)
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import chain, islice
 
 from cluster.controller.commands import CatalogCommand
+from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.metadata import routing_commands as r
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.object_model import QUEUE_KIND
@@ -19,15 +23,17 @@ from node.metadata.routing_model import (
     StoredBinding,
     StoredExchange,
 )
-from node.queues.replicated.directory import QueueDirectory
+from node.queues.replicated.directory import NamedQueue, QueueDirectory
+from node.queues.replicated.views import BrokerCall
 from node.queues.transient.directory import TransientDirectory
 from node.routing.arguments import check_match_mode
 from node.routing.barrier import TopologyBarrier
-from node.rpc.call import Deadline
+from node.rpc.call import HOLD_S, Call, Deadline
 from node.rpc.errors import RequestRefused
 
 # Every node applies a command in one turn of its event loop.
 _DROPPED_AT_ONCE_MAX = 500
+_RETRY_S = 1.0
 
 
 class _AlreadySo(Exception):
@@ -44,6 +50,7 @@ class RoutingTopology:
         queues: QueueDirectory,
         transient: TransientDirectory,
         barrier: TopologyBarrier,
+        tasks: TaskGroup,
     ) -> None:
         self._catalog = access.catalog
         self._router = router
@@ -51,6 +58,7 @@ class RoutingTopology:
         self._queues = queues
         self._transient = transient
         self._barrier = barrier
+        self._tasks = tasks
 
     async def refresh(self, deadline: Deadline) -> bool:
         """Catches up with the controller. Returns False if it does not answer soon."""
@@ -100,25 +108,66 @@ class RoutingTopology:
                 raise RequestRefused("OPERATION_CONFLICT", text, violations=[("if_unused", text)])
             return r.DropExchange(number=row.number, if_unused=if_unused)
 
-        dropped = 0 if if_unused else await self._drop_most(bindings, deadline)
-        return dropped + await self._change(make, deadline) > 0
+        if (
+            if_unused
+            or (first := catalog.exchange(namespace, name)) is None
+            or not _part(bindings())
+        ):
+            return await self._change(make, deadline) > 0
 
-    async def unbind_most(self, key: str, deadline: Deadline) -> None:
-        """Prepares the deletion of a queue, which takes its remaining bindings with it."""
-        await self._drop_most(lambda: self._catalog.bindings_to_queue(key), deadline)
+        def exists() -> bool:
+            row = catalog.exchange(namespace, name)
+            return row is not None and row.number == first.number
 
-    async def _drop_most(self, bindings: Callable[[], Iterable[int]], deadline: Deadline) -> int:
-        """Drops these bindings in parts, until one command can drop the rest."""
+        async def finish() -> None:
+            await self._change(lambda: make() if exists() else None, Deadline(HOLD_S))
+
+        await self._delete_in_parts(exists, bindings, finish, deadline)
+        return True
+
+    async def delete_queue(
+        self, queue: NamedQueue, delete: Callable[[Call], Awaitable[None]], call: Call
+    ) -> None:
+        """Calls `delete`, which takes the queue's bindings with it, once few of them are left."""
+        catalog = self._catalog
+        bindings = partial(catalog.bindings_to_queue, queue.key)
+        if not _part(bindings()):
+            return await delete(call)
+        return await self._delete_in_parts(
+            lambda: catalog.subscription_by_id(queue.subscription_id) is not None,
+            bindings,
+            partial(delete, BrokerCall()),
+            Deadline.of(call),
+        )
+
+    async def _delete_in_parts(
+        self,
+        exists: Callable[[], bool],
+        bindings: Callable[[], Iterable[int]],
+        finish: Callable[[], Awaitable[None]],
+        deadline: Deadline,
+    ) -> None:
+        """Continues without its caller, so that nothing is left with only some of its bindings."""
 
         def make() -> r.DropBindings | None:
-            numbers = tuple(islice(bindings(), _DROPPED_AT_ONCE_MAX + 1))
-            is_many = len(numbers) > _DROPPED_AT_ONCE_MAX
-            return r.DropBindings(numbers=numbers[:-1]) if is_many else None
+            numbers = _part(bindings()) if exists() else ()
+            return r.DropBindings(numbers=numbers) if numbers else None
 
-        dropped = 0
-        while make() is not None:
-            dropped += await self._change(make, deadline)
-        return dropped
+        async def delete() -> None:
+            while exists():
+                try:
+                    while make() is not None:
+                        await self._change(make, Deadline(HOLD_S))
+                    return await finish()
+                except RequestRefused:
+                    await asyncio.sleep(_RETRY_S)
+
+        with suppress(TaskGroupClosing):
+            task = self._tasks.start(delete(), name="delete in parts")
+            await asyncio.wait([task], timeout=deadline.left_s())
+            if task.done() and not task.cancelled():
+                return task.result()
+        raise RequestRefused("OUTCOME_UNKNOWN", "the deletion has begun, but is not complete")
 
     async def bind(
         self, bindings: Sequence[StoredBinding], deadline: Deadline, check: Callable[[], None]
@@ -182,6 +231,12 @@ class RoutingTopology:
         if (row := self._catalog.exchange(namespace, name)) is None:
             raise no_exchange(namespace, name)
         return row
+
+
+def _part(bindings: Iterable[int]) -> tuple[int, ...]:
+    """Returns the bindings to drop next, or none if a deletion can take them all with it."""
+    numbers = tuple(islice(bindings, _DROPPED_AT_ONCE_MAX + 1))
+    return numbers[:-1] if len(numbers) > _DROPPED_AT_ONCE_MAX else ()
 
 
 def no_exchange(namespace: str, name: str) -> RequestRefused:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from node.consume.push.source import MessageSource
 from node.consume.push.sources import ReplicatedSources
@@ -39,6 +40,7 @@ class ReplicatedServices:
     """Holds what all replicated queues of a node use.
 
     `spread` returns when all nodes route by this node's version of the catalog.
+    `delete_unbound` runs a deletion after removing most of the queue's bindings.
     """
 
     router: PartitionRouter
@@ -46,6 +48,7 @@ class ReplicatedServices:
     views: QueueViews
     sources: ReplicatedSources
     spread: Callable[[], Awaitable[object]]
+    delete_unbound: Callable[[NamedQueue, Callable[[Call], Awaitable[None]], Call], Awaitable[None]]
 
     async def create(
         self, key: str, name: str, spec: QueueSpec, call: Call
@@ -127,7 +130,7 @@ class ReplicatedQueue:
     async def delete(self, request: pb.DeleteQueueRequest, call: Call) -> int | None:
         """Checks the conditions just before the deletion, but not in the same step."""
         info: pb.QueueInfo | None = _info_of(self._row)
-        if request.if_unused or request.if_empty:
+        if is_conditional := request.if_unused or request.if_empty:
             info = await self._finish(call, Deadline.of(call))
         else:
             # A queue that has lost its majority, or is not open yet, can be deleted nevertheless.
@@ -137,7 +140,11 @@ class ReplicatedQueue:
         if info is not None:
             if (refusal := deletion_refusal(request, info)) is not None:
                 raise refusal
-            await self._services.declarations.delete(self._row, call)
+            delete = partial(self._services.declarations.delete, self._row)
+            if is_conditional:  # Nothing may delay it after the check.
+                await delete(call)
+            else:
+                await self._services.delete_unbound(self._row, delete, call)
         await self._services.spread()
         return None if info is None else info.ready_messages
 

@@ -84,11 +84,6 @@ class InMemoryQueue:
         self._idle: asyncio.TimerHandle | None = None
 
     @property
-    def address(self) -> str:
-        """Returns the name under which publishers reach the queue."""
-        return self.name
-
-    @property
     def message_count(self) -> int:
         return len(self._ready)
 

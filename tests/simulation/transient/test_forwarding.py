@@ -93,18 +93,18 @@ async def test_replies_reach_their_mailbox_without_a_catalog_write(cluster):
     mailbox = connection.api.open_replies(connection.owner).source(0)
     receiver = await RecordingReceiver.of(mailbox, is_auto_ack=True)
     for node_id in cluster.nodes:
-        assert await api_of(cluster, node_id).queues.reply_exists(mailbox.address)
-        assert await send(cluster, node_id, mailbox.address, b"%d" % node_id) is None
+        assert await api_of(cluster, node_id).queues.reply_exists(mailbox.name)
+        assert await send(cluster, node_id, mailbox.name, b"%d" % node_id) is None
     assert receiver.values == [b"1", b"2", b"3"]
     mailbox.detach(receiver)
     connection.api.open_replies(connection.owner)  # This one never gets a consumer.
     await asyncio.sleep(31)
-    for address in (mailbox.address, mailbox.address.replace(".2.", ".9999999999.")):
+    for address in (mailbox.name, mailbox.name.replace(".2.", ".9999999999.")):
         assert not await api_of(cluster).queues.reply_exists(address)
         assert await send(cluster, 1, address, b"late") is None
     assert (catalog.version, service_of(cluster, 2).queues) == (version, [])
     await cluster.nodes[2].crash()
-    assert await send(cluster, 1, mailbox.address, b"to a dead node") is None
+    assert await send(cluster, 1, mailbox.name, b"to a dead node") is None
 
 
 @simulated
