@@ -18,6 +18,7 @@ from node.cli.read import MESSAGE_BYTES_MAX
 from node.cli.session import confirm, options, parse_place, run, settings_of, yes_option
 from node.records.deaths import DEATHS_HEADER, LETTER_PREFIX, parse_deaths, reason_of
 from quorumq import Client, Reader, Record
+from quorumq.errors import QuorumqError
 from quorumq.v1 import admin_pb2 as pb
 
 _COLUMNS = (
@@ -69,6 +70,23 @@ def command() -> None:
     """List, summarize, redrive and purge dead letters."""
 
 
+async def _warn_of_delays(client: Client, topic: str) -> bool:
+    """Warns and returns True if the topic's dead letters may be live messages of a retry cycle.
+
+    They are not left out, because a queue that keeps expired messages looks the same.
+    """
+    try:
+        statistics = await client.admin.get_statistics(topic)
+    except QuorumqError:
+        return False  # The command itself reports a bad name or an outage.
+    if is_delayed := any(one.is_delay_target for one in statistics.topics):
+        failures.warn(
+            f"{topic} is a delay queue or is fed by one, so its dead letters may be live messages"
+            f" that still await processing. A redrive or purge removes them from {topic}"
+        )
+    return is_delayed
+
+
 @command.command("list")
 @click.argument("dead_letter_topic", shell_complete=complete_topic)
 @click.option(
@@ -84,6 +102,7 @@ def list_letters(ctx: click.Context, dead_letter_topic: str, count: int) -> None
 
     async def work(client: Client) -> tuple[list[dict[str, Any]], int]:
         """Also, how many records are none: somebody produced them to this topic."""
+        await _warn_of_delays(client, dead_letter_topic)
         reader = partial(
             client.reader,
             dead_letter_topic,
@@ -204,12 +223,14 @@ def _death_notes(record: Record) -> dict[str, Any]:
 @click.pass_context
 def summary(ctx: click.Context, dead_letter_topic: str, max_records: int, page_token: str) -> None:
     """Count unsettled dead letters by source and failure reason."""
-    response = run(
-        ctx,
-        lambda client: client.admin.summarize_dead_letters(
+
+    async def work(client: Client) -> pb.SummarizeDeadLettersResponse:
+        await _warn_of_delays(client, dead_letter_topic)
+        return await client.admin.summarize_dead_letters(
             dead_letter_topic, max_records=max_records, page_token=page_token
-        ),
-    )
+        )
+
+    response = run(ctx, work)
     output = Output(settings_of(ctx).output)
     if output.form != "table":
         output.one(as_dict(response))
@@ -255,6 +276,7 @@ def summary(ctx: click.Context, dead_letter_topic: str, max_records: int, page_t
     help="Move the records to this queue instead of their sources.",
 )
 @_dry_run
+@yes_option
 @wait_option
 @click.pass_context
 def redrive(
@@ -263,6 +285,7 @@ def redrive(
     dead_letter_topic: str,
     rate: int | None,
     dry_run: bool,
+    yes: bool,
     wait: bool,
     **filters: Any,
 ) -> None:
@@ -271,7 +294,7 @@ def redrive(
     Each record is requeued once with its failure count reset, and is removed from the dead-letter
     topic. Other subscriptions do not receive it. Use `quorumq cluster cancel` to stop a redrive.
     """
-    _move(ctx, dead_letter_topic, filters, rate=rate, dry_run=dry_run, wait=wait)
+    _move(ctx, dead_letter_topic, filters, rate=rate, dry_run=dry_run, yes=yes, wait=wait)
 
 
 @command.command("purge")
@@ -290,9 +313,19 @@ def purge(
     wait: bool,
     **filters: Any,
 ) -> None:
-    """Delete unsettled dead letters."""
-    confirm(yes or dry_run, "deleting dead letters", f"Delete dead letters of {dead_letter_topic}?")
-    _move(ctx, dead_letter_topic, filters, dry_run=dry_run, discard=True, wait=wait)
+    """Delete dead letters, including settled ones that are still stored."""
+    _move(ctx, dead_letter_topic, filters, dry_run=dry_run, discard=True, yes=yes, wait=wait)
+
+
+def _confirm_move(ctx: click.Context, topic: str, *, discard: bool, yes: bool) -> None:
+    """A purge always needs consent. A redrive asks only at a terminal, about live messages."""
+    doing, is_terminal = "deleting dead letters", sys.stdin.isatty()
+    if discard and not is_terminal:
+        confirm(yes, doing, "")  # The usage error must not depend on a connection.
+    is_delayed = run(ctx, lambda client: _warn_of_delays(client, topic))
+    if is_terminal and (discard or is_delayed):
+        risk = ", which may be live messages" if is_delayed else ""
+        confirm(yes, doing, f"{'Delete' if discard else 'Redrive'} dead letters of {topic}{risk}?")
 
 
 def _move(
@@ -303,6 +336,7 @@ def _move(
     rate: int | None = None,
     dry_run: bool,
     discard: bool = False,
+    yes: bool,
     wait: bool,
 ) -> None:
     for name in ("topic", "subscription", "reason"):
@@ -314,6 +348,7 @@ def _move(
         raise click.UsageError("--subscription needs --topic: each topic has its own")
     key = filters["key"]
     records = [parse_place(text, form="PARTITION:OFFSET") for text in filters["records"]]
+    _confirm_move(ctx, dead_letter_topic, discard=discard, yes=yes or dry_run)
 
     async def start(client: Client) -> pb.Operation:
         return await client.admin.redrive(

@@ -21,6 +21,9 @@ _PREFIX = b"origins/"
 _ROW = struct.Struct("<HHIQ")  # lengths of the topic's and the subscription's id, partition, number
 _HAS_BITS = 1 << 31  # in the partition: the row ends with a length and bits
 _BITS_BYTES = struct.Struct("<I")
+_HAS_EXPIRY = 1 << 30  # in the partition: a log time follows, after any bits
+_EXPIRY = struct.Struct("<Q")
+MEMORY_ORIGIN_MS = 3_600_000  # A node repeats letters from memory for a few minutes at most.
 # These take the place of a topic id in the rows that describe this partition itself.
 _BEFORE_UPGRADE, _BEFORE_RESTORE = "before routed letters", "before the restore"
 
@@ -33,10 +36,15 @@ class StoredNumbers(NamedTuple):
 
     last: int = 0
     bits: int = 0
+    expires_at_ms: int = 0  # in log time; 0 if the origin is a subscription
 
 
 class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
-    """Holds the stored numbers of each origin, until its subscription is deleted."""
+    """Holds the stored numbers of each origin, until its subscription is deleted.
+
+    Letters from a node's memory have no subscription, and a new origin for each process and
+    exchange. Each new origin of that kind removes those that have been idle for MEMORY_ORIGIN_MS.
+    """
 
     def __init__(self) -> None:
         super().__init__(_PREFIX, SUBSCRIPTION_BUCKETS, encode=_encode, decode=_decode)
@@ -55,23 +63,32 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
 
     def stored(self, origin: DeadLetterOrigin) -> int:
         """Returns those of `origin.bits` that must not be stored again."""
-        last, bits = self._get(_key(origin))
+        last, bits, _ = self._get(_key(origin))
         ahead = last + 1 - origin.number
         if ahead >= origin.bits.bit_length():
             return origin.bits
         return origin.bits & (bits << ahead | run_bits(0, ahead) if ahead > 0 else bits >> -ahead)
 
-    def appended(self, origin: DeadLetterOrigin, count: int) -> None:
+    def appended(self, origin: DeadLetterOrigin, count: int, log_time_ms: int) -> None:
         """Records a batch that `check` has accepted."""
         row = StoredNumbers(origin.number + count - 1)
         if origin.bits:
-            last, bits = self._get(_key(origin))
+            last, bits, expires_at_ms = self._get(_key(origin))
             ahead = last + 1 - origin.number
             if ahead > 0:
                 row = StoredNumbers(last, bits | origin.bits >> ahead)
             else:
                 row = StoredNumbers(origin.number - 1, bits >> -ahead | origin.bits)
+            if not origin.subscription_id:
+                row = row._replace(expires_at_ms=log_time_ms + MEMORY_ORIGIN_MS)
+                if not expires_at_ms:
+                    self._drop_expired(log_time_ms)
         self._set(_key(origin), row)
+
+    def _drop_expired(self, log_time_ms: int) -> None:
+        rows = self._change(subscription_bucket(""))
+        for key in [key for key, row in rows.items() if 0 < row.expires_at_ms <= log_time_ms]:
+            del rows[key]
 
     def upgrade(
         self, version_before: int, version: int, queues: Iterable[Queue], next_offset: int
@@ -130,13 +147,15 @@ def _key(origin: DeadLetterOrigin) -> _Key:
 
 def _encode(rows: dict[_Key, StoredNumbers]) -> bytes:
     parts = [bytes((FORMAT_VERSION,))]
-    for key, (last, bits) in sorted(rows.items()):
+    for key, (last, bits, expires_at_ms) in sorted(rows.items()):
         topic_id, subscription_id = key[0].encode(), key[2].encode()
-        partition = key[1] | _HAS_BITS if bits else key[1]
+        partition = key[1] | (_HAS_BITS if bits else 0) | (_HAS_EXPIRY if expires_at_ms else 0)
         parts.append(_ROW.pack(len(topic_id), len(subscription_id), partition, last))
         parts += (topic_id, subscription_id)
         if data := bytes_of(bits):
             parts += (_BITS_BYTES.pack(len(data)), data)
+        if expires_at_ms:
+            parts.append(_EXPIRY.pack(expires_at_ms))
     return b"".join(parts)
 
 
@@ -144,7 +163,9 @@ def _decode(name: bytes, data: bytes) -> dict[_Key, StoredNumbers]:
     reader = SegmentReader(name, data)
     rows: dict[_Key, StoredNumbers] = {}
     for topic_bytes, subscription_bytes, partition, last in reader.rows(_ROW):
-        key = reader.text(topic_bytes), partition & ~_HAS_BITS, reader.text(subscription_bytes)
+        number = partition & ~(_HAS_BITS | _HAS_EXPIRY)
+        key = reader.text(topic_bytes), number, reader.text(subscription_bytes)
         bits = reader.take(*reader.numbers(_BITS_BYTES)) if partition & _HAS_BITS else b""
-        rows[key] = StoredNumbers(last, int.from_bytes(bits, "little"))
+        (expires_at_ms,) = reader.numbers(_EXPIRY) if partition & _HAS_EXPIRY else (0,)
+        rows[key] = StoredNumbers(last, int.from_bytes(bits, "little"), expires_at_ms)
     return rows

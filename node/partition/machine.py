@@ -356,7 +356,7 @@ class PartitionMachine:
                 log_time_ms=self.log_time_ms,
             )
         if append.origin is not None:
-            self.origins.appended(append.origin, count)
+            self.origins.appended(append.origin, count, self.log_time_ms)
             self.letters_end = base_offset + count
             if append.features & ADDRESSED:
                 self.redrives.returned(base_offset, base_offset + count)

@@ -34,7 +34,10 @@ from quorumq.v1 import messaging_pb2, records_pb2
 
 RECORD_BYTES_MAX = 16_384
 _ROWS_PER_TURN = 10_000
-_CONSUMED = "The topic deletes records soon after they are settled, so this is normal after an ack."
+_CONSUMED = (
+    "The topic deletes records soon after they are settled, so this is normal after an ack, and"
+    " also after a record has expired or was dead-lettered."
+)
 _NO_ORIGINAL = "The original is not known: an earlier release redrove it, or its topic was deleted."
 
 

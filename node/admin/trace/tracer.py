@@ -24,6 +24,10 @@ LINK_PARTITIONS_MAX = 16  # that are searched for a routed dead letter, or for a
 # A dead letter is dated by another leader, whose clock may be behind that of the record's.
 _CLOCK_MARGIN_MS = 60_000
 _SUBSCRIPTIONS_PER_TURN = 500
+_MAY_BE_GIVEN_UP = (
+    "It may have been dead-lettered. No dead letter was found, but one can be deleted once the"
+    " dead-letter queue has acknowledged it."
+)
 
 _Link = tuple[str, int, int, str]  # The topic, partition, offset and subscription of an original.
 _Position = tuple[int, int]  # A partition and an offset.
@@ -180,6 +184,8 @@ class Tracer:
         elif doubts and delivery.state == pb.TRACE_STATE_SETTLED:
             delivery.state = pb.TRACE_STATE_UNSPECIFIED
             delivery.notes[:] = ["It is settled or dead-lettered."]
+        elif delivery.state == pb.TRACE_STATE_DELETED and (letter.has_gaps or request.is_routed):
+            delivery.notes.append(_MAY_BE_GIVEN_UP)
         elif letter.has_gaps:
             delivery.notes.append("Dead letters that have been deleted since are not shown.")
         if copy.has_gaps:

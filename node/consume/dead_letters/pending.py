@@ -13,6 +13,8 @@ from node.partition.queue_rows import within
 from node.replica.local import LocalReplica
 from quorumq.v1.messaging_pb2 import StartPosition
 
+_UNION_BITS_MAX = 200_000  # Offsets times queues. Statistics count every partition periodically.
+
 
 class PendingLetters:
     """Tells which records of a partition have neither been redriven nor settled.
@@ -20,10 +22,18 @@ class PendingLetters:
     The queue that is named by `subscription` decides what is settled. The default is the topic's
     named queues, or else its queue subscriptions that have no filter. A record is pending while one
     of these has not settled it, if it precedes the start of all of them, or if there are none.
+    A purge passes `with_settled`, so that only a named `subscription` limits it.
     The constructor and `count` raise CorruptRow.
     """
 
-    def __init__(self, catalog: TopicCatalog, local: LocalReplica, subscription: str = "") -> None:
+    def __init__(
+        self,
+        catalog: TopicCatalog,
+        local: LocalReplica,
+        subscription: str = "",
+        *,
+        with_settled: bool = False,
+    ) -> None:
         self._machine = machine = local.store.machine
         self._queues: list[Queue] = []
         self._first_offset = 0  # No queue was responsible for the records below it.
@@ -31,6 +41,8 @@ class PendingLetters:
             row = catalog.subscription_by_name(local.topic, subscription)
             queue = None if row is None else machine.queues.get(row.subscription_id)
             self._queues = [] if queue is None else [queue]
+        elif with_settled:
+            self._first_offset = machine.next_offset
         elif (topic := catalog.topic(local.topic)) is not None:
             starts = []
             for row in _deciding_subscriptions(catalog, topic):
@@ -55,13 +67,19 @@ class PendingLetters:
         return max(offset, min(queue.settled.floor for queue in self._queues))
 
     def count(self) -> int:
-        """Counts without reading records. With several queues, it takes the one that has most."""
+        """Counts without reading records. If the backlogs of several queues are too long to be
+        merged cheaply, it takes the largest."""
         machine = self._machine
         early = machine.count_records(0, self._first_offset)
         if early and machine.redrives.is_used:
             departed, end = machine.redrives.departed, self._first_offset
             early -= departed.count(machine.first_offset, end)
             early += sum(departed.count(*hole[:2]) for hole in machine.holes if hole[1] <= end)
+        if len(self._queues) > 1 and not machine.origins.is_empty:  # It may hold dead letters.
+            first = self.next_candidate(max(self._first_offset, machine.first_offset))
+            span = max(0, machine.next_offset - first)
+            if span * len(self._queues) <= _UNION_BITS_MAX:
+                return max(0, early) + (span and self.among(first, span).bit_count())
         counts = (queue.pending_records(machine.next_offset) for queue in self._queues)
         return max(0, early) + max(counts, default=0)
 
@@ -94,7 +112,9 @@ def _unsettled(queue: Queue, first: int, count: int) -> int:
     """Leaves out what the queue has cancelled, or is itself passing on as a dead letter."""
     bits = queue.settled.unsettled(first, run_bits(0, count))
     if bits and queue.cancelled:
-        bits &= ~bits_at([n for n in range(count) if first + n in queue.cancelled], count)
+        offsets = queue.cancelled if len(queue.cancelled) < count else range(first, first + count)
+        places = [n - first for n in offsets if 0 <= n - first < count and n in queue.cancelled]
+        bits &= ~bits_at(places, count)
     for row in queue.dead_letters.values() if bits else ():
         if leaving := within(row, first, count):
             shift = row.base_offset - first

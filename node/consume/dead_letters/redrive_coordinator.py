@@ -33,6 +33,14 @@ _LOOK_S = 0.25
 _TELL_S = 1.0  # each time costs an entry of the controller's log
 _ASK_S = 10.0
 _STEP_RECORDS = 1_000
+_NONE_MOVED = (
+    "Nothing was moved, because no unsettled dead letter matches. A redrive skips those that were"
+    " acknowledged or deleted in the dead-letter queue, or already redriven or purged."
+)
+_NONE_DELETED = (
+    "Nothing was deleted, because no stored dead letter matches. A redrive, a purge or retention"
+    " may have removed them."
+)
 
 
 @dataclass(slots=True)
@@ -99,7 +107,7 @@ class RedriveCoordinator:
                 if not await self._empty(row, topic, group_id, wanted, progress):
                     return
                 progress.moved, progress.here = progress.count, 0
-            await self._end(row, progress)
+            await self._end(row, progress, _NONE_DELETED if wanted.discard else _NONE_MOVED)
         except RequestRefused as refused:  # of the controller: begun anew, by whoever leads then
             logger.info("redrive %s goes on later: %s", row.operation_id, refused)
         finally:
@@ -166,10 +174,14 @@ class RedriveCoordinator:
             )
             await self._access.command(lambda: update, c.Done, Deadline(_ASK_S))
 
-    async def _end(self, row: Operation, progress: _Progress) -> None:
+    async def _end(self, row: Operation, progress: _Progress, why_none: str) -> None:
         """Raises RequestRefused."""
         await self._tell(row, progress, is_last=True)
-        finish = c.FinishOperation(operation_id=row.operation_id, state=OperationState.SUCCEEDED)
+        finish = c.FinishOperation(
+            operation_id=row.operation_id,
+            state=OperationState.SUCCEEDED,
+            message="" if progress.count else why_none,
+        )
         if progress.stuck is not None:
             reason = errors_pb2.Reason.Name(progress.stuck.reason).removeprefix("REASON_")
             finish = c.FinishOperation(

@@ -301,7 +301,7 @@ class Redriver:
         catalog = self._router.catalog
         if (topic := catalog.topic(local.topic)) is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
-        pending = PendingLetters(catalog, local, wanted.subscription)
+        pending = PendingLetters(catalog, local, wanted.subscription, with_settled=wanted.discard)
         recognizer = LetterRecognizer(catalog, topic, local)
         selected = selected_offsets(wanted, local.partition)
         found = _Found(_next_candidate(local, selected, pending.next_candidate(position), end))

@@ -47,7 +47,7 @@ export function DeadLetterTopics() {
           index ? ", " : "",
           link(subscriptionHref(it.topic, it.name), `${it.name} on ${shortName(it.topic)}`),
         ]);
-  return html`<${Page} title="Dead letters" summary="Records that a queue gave up on, by the topic that keeps them.">
+  return html`<${Page} title="Dead letters" summary="Records that a queue gave up on, by the topic that keeps them. The counts are estimates.">
     ${card(
       "",
       loaded({ data: query.data, error: query.error ?? statistics.error ?? all.error }, () =>
