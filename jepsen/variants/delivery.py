@@ -88,8 +88,8 @@ DELIVERY = (
         (
             Change(
                 "node/partition/dead_letters.py",
-                "        if origin.number > last:\n",
-                "        if origin.number > 0:\n",
+                "if origin.bits else origin.number <= last):\n",
+                "if origin.bits else False):\n",
             ),
         ),
     ),
@@ -100,8 +100,8 @@ DELIVERY = (
         (
             Change(
                 "node/protocols/amqp/publishing.py",
-                "partial(self._answer, first))\n",
-                "lambda _: None)\n        self._answer(first, [None] * len(messages))\n",
+                "partial(self._answer, first, returnable))\n",
+                "lambda _: None)\n        self._answer(first, {}, [None] * len(messages))\n",
             ),
         ),
     ),

@@ -195,8 +195,8 @@ BAD_INPUT = {
 }
 
 
-@one_node
 @pytest.mark.logs_exception("RuntimeError: a bug")
+@one_node
 async def test_bad_input_closes_its_connection_after_the_earlier_responses(cluster, echo):
     bystander = await opened(cluster)
     for name, data in BAD_INPUT.items():
