@@ -16,12 +16,13 @@ from node.cli.completion import complete_exchange
 from node.cli.lines import lines
 from node.cli.namespaces import namespace_option
 from node.cli.numbers import Milliseconds
-from node.cli.output import Output
+from node.cli.output import Output, enum_name
 from node.cli.session import failed, run, settings_of
 from node.cli.text_encoding import check_encoding
 from quorumq import Client, QuorumqError
 from quorumq.errors import from_message
 from quorumq.records import encoded_header
+from quorumq.v1.errors_pb2 import Reason
 from quorumq.v1.records_pb2 import Record
 
 _BATCH_LINES = 1000
@@ -70,7 +71,8 @@ def publish(
     """Publish each line of FILE, or of standard input, through EXCHANGE.
 
     The exchange '' routes to the queue that --routing-key names. The command prints how many
-    messages each queue has stored. It stops when a queue refuses one.
+    messages each queue has stored or refused. It stops at a message that no queue stores, or that
+    a full queue rejects.
     """
     input_format, encoding = given.pop("input_format"), given.pop("encoding")
     if input_format == "raw" and encoding is not None:
@@ -87,9 +89,14 @@ def publish(
 
     done = run(ctx, work, changes=True)
     queues = dict(sorted(done.by_queue.items()))
-    Output(settings_of(ctx).output).one(
-        {"messages": done.published, "unrouted": done.unrouted, "queues": queues}
-    )
+    summary = {"messages": done.published, "unrouted": done.unrouted, "queues": queues}
+    if done.refused_copies:
+        summary["refused"] = dict(sorted(done.refused_by_queue.items()))
+    Output(settings_of(ctx).output).one(summary)
+    if done.refused_copies:
+        sys.stdout.flush()
+        reasons = f" ({', '.join(sorted(done.reasons))})" if done.reasons else ""
+        failures.warn(f"queues refused {done.refused_copies} of the copies{reasons}")
     if done.unrouted:
         sys.stdout.flush()
         text = f"{done.unrouted} of {done.published} messages reached no queue and were discarded"
@@ -102,8 +109,10 @@ class LinePublisher:
     """Sends one batch at a time, which keeps the order, and collects the next one meanwhile."""
 
     def __init__(self, client: Client, namespace: str, exchange: str, template: Record) -> None:
-        self.published = self.unrouted = 0
+        self.published = self.unrouted = self.refused_copies = 0
         self.by_queue: Counter[str] = Counter()
+        self.refused_by_queue: Counter[str] = Counter()
+        self.reasons: set[str] = set()
         self._routing = client.routing
         self._namespace = namespace
         self._exchange = exchange
@@ -162,6 +171,10 @@ class LinePublisher:
             self.published += 1
             self.unrouted += not result.queue_count
             self.by_queue.update(result.queues)
+            self.refused_copies += result.refused_count
+            for one in result.refusals:
+                self.refused_by_queue[one.queue] += 1
+                self.reasons.add(enum_name(Reason.DESCRIPTOR, one.reason))
 
     def _stopped(self, failure: failures.CommandFailed, *, later: int) -> failures.CommandFailed:
         text = f"line {self.published + 1}: {failure.message}; {self.published} before it are done"
