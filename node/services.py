@@ -47,6 +47,7 @@ from node.produce.producers import ProducerService
 from node.produce.publisher import Publisher
 from node.produce.service import ProduceLimits, ProduceService
 from node.protocols.grpc.handlers import direct_origin, grpc_handlers
+from node.queues.refused_copies import RefusedCopies
 from node.queues.replicated.declarations import QueueDeclarations
 from node.queues.replicated.queue import ReplicatedServices
 from node.queues.replicated.views import QueueViews
@@ -161,12 +162,14 @@ class Services:
             spread=barrier.spread,
             spill_files=spill_files,
         )
+        refused = RefusedCopies(cluster, router.catalog, counters)
         self._routing = RoutingCore(
             cluster,
             router,
             publisher=self._publisher,
             transient=transient,
             barrier=barrier,
+            refused=refused,
             counters=counters,
             budget=self._consuming.leading.budget,
             tasks=tasks,
@@ -190,7 +193,7 @@ class Services:
             router, declarations, views, sources, barrier.spread, unbound
         )
         inspector = TransientInspector(cluster, router, transient)
-        self._queues = NamedQueues(router.catalog, replicated, transient, inspector)
+        self._queues = NamedQueues(router.catalog, replicated, transient, inspector, refused)
 
     def _new_publisher(
         self, cluster: Cluster, router: PartitionRouter, options: ServiceOptions

@@ -22,7 +22,14 @@ from node.metadata.routing_model import DEFAULT_EXCHANGE
 from node.queues.transient.directory import reply_target
 from node.records.batches import batch_of
 from node.records.ingest import BatchRefused
-from node.routing.copies import COPY_BYTES, CopySequence, Failures, RoutedMessage, answered
+from node.routing.copies import (
+    COPY_BYTES,
+    CopySequence,
+    Failures,
+    RefusalListener,
+    RoutedMessage,
+    answered,
+)
 from node.routing.matching import TooManySteps
 from node.routing.origin import EXCHANGE_HEADER
 from node.routing.paced_work import NotQuick
@@ -61,6 +68,7 @@ class ExchangePublisher:
         usage: NamespaceUsage,
         disk: DiskRoom,
         ticket: Ticket,
+        on_refusal: RefusalListener | None = None,
     ) -> None:
         self._core = core
         self._admission = admission
@@ -71,7 +79,7 @@ class ExchangePublisher:
         self._namespace = ticket.context.namespace
         self._is_current = core.barrier.is_current
         self._router = core.router
-        self._sequence = CopySequence(core.work, ignores_subscribers=True)
+        self._sequence = CopySequence(core.work, ignores_subscribers=True, on_refusal=on_refusal)
         self._last_topics: Sequence[Topic] = ()
         self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_look_for`.
         self._transient_bytes = 0

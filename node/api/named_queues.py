@@ -52,7 +52,8 @@ class NamedQueueApi:
     async def get_queue(
         self, request: pb.GetQueueRequest, context: RequestContext, owner: QueueOwner | None = None
     ) -> pb.GetQueueResponse:
-        """Without an `owner`, it describes the exclusive queues of any connection."""
+        """Without an `owner`, it describes the exclusive queues of any connection, and adds the
+        refused messages."""
         rule = self._rule(Action.DESCRIBE)
         call = self._admission.query("GetQueue", partial(self._get, owner), rule)
         return await call(request, context)
@@ -132,6 +133,8 @@ class NamedQueueApi:
             if queue is None:
                 break
             if info := await queue.describe(context, renew=request.renew):
+                if owner is None:
+                    await self._service.add_refusals([queue], [info], context)
                 return pb.GetQueueResponse(queue=info)
         raise _no_queue(request, context)
 

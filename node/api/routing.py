@@ -12,17 +12,16 @@ from node.api.admission import AS_REFUSALS, Admission
 from node.api.changes import require
 from node.api.context import RequestContext
 from node.api.exchange_publishing import ExchangePublisher
-from node.api.exchange_rights import describe_right, exchange_right, forwarding_right
+from node.api.exchange_rights import exchange_right, forwarding_right
 from node.api.named_queues import NamedQueueApi
+from node.api.publish_report import PublishReport
 from node.api.rules import AUTHENTICATED
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
 from node.metadata.routing_model import StoredBinding
-from node.routing.copies import Failures, RoutedMessage, no_room
+from node.routing.copies import RoutedMessage, no_room
 from node.routing.origin import remove_exchange
-from node.routing.paced_work import Steps
-from node.routing.router import Route
 from node.routing.service import RoutingCore
 from node.rpc.call import HOLD_S, Deadline
 from node.rpc.errors import RequestRefused, check_within
@@ -32,8 +31,6 @@ from quorumq.v1.records_pb2 import Header, Record
 
 RECORDS_MAX = 1_000  # in one Publish
 COPIES_MAX = 50_000  # of all its records together
-NAMES_MAX = 100  # in one PublishResult
-_NAME_US = 5  # to check the caller's rights on one
 
 _BindingRequest = pb.BindRequest | pb.UnbindRequest
 
@@ -107,13 +104,14 @@ class RoutingApi:
             context.deadline = asyncio.get_running_loop().time() + HOLD_S
         with AS_REFUSALS, await self._admission.admit("Publish", context) as ticket:
             self._admission.quotas.check(context.principal, Traffic.PRODUCE)
-            publisher = self._new_publisher(ticket)
+            report = PublishReport(context)
+            publisher = self._new_publisher(ticket, report.note_refusal)
             messages = await _routed(publisher, request)
             # A unary call cannot be paused like a connection, so it is refused instead.
             if not self._core.copies.has_room(self._core.copies.topics_of(messages)):
                 raise no_room()
             failures = await publisher.store(messages)
-            results = await self._core.work.run(_results(messages, failures, context))
+            results = await self._core.work.run(report.results(messages, failures))
             return pb.PublishResponse(results=results)
 
     async def _declare(
@@ -220,25 +218,3 @@ async def _routed(publisher: ExchangePublisher, request: pb.PublishRequest) -> l
 
 def _headers_of(record: Record) -> Sequence[Header]:
     return record.headers
-
-
-def _results(
-    messages: Sequence[RoutedMessage], failures: Failures, context: RequestContext
-) -> Steps[list[pb.PublishResult]]:
-    names: dict[Route, list[str]] = {}
-    results = []
-    for (route, _, _), failure in zip(messages, failures, strict=True):
-        if (visible := names.get(route)) is None:
-            visible = names[route] = []
-            for queue in route.destinations:
-                if len(visible) == NAMES_MAX:
-                    break
-                if context.has(describe_right(queue)):
-                    visible.append(queue.name)
-                if route.extra_copies:
-                    yield _NAME_US
-        error = None if failure is None else failure.error
-        results.append(
-            pb.PublishResult(queue_count=len(route.destinations), queues=visible, error=error)
-        )
-    return results

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import click
@@ -24,6 +26,8 @@ _COLUMNS = (
     ("queue", "name"),
     ("ready", "ready_messages"),
     ("unacknowledged", "unacknowledged_messages"),
+    ("delayed", "delayed_messages"),
+    ("refused", "refused_messages"),
     ("consumers", "consumers"),
     ("settings", "settings"),
 )
@@ -185,7 +189,8 @@ def purge(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
     """Discard the ready messages of a queue. Unacknowledged ones stay."""
     confirm(yes, "purging a queue", f"Discard the ready messages of queue {name}?")
 
-    purged = run(ctx, lambda client: client.routing.purge_queue(name, **given), changes=True)
+    with _suggesting_force():
+        purged = run(ctx, lambda client: client.routing.purge_queue(name, **given), changes=True)
     Output(settings_of(ctx).output).one({"purged_messages": purged})
 
 
@@ -201,12 +206,25 @@ def delete(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
     """Delete a queue with its messages and bindings."""
     confirm(yes, "deleting a queue", f"Delete queue {name} and all its messages?")
 
-    deleted = run(ctx, lambda client: client.routing.delete_queue(name, **given), changes=True)
+    with _suggesting_force():
+        deleted = run(ctx, lambda client: client.routing.delete_queue(name, **given), changes=True)
     if not deleted.existed:
         raise failures.CommandFailed(
             "SUBSCRIPTION_NOT_FOUND", f"there is no queue {name} in {given['namespace']}"
         )
     Output(settings_of(ctx).output).one({"deleted_messages": deleted.deleted_messages})
+
+
+@contextmanager
+def _suggesting_force() -> Iterator[None]:
+    try:
+        yield
+    except failures.CommandFailed as failure:
+        is_locked = failure.message.startswith("cannot obtain exclusive access")
+        if failure.reason != "OPERATION_CONFLICT" or not is_locked:
+            raise
+        text = f"{failure.message}: it belongs to a connection. Use --force to proceed anyway"
+        raise failures.CommandFailed(failure.reason, text) from failure
 
 
 def _show(ctx: click.Context, queue: pb.QueueInfo) -> None:

@@ -19,6 +19,7 @@ class QueueHandle(Protocol):
 
     name: str  # as clients know it
     key: str  # the escaped name with its namespace
+    storage_id: str  # of the topic or the memory that holds its messages
     # ACL entries refer to these. The resource is a topic name, and empty for a reply mailbox.
     resource: str
     subscription: str

@@ -8,6 +8,7 @@ from contextlib import suppress
 from node.metadata.catalog import TopicCatalog
 from node.metadata.model import namespace_of
 from node.queues.handle import QueueHandle
+from node.queues.refused_copies import RefusedCopies
 from node.queues.replicated.queue import ReplicatedQueue, ReplicatedServices
 from node.queues.spec import QueueSpec
 from node.queues.transient.directory import TransientTarget
@@ -38,12 +39,14 @@ class NamedQueues:
         replicated: ReplicatedServices,
         transient: TransientQueues,
         inspector: TransientInspector,
+        refused: RefusedCopies,
     ) -> None:
         self.declarations = replicated.declarations
         self.transient = transient
         self._catalog = catalog
         self._replicated = replicated
         self._inspector = inspector
+        self._refused = refused
 
     def known(self, key: str) -> QueueHandle | None:
         """Returns the queue that this node's catalog has."""
@@ -150,9 +153,19 @@ class NamedQueues:
             for place, answer in enumerate(counted):
                 if isinstance(answer, pb.QueueInfo):
                     infos[place] = answer
-        targets = [queue.target for queue in queues if isinstance(queue, ExclusiveQueue)]
-        infos += await self._inspector.describe(targets)
+        exclusive = [queue for queue in queues if isinstance(queue, ExclusiveQueue)]
+        infos += await self._inspector.describe([queue.target for queue in exclusive])
+        await self.add_refusals([*replicated, *exclusive], infos, call)
         return sorted(infos, key=lambda info: (info.namespace, info.name))
+
+    async def add_refusals(
+        self, queues: Sequence[QueueHandle], infos: Sequence[pb.QueueInfo], call: Call
+    ) -> None:
+        """Completes the description of each queue. It asks every node, so it is for operators."""
+        found = await self._refused.describe({q.storage_id for q in queues}, Deadline.of(call))
+        for queue, info in zip(queues, infos, strict=True):
+            if queue.storage_id in found:
+                info.MergeFrom(found[queue.storage_id])
 
     async def review_exchange(self, namespace: str, name: str, call: Call) -> None:
         """Completes the due deletions of queues that would take an auto-delete exchange with them.

@@ -17,6 +17,8 @@ from node.observability.counters import NodeCounters
 from node.produce.fan_out_window import is_wide
 from node.produce.publications import Outcome
 from node.produce.publisher import Publisher
+from node.queues.refused_copies import RefusedCopies
+from node.queues.transient.directory import TransientTarget
 from node.queues.transient.service import TransientQueues
 from node.routing.paced_work import PacedWork
 from node.routing.refusals import RefusedByAll, asks_for_nack, is_by_queue, is_valid
@@ -47,6 +49,10 @@ class RoutedMessage(NamedTuple):
     has_dedup_id: bool = False
 
 
+# Learns of a copy that is not stored, with the `storage_id` of its queue, or None for all copies.
+RefusalListener = Callable[[RoutedMessage, str | None, RequestRefused], None]
+
+
 class _Completion:
     """Calls `done` when every part of a submission has been answered."""
 
@@ -54,10 +60,10 @@ class _Completion:
         "_done",
         "_work",
         "failures",
-        "ignores_subscribers",
         "messages",
         "missing",
         "refused",
+        "sequence",
         "unanswered",
     )
 
@@ -67,9 +73,9 @@ class _Completion:
         failures: Failures,
         done: Callable[[Failures], None],
         work: PacedWork,
-        ignores_subscribers: bool,
+        sequence: CopySequence,
     ) -> None:
-        self.ignores_subscribers = ignores_subscribers
+        self.sequence = sequence
         self.messages = messages
         self.failures = failures
         self.unanswered = 1  # The submission itself is one part, until all copies are handed over.
@@ -88,6 +94,10 @@ class _Completion:
             or not failure.error.outcome_known
         ):
             self.failures[place] = failure
+
+    def report(self, place: int, storage_id: str | None, refused: RequestRefused) -> None:
+        if self.sequence.on_refusal is not None:
+            self.sequence.on_refusal(self.messages[place], storage_id, refused)
 
     def miss(self, place: int, refused: RequestRefused | None = None) -> None:
         self.missing[place] = self.missing.get(place, 0) + 1
@@ -122,7 +132,14 @@ class CopySequence:
     The copies that a queue refuses fail their messages, unless the caller `ignores_subscribers`.
     """
 
-    def __init__(self, work: PacedWork, *, ignores_subscribers: bool = False) -> None:
+    def __init__(
+        self,
+        work: PacedWork,
+        *,
+        ignores_subscribers: bool = False,
+        on_refusal: RefusalListener | None = None,
+    ) -> None:
+        self.on_refusal = on_refusal
         self.ignores_subscribers = ignores_subscribers
         self._work = work
         self._submissions: deque[Iterator[int]] = deque()
@@ -157,12 +174,14 @@ class CopySender:
         catalog: TopicTables,
         publisher: Publisher,
         transient: TransientQueues,
+        refused: RefusedCopies,
         counters: NodeCounters,
         work: PacedWork,
     ) -> None:
         self._catalog = catalog
         self._publisher = publisher
         self._transient = transient
+        self._refused_copies = refused
         self._counters = counters
         self._work = work
 
@@ -181,7 +200,7 @@ class CopySender:
         `done` gets the completed list in a later turn of the event loop. A queue that has been
         deleted since the message was routed is not a failure.
         """
-        completion = _Completion(messages, failures, done, self._work, sequence.ignores_subscribers)
+        completion = _Completion(messages, failures, done, self._work, sequence)
         submit = partial(self._publisher.submit, answer_by=answer_by, waits_for_disk=waits_for_disk)
         sequence.add(self._hand_over(completion, submit))
 
@@ -205,7 +224,8 @@ class CopySender:
         copies: dict[str, list[int]] = {}  # places by topic id
         encoded: dict[int, bytes] = {}
         for place in part:
-            if completion.failures[place] is not None:
+            if (failure := completion.failures[place]) is not None:
+                completion.report(place, None, failure)
                 continue
             route, data, _ = messages[place]
             encoded[place] = data = data + route.field
@@ -215,7 +235,7 @@ class CopySender:
                 copies.setdefault(topic_id, []).append(place)
             for target in route.targets:
                 completion.unanswered += 1
-                enqueued = partial(self._enqueued, completion, target.key, place)
+                enqueued = partial(self._enqueued, completion, target, place)
                 self._transient.submit(target, data, enqueued)
                 if route.extra_copies:
                     yield _TRANSIENT_COPY_US + len(data) // BYTES_PER_US
@@ -277,23 +297,33 @@ class CopySender:
                 if is_deleted or outcome.reason in _DELETED:
                     completion.miss(place)
                 else:
-                    self._refused(completion, topic.name, place, outcome)
+                    self._refused(completion, topic.topic_id, topic.name, place, outcome)
         completion.answer()
 
     def _enqueued(
-        self, completion: _Completion, key: str, place: int, refused: RequestRefused | None
+        self,
+        completion: _Completion,
+        target: TransientTarget,
+        place: int,
+        refused: RequestRefused | None,
     ) -> None:
         if refused is not None:
-            self._refused(completion, key, place, refused)
+            self._refused(completion, target.storage_id, target.key, place, refused)
         completion.answer()
 
     def _refused(
-        self, completion: _Completion, queue: str, place: int, refused: RequestRefused
+        self,
+        completion: _Completion,
+        storage_id: str,
+        queue: str,
+        place: int,
+        refused: RequestRefused,
     ) -> None:
+        completion.report(place, storage_id, refused)
         exchange = completion.messages[place].route.exchange.name
         if exchange != DEFAULT_EXCHANGE and is_by_queue(refused):
-            self._counters.count_refused_copy(queue, refused.reason)
-            if completion.ignores_subscribers and not asks_for_nack(refused):
+            self._refused_copies.add(storage_id, queue, refused)
+            if completion.sequence.ignores_subscribers and not asks_for_nack(refused):
                 completion.miss(place, refused)
                 return
         completion.fail(place, refused)

@@ -60,6 +60,10 @@ class RoutedQueue:
     topic_id: str = ""
     target: TransientTarget | None = None
 
+    @property
+    def storage_id(self) -> str:
+        return self.topic_id if self.target is None else self.target.storage_id
+
 
 class Route:
     """Lists the queues that receive a message. Instances are shared and must not be changed."""

@@ -14,6 +14,7 @@ from node.metadata.partition_router import PartitionRouter
 from node.metadata.routing_model import ExchangeKind, StoredExchange
 from node.observability.counters import NodeCounters
 from node.produce.publisher import Publisher
+from node.queues.refused_copies import RefusedCopies
 from node.queues.replicated.directory import QueueDirectory
 from node.queues.transient.service import TransientQueues
 from node.routing.barrier import TopologyBarrier
@@ -36,6 +37,7 @@ class RoutingCore:
         publisher: Publisher,
         transient: TransientQueues,
         barrier: TopologyBarrier,
+        refused: RefusedCopies,
         counters: NodeCounters,
         budget: WorkBudget,
         tasks: TaskGroup,
@@ -48,7 +50,7 @@ class RoutingCore:
             partitions, access, queues, transient.directory, barrier, tasks
         )
         self.router = ExchangeRouter(catalog, queues, transient.directory, self.work)
-        self.copies = CopySender(catalog, publisher, transient, counters, self.work)
+        self.copies = CopySender(catalog, publisher, transient, refused, counters, self.work)
 
     async def route_letter(
         self, namespace: str, exchange: str, record: Record

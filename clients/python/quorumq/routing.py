@@ -222,10 +222,11 @@ class Routing(ServiceCalls):
         dedup_id: str | None = None,
         namespace: str = "default",
     ) -> pb.PublishResult:
-        """Publishes one record, and returns when every queue that it is routed to has stored it.
+        """Publishes one record, and returns when every queue that it is routed to has answered.
 
-        A `queue_count` of 0 means that it was discarded. A bound queue that refuses its copy
-        causes an error only if it has `reject-publish` or no other queue stores the record. With a
+        `queues` names those that have stored it, and `refusals` those that have refused it. A
+        `queue_count` of 0 means that it was discarded. A bound queue that refuses its copy causes
+        an error only if it has `reject-publish` or no other queue stores the record. With a
         `dedup_id`, the call is repeated after a lost connection, and each queue stores one copy.
         """
         record = records_pb2.Record(

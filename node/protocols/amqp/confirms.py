@@ -33,13 +33,15 @@ class ConfirmSequence:
         self._numbered += count
         return self._numbered - count + 1
 
-    def frames(self, first: int, is_stored: Sequence[bool]) -> bytes:
-        """Confirms the consecutive messages from the number `first` on."""
+    def frames(self, first: int, is_stored: Sequence[bool | None]) -> bytes:
+        """Confirms the consecutive messages from the number `first` on, except those with None."""
         parts = []
         for is_ack, run in groupby(is_stored):
             last = first + len(list(run)) - 1
             method = _ACK if is_ack else _NACK
-            if first == self._confirmed_through + 1:
+            if is_ack is None:
+                pass  # The gap keeps a later `multiple` from covering these.
+            elif first == self._confirmed_through + 1:
                 parts.append(self._frame(method, last, multiple=last > first))
                 self._confirmed_through = last
                 while self._confirmed_through in self._ahead:

@@ -194,7 +194,7 @@ class ChannelPublishing:
         if not self._unanswered and self._all_answered is not None:
             self._all_answered.set()
         if first is not None and self._confirms is not None:
-            self._channel.send(self._confirms.frames(first, [why is None for why in refusals]))
+            self._channel.send(self._confirms.frames(first, list(map(_confirmation, refusals))))
         for place, frames in returnable.items():
             if isinstance(refusals[place], RefusedByAll):
                 self._channel.send(frames())
@@ -245,6 +245,18 @@ class ChannelPublishing:
         assert self._publisher is not None
         if refusals := _own_refusals(await self._publisher.store(messages)):
             raise precondition_failed(f"partial tx completion: {refusals[0].error.message}")
+
+
+def _confirmation(refused: RequestRefused | None) -> bool | None:
+    """Returns None for an error that closes the channel. After a nack, a client that waits for
+    the message would report that alone, and not the reason."""
+    if refused is None:
+        return True
+    return (
+        None
+        if refused.reason in _CLIENT_ERRORS and not isinstance(refused, RefusedByAll)
+        else False
+    )
 
 
 def _own_refusals(refusals: list[RequestRefused | None]) -> list[RequestRefused]:

@@ -72,6 +72,7 @@ class ReplicatedQueue:
     def __init__(self, row: NamedQueue, services: ReplicatedServices) -> None:
         self.name = row.name
         self.key = row.key
+        self.storage_id = row.topic_id
         self.resource = row.topic
         self.subscription = row.subscription
         self._row = row
@@ -240,6 +241,8 @@ def _with_counts(queue: NamedQueue, partitions: Sequence[pb.QueueInfo]) -> pb.Qu
     info = _info_of(queue)
     info.ready_messages = sum(one.ready_messages for one in partitions)
     info.unacknowledged_messages = sum(one.unacknowledged_messages for one in partitions)
+    if all(one.HasField("delayed_messages") for one in partitions):  # Older leaders omit it.
+        info.delayed_messages = sum(one.delayed_messages for one in partitions)
     info.consumers = max(one.consumers for one in partitions)
     return info
 

@@ -174,6 +174,7 @@ def _counts(leader: QueueLeader) -> pb.QueueInfo:
     return pb.QueueInfo(
         ready_messages=leader.ready_records,
         unacknowledged_messages=leader.queue.leased_records,
+        delayed_messages=leader.queue.delayed_records - leader.backlog.due_retry_records,
         consumers=leader.census.consumers,
     )
 

@@ -34,6 +34,11 @@ class TransientTarget:
     revision: int = 0  # of the catalog object
 
     @property
+    def storage_id(self) -> str:
+        """Returns the counterpart of a replicated queue's topic id."""
+        return self.token.hex()
+
+    @property
     def is_mailbox(self) -> bool:
         return len(self.token) == _REPLY_TOKEN_BYTES
 

@@ -34,6 +34,7 @@ class ExclusiveQueue:
         self.target = target
         self.name = target.name
         self.key = target.key
+        self.storage_id = target.storage_id
         self.resource = "" if target.is_mailbox else target.key
         self._owned = owned
         self._service = service

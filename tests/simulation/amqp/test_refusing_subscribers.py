@@ -48,7 +48,7 @@ def test_a_native_publisher_hears_of_a_refusal_only_if_nothing_is_stored(config,
         caller = await with_picky_queue(cluster, config)
         await caller.publish("", "picky", dedup_id="first")
         fields = {"value": bytes(2_000), "dedup_id": "second"}
-        assert await caller.reached("amq.fanout", **fields) == ["own", "picky"]
+        assert await caller.reached("amq.fanout", **fields) == ["own"]
         assert refused_copies(cluster) == {("default/picky", reason): 1}
         for address in (("amq.direct", ""), ("", "picky")):
             result = await caller.publish(*address, **fields)

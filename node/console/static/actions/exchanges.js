@@ -191,8 +191,10 @@ export function publishMessage({ name, namespace }) {
 }
 
 /** @param {{namespace: string, result: Api.PublishResult}} props */
-function Destinations({ namespace, result: { queue_count, queues, error } }) {
-  const unnamed = queue_count - queues.length;
+function Destinations({ namespace, result }) {
+  const { queue_count, queues, refused_count, refusals, error } = result;
+  const unnamed = queue_count - refused_count - queues.length;
+  const refused = refusals.map((it) => `${it.queue} (${it.reason.replace("REASON_", "")})`);
   /** @param {string} name */
   const item = (name) =>
     html`<li>${link(href(["routing", "queues"], { q: `${namespace}/${name}` }), name)}</li>`;
@@ -201,6 +203,7 @@ function Destinations({ namespace, result: { queue_count, queues, error } }) {
       ${!queue_count && html`<p>No binding led to a queue, so the message was discarded.</p>`}
       ${queue_count > 0 && html`<ul>${queues.map(item)}${unnamed > 0 && html`<li>${plural(unnamed, "other queue")}</li>`}</ul>`}
     </div>
+    ${refused_count > 0 && notice("warning", `Not stored by ${plural(refused_count, "queue")}. ${refused.join(", ")}`)}
     ${error && notice("critical", `Not every queue confirmed its copy: ${error.message}`)}
     <footer>${button("Done", closeDialog, { kind: "primary" })}</footer>
   <//>`;

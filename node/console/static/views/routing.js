@@ -143,6 +143,11 @@ function queueSettings({ config, policy }) {
 }
 
 /** @param {Api.QueueInfo} queue */
+function lastRefusal({ last_refusal: reason }) {
+  return reason && html`<div class="wrapped muted">Last refusal: ${reason}</div>`;
+}
+
+/** @param {Api.QueueInfo} queue */
 function queueActions(queue) {
   const resource = queue.topic || `${queue.namespace}/${queue.name}`;
   const options = { kind: "small", allowed: can("ADMIN", resource) };
@@ -193,7 +198,9 @@ function Queues() {
     NAMESPACE,
     numeric("Messages", (it) => figures(it)?.backlog_records ?? heldMessages(it)),
     numeric("Unacknowledged", (it) => figures(it)?.leased_records ?? it.unacknowledged_messages),
-    { label: "Settings", kind: "wide", cell: queueSettings },
+    numeric("Delayed", (it) => figures(it)?.delayed_records),
+    numeric("Refused", (it) => Number(it.refused_messages ?? 0)),
+    { label: "Settings", kind: "wide", cell: (it) => [queueSettings(it), lastRefusal(it)] },
     {
       label: "Bindings",
       cell: ({ namespace, name }) =>

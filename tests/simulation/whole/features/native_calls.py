@@ -29,7 +29,8 @@ async def produce(world, random, route):
                 if result.HasField("error"):
                     world.failed(message, from_message(result.error))
                 else:
-                    assert {one.name for one in route.queues} <= {*result.queues}, f"{result}"
+                    reached = {*result.queues, *(one.queue for one in result.refusals)}
+                    assert {one.name for one in route.queues} <= reached, f"{result}"
                     message.confirm()
         await world.pause(random)
 
