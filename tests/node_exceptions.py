@@ -7,7 +7,7 @@ it with the marker `logs_exception(pattern)`.
 import logging
 import re
 import traceback
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -44,34 +44,36 @@ def logged_exceptions():
 
 
 class ProcessLogs:
-    """Follows the logs of node processes. They stay open, because a cluster deletes its files."""
+    """Follows the logs of node processes, without keeping their file systems busy."""
 
     def __init__(self):
-        self._files = {}
+        self._positions = {}
         self._found = []
 
     def follow(self, node):
         """Starts at the end of the log of a node that is about to start."""
-        if node in self._files:
-            self._read(node)
+        self.read(node)
         # The defects of an earlier release cannot be fixed.
         if _REPOSITORY in node.environment.get("PYTHONPATH", _REPOSITORY).split(":"):
-            self._files[node] = node.log_path.open("a+b")
+            self._positions[node] = node.log_path.stat().st_size if node.log_path.exists() else 0
+
+    def read(self, node):
+        if (position := self._positions.pop(node, None)) is None:
+            return
+        is_running = node.is_running
+        with suppress(FileNotFoundError), node.log_path.open("rb") as log:
+            log.seek(position)
+            lines, newline, _ = log.read().rpartition(b"\n")
+            found = unexpected_exceptions(lines.decode(errors="replace"))
+            self._found += [f"{node.log_path.name}: {text}" for text in found]
+            if is_running:
+                self._positions[node] = position + len(lines + newline)
 
     def take_exceptions(self):
-        for node in list(self._files):
-            self._read(node)
+        for node in list(self._positions):
+            self.read(node)
         found, self._found = self._found, []
         return found
-
-    def _read(self, node):
-        has_ended, file = not node.is_running, self._files[node]
-        lines, _, unfinished = file.read().rpartition(b"\n")
-        file.seek(-len(unfinished), 1)
-        found = unexpected_exceptions(lines.decode(errors="replace"))
-        self._found += [f"{node.log_path.name}: {text}" for text in found]
-        if has_ended:
-            self._files.pop(node).close()
 
 
 _process_logs = ProcessLogs()
@@ -79,14 +81,20 @@ _process_logs = ProcessLogs()
 
 @pytest.fixture(scope="session", autouse=True)
 def _follow_node_processes():
-    start = LocalNode.start
+    start, kill = LocalNode.start, LocalNode.kill
 
-    def start_and_follow(node):
+    def follow_and_start(node):
         _process_logs.follow(node)
         start(node)
 
+    def kill_and_read(node):
+        """A cluster kills its nodes before it deletes their logs."""
+        kill(node)
+        _process_logs.read(node)
+
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(LocalNode, "start", start_and_follow)
+        patch.setattr(LocalNode, "start", follow_and_start)
+        patch.setattr(LocalNode, "kill", kill_and_read)
         yield
 
 

@@ -28,6 +28,7 @@ def test_in_a_node_process(tmp_path):
     node.command_line = lambda: [sys.executable, "-c", "raise KeyError('in a node')"]
     node.start()
     node._process.wait()
+    node.kill()
     node.log_path.unlink()
 
 def test_without_an_exception():
