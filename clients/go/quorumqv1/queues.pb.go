@@ -540,6 +540,10 @@ type QueueInfo struct {
 	Consumers              *uint32                `protobuf:"varint,8,opt,name=consumers,proto3,oneof" json:"consumers,omitempty"`
 	Policy                 *QueueConfig           `protobuf:"bytes,9,opt,name=policy,proto3,oneof" json:"policy,omitempty"`
 	ExclusiveNodeId        *uint32                `protobuf:"varint,10,opt,name=exclusive_node_id,json=exclusiveNodeId,proto3,oneof" json:"exclusive_node_id,omitempty"`
+	DelayedMessages        *uint64                `protobuf:"varint,11,opt,name=delayed_messages,json=delayedMessages,proto3,oneof" json:"delayed_messages,omitempty"`
+	RefusedMessages        *uint64                `protobuf:"varint,12,opt,name=refused_messages,json=refusedMessages,proto3,oneof" json:"refused_messages,omitempty"`
+	LastRefusal            *string                `protobuf:"bytes,13,opt,name=last_refusal,json=lastRefusal,proto3,oneof" json:"last_refusal,omitempty"`
+	LastRefusedAtMs        *int64                 `protobuf:"varint,14,opt,name=last_refused_at_ms,json=lastRefusedAtMs,proto3,oneof" json:"last_refused_at_ms,omitempty"`
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -640,6 +644,34 @@ func (x *QueueInfo) GetPolicy() *QueueConfig {
 func (x *QueueInfo) GetExclusiveNodeId() uint32 {
 	if x != nil && x.ExclusiveNodeId != nil {
 		return *x.ExclusiveNodeId
+	}
+	return 0
+}
+
+func (x *QueueInfo) GetDelayedMessages() uint64 {
+	if x != nil && x.DelayedMessages != nil {
+		return *x.DelayedMessages
+	}
+	return 0
+}
+
+func (x *QueueInfo) GetRefusedMessages() uint64 {
+	if x != nil && x.RefusedMessages != nil {
+		return *x.RefusedMessages
+	}
+	return 0
+}
+
+func (x *QueueInfo) GetLastRefusal() string {
+	if x != nil && x.LastRefusal != nil {
+		return *x.LastRefusal
+	}
+	return ""
+}
+
+func (x *QueueInfo) GetLastRefusedAtMs() int64 {
+	if x != nil && x.LastRefusedAtMs != nil {
+		return *x.LastRefusedAtMs
 	}
 	return 0
 }
@@ -1291,7 +1323,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\bexchange\x18\b \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\t \x01(\tR\n" +
-	"routingKey\"\xfa\x03\n" +
+	"routingKey\"\x86\x06\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1303,13 +1335,21 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\tconsumers\x18\b \x01(\rH\x02R\tconsumers\x88\x01\x01\x124\n" +
 	"\x06policy\x18\t \x01(\v2\x17.quorumq.v1.QueueConfigH\x03R\x06policy\x88\x01\x01\x12/\n" +
 	"\x11exclusive_node_id\x18\n" +
-	" \x01(\rH\x04R\x0fexclusiveNodeId\x88\x01\x01B\x11\n" +
+	" \x01(\rH\x04R\x0fexclusiveNodeId\x88\x01\x01\x12.\n" +
+	"\x10delayed_messages\x18\v \x01(\x04H\x05R\x0fdelayedMessages\x88\x01\x01\x12.\n" +
+	"\x10refused_messages\x18\f \x01(\x04H\x06R\x0frefusedMessages\x88\x01\x01\x12&\n" +
+	"\flast_refusal\x18\r \x01(\tH\aR\vlastRefusal\x88\x01\x01\x120\n" +
+	"\x12last_refused_at_ms\x18\x0e \x01(\x03H\bR\x0flastRefusedAtMs\x88\x01\x01B\x11\n" +
 	"\x0f_ready_messagesB\x1a\n" +
 	"\x18_unacknowledged_messagesB\f\n" +
 	"\n" +
 	"_consumersB\t\n" +
 	"\a_policyB\x14\n" +
-	"\x12_exclusive_node_id\"\xb9\x01\n" +
+	"\x12_exclusive_node_idB\x13\n" +
+	"\x11_delayed_messagesB\x13\n" +
+	"\x11_refused_messagesB\x0f\n" +
+	"\r_last_refusalB\x15\n" +
+	"\x13_last_refused_at_ms\"\xb9\x01\n" +
 	"\x13DeclareQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +

@@ -1229,6 +1229,8 @@ type PublishResult struct {
 	QueueCount    uint32                 `protobuf:"varint,1,opt,name=queue_count,json=queueCount,proto3" json:"queue_count,omitempty"`
 	Queues        []string               `protobuf:"bytes,2,rep,name=queues,proto3" json:"queues,omitempty"`
 	Error         *Error                 `protobuf:"bytes,3,opt,name=error,proto3,oneof" json:"error,omitempty"`
+	RefusedCount  uint32                 `protobuf:"varint,4,opt,name=refused_count,json=refusedCount,proto3" json:"refused_count,omitempty"`
+	Refusals      []*QueueRefusal        `protobuf:"bytes,5,rep,name=refusals,proto3" json:"refusals,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1284,6 +1286,72 @@ func (x *PublishResult) GetError() *Error {
 	return nil
 }
 
+func (x *PublishResult) GetRefusedCount() uint32 {
+	if x != nil {
+		return x.RefusedCount
+	}
+	return 0
+}
+
+func (x *PublishResult) GetRefusals() []*QueueRefusal {
+	if x != nil {
+		return x.Refusals
+	}
+	return nil
+}
+
+type QueueRefusal struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Queue         string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	Reason        Reason                 `protobuf:"varint,2,opt,name=reason,proto3,enum=quorumq.v1.Reason" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QueueRefusal) Reset() {
+	*x = QueueRefusal{}
+	mi := &file_quorumq_v1_routing_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QueueRefusal) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QueueRefusal) ProtoMessage() {}
+
+func (x *QueueRefusal) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_routing_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QueueRefusal.ProtoReflect.Descriptor instead.
+func (*QueueRefusal) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_routing_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *QueueRefusal) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *QueueRefusal) GetReason() Reason {
+	if x != nil {
+		return x.Reason
+	}
+	return Reason_REASON_UNSPECIFIED
+}
+
 type PublishResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Results       []*PublishResult       `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
@@ -1293,7 +1361,7 @@ type PublishResponse struct {
 
 func (x *PublishResponse) Reset() {
 	*x = PublishResponse{}
-	mi := &file_quorumq_v1_routing_proto_msgTypes[19]
+	mi := &file_quorumq_v1_routing_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1305,7 +1373,7 @@ func (x *PublishResponse) String() string {
 func (*PublishResponse) ProtoMessage() {}
 
 func (x *PublishResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_routing_proto_msgTypes[19]
+	mi := &file_quorumq_v1_routing_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1318,7 +1386,7 @@ func (x *PublishResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishResponse.ProtoReflect.Descriptor instead.
 func (*PublishResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_routing_proto_rawDescGZIP(), []int{19}
+	return file_quorumq_v1_routing_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PublishResponse) GetResults() []*PublishResult {
@@ -1414,13 +1482,18 @@ const file_quorumq_v1_routing_proto_rawDesc = "" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x1a\n" +
 	"\bexchange\x18\x02 \x01(\tR\bexchange\x12,\n" +
 	"\arecords\x18\x03 \x03(\v2\x12.quorumq.v1.RecordR\arecords\x126\n" +
-	"\x17additional_routing_keys\x18\x04 \x03(\tR\x15additionalRoutingKeys\"\x80\x01\n" +
+	"\x17additional_routing_keys\x18\x04 \x03(\tR\x15additionalRoutingKeys\"\xdb\x01\n" +
 	"\rPublishResult\x12\x1f\n" +
 	"\vqueue_count\x18\x01 \x01(\rR\n" +
 	"queueCount\x12\x16\n" +
 	"\x06queues\x18\x02 \x03(\tR\x06queues\x12,\n" +
-	"\x05error\x18\x03 \x01(\v2\x11.quorumq.v1.ErrorH\x00R\x05error\x88\x01\x01B\b\n" +
-	"\x06_error\"F\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.quorumq.v1.ErrorH\x00R\x05error\x88\x01\x01\x12#\n" +
+	"\rrefused_count\x18\x04 \x01(\rR\frefusedCount\x124\n" +
+	"\brefusals\x18\x05 \x03(\v2\x18.quorumq.v1.QueueRefusalR\brefusalsB\b\n" +
+	"\x06_error\"P\n" +
+	"\fQueueRefusal\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12*\n" +
+	"\x06reason\x18\x02 \x01(\x0e2\x12.quorumq.v1.ReasonR\x06reason\"F\n" +
 	"\x0fPublishResponse\x123\n" +
 	"\aresults\x18\x01 \x03(\v2\x19.quorumq.v1.PublishResultR\aresults*\x95\x01\n" +
 	"\fExchangeType\x12\x1d\n" +
@@ -1462,7 +1535,7 @@ func file_quorumq_v1_routing_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_routing_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_quorumq_v1_routing_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_quorumq_v1_routing_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_quorumq_v1_routing_proto_goTypes = []any{
 	(ExchangeType)(0),               // 0: quorumq.v1.ExchangeType
 	(*ExchangeConfig)(nil),          // 1: quorumq.v1.ExchangeConfig
@@ -1484,25 +1557,27 @@ var file_quorumq_v1_routing_proto_goTypes = []any{
 	(*ListBindingsResponse)(nil),    // 17: quorumq.v1.ListBindingsResponse
 	(*PublishRequest)(nil),          // 18: quorumq.v1.PublishRequest
 	(*PublishResult)(nil),           // 19: quorumq.v1.PublishResult
-	(*PublishResponse)(nil),         // 20: quorumq.v1.PublishResponse
-	(*Header)(nil),                  // 21: quorumq.v1.Header
-	(*Record)(nil),                  // 22: quorumq.v1.Record
-	(*Error)(nil),                   // 23: quorumq.v1.Error
-	(*DeclareQueueRequest)(nil),     // 24: quorumq.v1.DeclareQueueRequest
-	(*GetQueueRequest)(nil),         // 25: quorumq.v1.GetQueueRequest
-	(*ListQueuesRequest)(nil),       // 26: quorumq.v1.ListQueuesRequest
-	(*DeleteQueueRequest)(nil),      // 27: quorumq.v1.DeleteQueueRequest
-	(*PurgeQueueRequest)(nil),       // 28: quorumq.v1.PurgeQueueRequest
-	(*DeclareQueueResponse)(nil),    // 29: quorumq.v1.DeclareQueueResponse
-	(*GetQueueResponse)(nil),        // 30: quorumq.v1.GetQueueResponse
-	(*ListQueuesResponse)(nil),      // 31: quorumq.v1.ListQueuesResponse
-	(*DeleteQueueResponse)(nil),     // 32: quorumq.v1.DeleteQueueResponse
-	(*PurgeQueueResponse)(nil),      // 33: quorumq.v1.PurgeQueueResponse
+	(*QueueRefusal)(nil),            // 20: quorumq.v1.QueueRefusal
+	(*PublishResponse)(nil),         // 21: quorumq.v1.PublishResponse
+	(*Header)(nil),                  // 22: quorumq.v1.Header
+	(*Record)(nil),                  // 23: quorumq.v1.Record
+	(*Error)(nil),                   // 24: quorumq.v1.Error
+	(Reason)(0),                     // 25: quorumq.v1.Reason
+	(*DeclareQueueRequest)(nil),     // 26: quorumq.v1.DeclareQueueRequest
+	(*GetQueueRequest)(nil),         // 27: quorumq.v1.GetQueueRequest
+	(*ListQueuesRequest)(nil),       // 28: quorumq.v1.ListQueuesRequest
+	(*DeleteQueueRequest)(nil),      // 29: quorumq.v1.DeleteQueueRequest
+	(*PurgeQueueRequest)(nil),       // 30: quorumq.v1.PurgeQueueRequest
+	(*DeclareQueueResponse)(nil),    // 31: quorumq.v1.DeclareQueueResponse
+	(*GetQueueResponse)(nil),        // 32: quorumq.v1.GetQueueResponse
+	(*ListQueuesResponse)(nil),      // 33: quorumq.v1.ListQueuesResponse
+	(*DeleteQueueResponse)(nil),     // 34: quorumq.v1.DeleteQueueResponse
+	(*PurgeQueueResponse)(nil),      // 35: quorumq.v1.PurgeQueueResponse
 }
 var file_quorumq_v1_routing_proto_depIdxs = []int32{
 	0,  // 0: quorumq.v1.ExchangeConfig.type:type_name -> quorumq.v1.ExchangeType
 	1,  // 1: quorumq.v1.ExchangeInfo.config:type_name -> quorumq.v1.ExchangeConfig
-	21, // 2: quorumq.v1.Binding.arguments:type_name -> quorumq.v1.Header
+	22, // 2: quorumq.v1.Binding.arguments:type_name -> quorumq.v1.Header
 	1,  // 3: quorumq.v1.DeclareExchangeRequest.config:type_name -> quorumq.v1.ExchangeConfig
 	2,  // 4: quorumq.v1.DeclareExchangeResponse.exchange:type_name -> quorumq.v1.ExchangeInfo
 	2,  // 5: quorumq.v1.GetExchangeResponse.exchange:type_name -> quorumq.v1.ExchangeInfo
@@ -1510,40 +1585,42 @@ var file_quorumq_v1_routing_proto_depIdxs = []int32{
 	3,  // 7: quorumq.v1.BindRequest.bindings:type_name -> quorumq.v1.Binding
 	3,  // 8: quorumq.v1.UnbindRequest.bindings:type_name -> quorumq.v1.Binding
 	3,  // 9: quorumq.v1.ListBindingsResponse.bindings:type_name -> quorumq.v1.Binding
-	22, // 10: quorumq.v1.PublishRequest.records:type_name -> quorumq.v1.Record
-	23, // 11: quorumq.v1.PublishResult.error:type_name -> quorumq.v1.Error
-	19, // 12: quorumq.v1.PublishResponse.results:type_name -> quorumq.v1.PublishResult
-	4,  // 13: quorumq.v1.RoutingService.DeclareExchange:input_type -> quorumq.v1.DeclareExchangeRequest
-	6,  // 14: quorumq.v1.RoutingService.GetExchange:input_type -> quorumq.v1.GetExchangeRequest
-	8,  // 15: quorumq.v1.RoutingService.ListExchanges:input_type -> quorumq.v1.ListExchangesRequest
-	10, // 16: quorumq.v1.RoutingService.DeleteExchange:input_type -> quorumq.v1.DeleteExchangeRequest
-	24, // 17: quorumq.v1.RoutingService.DeclareQueue:input_type -> quorumq.v1.DeclareQueueRequest
-	25, // 18: quorumq.v1.RoutingService.GetQueue:input_type -> quorumq.v1.GetQueueRequest
-	26, // 19: quorumq.v1.RoutingService.ListQueues:input_type -> quorumq.v1.ListQueuesRequest
-	27, // 20: quorumq.v1.RoutingService.DeleteQueue:input_type -> quorumq.v1.DeleteQueueRequest
-	28, // 21: quorumq.v1.RoutingService.PurgeQueue:input_type -> quorumq.v1.PurgeQueueRequest
-	12, // 22: quorumq.v1.RoutingService.Bind:input_type -> quorumq.v1.BindRequest
-	14, // 23: quorumq.v1.RoutingService.Unbind:input_type -> quorumq.v1.UnbindRequest
-	16, // 24: quorumq.v1.RoutingService.ListBindings:input_type -> quorumq.v1.ListBindingsRequest
-	18, // 25: quorumq.v1.RoutingService.Publish:input_type -> quorumq.v1.PublishRequest
-	5,  // 26: quorumq.v1.RoutingService.DeclareExchange:output_type -> quorumq.v1.DeclareExchangeResponse
-	7,  // 27: quorumq.v1.RoutingService.GetExchange:output_type -> quorumq.v1.GetExchangeResponse
-	9,  // 28: quorumq.v1.RoutingService.ListExchanges:output_type -> quorumq.v1.ListExchangesResponse
-	11, // 29: quorumq.v1.RoutingService.DeleteExchange:output_type -> quorumq.v1.DeleteExchangeResponse
-	29, // 30: quorumq.v1.RoutingService.DeclareQueue:output_type -> quorumq.v1.DeclareQueueResponse
-	30, // 31: quorumq.v1.RoutingService.GetQueue:output_type -> quorumq.v1.GetQueueResponse
-	31, // 32: quorumq.v1.RoutingService.ListQueues:output_type -> quorumq.v1.ListQueuesResponse
-	32, // 33: quorumq.v1.RoutingService.DeleteQueue:output_type -> quorumq.v1.DeleteQueueResponse
-	33, // 34: quorumq.v1.RoutingService.PurgeQueue:output_type -> quorumq.v1.PurgeQueueResponse
-	13, // 35: quorumq.v1.RoutingService.Bind:output_type -> quorumq.v1.BindResponse
-	15, // 36: quorumq.v1.RoutingService.Unbind:output_type -> quorumq.v1.UnbindResponse
-	17, // 37: quorumq.v1.RoutingService.ListBindings:output_type -> quorumq.v1.ListBindingsResponse
-	20, // 38: quorumq.v1.RoutingService.Publish:output_type -> quorumq.v1.PublishResponse
-	26, // [26:39] is the sub-list for method output_type
-	13, // [13:26] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	23, // 10: quorumq.v1.PublishRequest.records:type_name -> quorumq.v1.Record
+	24, // 11: quorumq.v1.PublishResult.error:type_name -> quorumq.v1.Error
+	20, // 12: quorumq.v1.PublishResult.refusals:type_name -> quorumq.v1.QueueRefusal
+	25, // 13: quorumq.v1.QueueRefusal.reason:type_name -> quorumq.v1.Reason
+	19, // 14: quorumq.v1.PublishResponse.results:type_name -> quorumq.v1.PublishResult
+	4,  // 15: quorumq.v1.RoutingService.DeclareExchange:input_type -> quorumq.v1.DeclareExchangeRequest
+	6,  // 16: quorumq.v1.RoutingService.GetExchange:input_type -> quorumq.v1.GetExchangeRequest
+	8,  // 17: quorumq.v1.RoutingService.ListExchanges:input_type -> quorumq.v1.ListExchangesRequest
+	10, // 18: quorumq.v1.RoutingService.DeleteExchange:input_type -> quorumq.v1.DeleteExchangeRequest
+	26, // 19: quorumq.v1.RoutingService.DeclareQueue:input_type -> quorumq.v1.DeclareQueueRequest
+	27, // 20: quorumq.v1.RoutingService.GetQueue:input_type -> quorumq.v1.GetQueueRequest
+	28, // 21: quorumq.v1.RoutingService.ListQueues:input_type -> quorumq.v1.ListQueuesRequest
+	29, // 22: quorumq.v1.RoutingService.DeleteQueue:input_type -> quorumq.v1.DeleteQueueRequest
+	30, // 23: quorumq.v1.RoutingService.PurgeQueue:input_type -> quorumq.v1.PurgeQueueRequest
+	12, // 24: quorumq.v1.RoutingService.Bind:input_type -> quorumq.v1.BindRequest
+	14, // 25: quorumq.v1.RoutingService.Unbind:input_type -> quorumq.v1.UnbindRequest
+	16, // 26: quorumq.v1.RoutingService.ListBindings:input_type -> quorumq.v1.ListBindingsRequest
+	18, // 27: quorumq.v1.RoutingService.Publish:input_type -> quorumq.v1.PublishRequest
+	5,  // 28: quorumq.v1.RoutingService.DeclareExchange:output_type -> quorumq.v1.DeclareExchangeResponse
+	7,  // 29: quorumq.v1.RoutingService.GetExchange:output_type -> quorumq.v1.GetExchangeResponse
+	9,  // 30: quorumq.v1.RoutingService.ListExchanges:output_type -> quorumq.v1.ListExchangesResponse
+	11, // 31: quorumq.v1.RoutingService.DeleteExchange:output_type -> quorumq.v1.DeleteExchangeResponse
+	31, // 32: quorumq.v1.RoutingService.DeclareQueue:output_type -> quorumq.v1.DeclareQueueResponse
+	32, // 33: quorumq.v1.RoutingService.GetQueue:output_type -> quorumq.v1.GetQueueResponse
+	33, // 34: quorumq.v1.RoutingService.ListQueues:output_type -> quorumq.v1.ListQueuesResponse
+	34, // 35: quorumq.v1.RoutingService.DeleteQueue:output_type -> quorumq.v1.DeleteQueueResponse
+	35, // 36: quorumq.v1.RoutingService.PurgeQueue:output_type -> quorumq.v1.PurgeQueueResponse
+	13, // 37: quorumq.v1.RoutingService.Bind:output_type -> quorumq.v1.BindResponse
+	15, // 38: quorumq.v1.RoutingService.Unbind:output_type -> quorumq.v1.UnbindResponse
+	17, // 39: quorumq.v1.RoutingService.ListBindings:output_type -> quorumq.v1.ListBindingsResponse
+	21, // 40: quorumq.v1.RoutingService.Publish:output_type -> quorumq.v1.PublishResponse
+	28, // [28:41] is the sub-list for method output_type
+	15, // [15:28] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_routing_proto_init() }
@@ -1570,7 +1647,7 @@ func file_quorumq_v1_routing_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_routing_proto_rawDesc), len(file_quorumq_v1_routing_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   20,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
