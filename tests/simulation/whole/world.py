@@ -92,12 +92,14 @@ class World:
     def _draw_batch(self, random, route, producer, *options, keys="abc"):
         """Enters messages in the ledger. `options` names the fields that the protocol can send."""
         queues, batch = route.queues, []
+        # Delayed records take no room in a limited queue, which shows only if there are many.
+        delay_chance = self._delay_chance + 0.3 * any(queue.length_max for queue in queues)
         has_dedup_ids = "dedup_id" in options and random.random() < 0.4
         for _ in range(random.choice([1, 1, 2, 5])):
             message = self.new_message(route, producer, random.choice(keys).encode(), batch)
             if "priority" in options and random.random() < 0.3:
                 message.priority = random.randrange(10)
-            if "delay_ms" in options and random.random() < self._delay_chance:
+            if "delay_ms" in options and random.random() < delay_chance:
                 # A delayed record of an ordered queue holds back the partitions that are added.
                 blocks = any(queue.is_ordered or queue.is_single_active for queue in queues)
                 message.delay_ms = random.choice([1_000, 2_000 if blocks else LONG_DELAY_MS])

@@ -12,15 +12,17 @@ from tests.simulation.whole.ledger import Period, now
 
 async def operate(world, random):
     dead = [queue for queue in world.layout.queues if queue.role == "dead"]
-    if not dead or random.random() < 0.5:
+    if not dead:
         return
     queue = random.choice(dead)
+    has_key_order = any(source.is_ordered for source in world.layout.sources_of(queue))
     world.before_drain.append(partial(_await_running, world))
-    if random.random() < 0.4:
+    if random.random() < (0.6 if has_key_order else 0.2):
         world.before_drain.append(partial(redrive_all, world, random, queue))
-    await world.some_time(random)
-    with world.tolerating(QuorumqError):
-        await _redrive(world, random, queue, records_per_s_max=random.choice([0, 10]))
+    if random.random() < 0.4:
+        await world.some_time(random)
+        with world.tolerating(QuorumqError):
+            await _redrive(world, random, queue, records_per_s_max=random.choice([0, 10]))
 
 
 async def _redrive(world, random, queue, **options):
