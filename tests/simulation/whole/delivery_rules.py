@@ -76,7 +76,8 @@ def _may_be_redriven(ledger, handling):
 
 
 def _overlap(held, other):
-    return held.group != other.group and held.received_at <= other.received_at < held.held_until
+    """Groups are numbered in the order of arrival, which a clock in milliseconds may not show."""
+    return held.group < other.group and other.received_at < held.held_until
 
 
 def _leased_twice(ledger):
