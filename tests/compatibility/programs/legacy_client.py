@@ -66,6 +66,12 @@ async def producing(client, topic):
         again = await producer.send_and_wait(b"b", dedup_id="b")
         assert (first.offset, again.offset, again.duplicate) == (3, 3, True)
     assert [p.last_sequence for p in await client.admin.list_producers(topic)] == [2]
+    async with client.producer(topic) as producer:
+        for is_repeat in (False, True):
+            sent = [producer.send(b"c", dedup_id=str(number)) for number in range(1_500)]
+            results = [await one for one in sent]
+            assert [one.offset for one in results] == list(range(4, 1_504))
+            assert {one.duplicate for one in results} == {is_repeat}
 
 
 async def positions(client, topic):
