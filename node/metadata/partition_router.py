@@ -62,6 +62,10 @@ class PartitionOperation(Generic[Q, R]):
     relays: bool = False
 
 
+class LeaderNotReady(Exception):
+    """An operation raises this if it has done nothing and should be asked for again shortly."""
+
+
 class PartitionRouter:
     """One per node."""
 
@@ -430,7 +434,7 @@ class PartitionRouter:
             answer = await self._run(local, operation, body)
         except NotLeader as error:
             return _retry(wire.RETRY_REASON_NOT_LEADER, str(error))
-        except (Transferring, ProposalLost) as error:
+        except (Transferring, ProposalLost, LeaderNotReady) as error:
             return _retry(wire.RETRY_REASON_BUSY, str(error))
         except ProposalOutcomeUnknown as error:
             return _retry(wire.RETRY_REASON_IN_DOUBT, str(error))

@@ -11,7 +11,7 @@ from cluster.tasks import TaskGroup
 from node.consume.dead_letters.exchange_router import DeadLetterRouter
 from node.consume.queue.leader.queue_leader import QueueLeader, abandoned
 from node.consume.queue.leader.registry import DispatcherRegistry
-from node.metadata.partition_router import PartitionRouter, propose
+from node.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
 from node.partition import commands
 from node.produce.overflow import records_in
 from node.queues.replicated.declarations import QueueDeclarations
@@ -94,7 +94,13 @@ class QueueViews:
     async def _leader(self, local: LocalReplica, subscription_id: str) -> QueueLeader:
         """Returns the queue's leader once its counts are current. Raises RequestRefused."""
         await local.group.read_index()
-        _, leader = self._leading.queue_leader(local.group_id, subscription_id)
+        try:
+            _, leader = self._leading.queue_leader(local.group_id, subscription_id)
+        except RequestRefused as refused:
+            if refused.reason != "NO_LEADER":
+                raise
+            # The queue or the partition is new. AMQP has no error that a client would retry.
+            raise LeaderNotReady(refused.error.message) from None
         with suppress(TimeoutError):
             async with asyncio.timeout(_CATCH_UP_S):
                 await leader.catch_up()

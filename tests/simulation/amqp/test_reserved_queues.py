@@ -89,6 +89,17 @@ def test_an_exclusive_consumer_gets_the_messages_of_added_partitions():
     simulate(scenario)
 
 
+def test_basic_get_waits_for_partitions_that_are_being_added():
+    async def scenario(cluster):
+        queue, channel = await declared(cluster), await cluster.channel(2)
+        growing = asyncio.create_task(grow(queue, 4))
+        while not growing.done():
+            assert await channel.get("q") is None
+        await growing
+
+    simulate(scenario)
+
+
 def test_exclusive_use_is_confirmed_only_when_it_would_survive_the_leader():
     async def scenario(cluster):
         queue = await declared(cluster)
