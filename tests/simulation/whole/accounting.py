@@ -87,7 +87,7 @@ class Accounting:
             return "waiting, then drained" if is_drained else "settled"
         path = (*path, queue)
         if ledger.was_redriven(queue) and any(
-            self._outcome(message, source, path) for source in ledger.layout.sources_of(queue)
+            self._outcome(message, source, path) for source in message.sources_of(queue)
         ):
             return "redriven"
         causes = self._causes(message, queue, now())
@@ -110,12 +110,22 @@ class Accounting:
         }
         if queue.length_max and queue.overflow == "drop-head":
             # After the last eviction, the queue is full of records that are never evicted.
+            # One of them can be this message, if a redrive brought it back.
             ready = self._ready_max(queue, message.due_at(queue), NEVER, message)
-            possible["evicted"] = ready >= queue.length_max
+            possible["evicted"] = ready + self._was_returned(message, queue) >= queue.length_max
         elif queue.length_max and not (is_direct and message.confirmed_at < NEVER):
             ready = self._ready_max(queue, message.sent_at, NEVER, message)
             possible["overflowed"] = ready + len(message.batch) > queue.length_max
         return [cause for cause, is_possible in possible.items() if is_possible]
+
+    def _was_returned(self, message, queue):
+        """Returns whether a copy that the queue delivered may have come from a redrive."""
+        ledger = self._ledger
+        return any(
+            redrive.queue in queue.targets and redrive.began_at <= one.received_at
+            for redrive in ledger.redrives
+            for one in (*ledger.inherited(message, queue), *ledger.of(message, queue))
+        )
 
     def _expires_at(self, message, queue):
         own_ms = message.ttl_ms if queue in message.route.queues else 0
@@ -165,12 +175,21 @@ class Accounting:
             if message.refused_at < NEVER and not message.met_full_queue:
                 self.violations.append(("refused but stored", f"{first}"))
             return
-        sources = [one for one in message.route.reachable() if queue in one.targets]
+        sources = message.sources_of(queue)
         causes = [(s, c) for s in sources for c in self._causes(message, s, first.received_at)]
+        # This explains a dead letter, but never the loss of the copy that was stored later.
+        causes += [(s, "overflowed") for s in sources if self._may_have_refused_first(message, s)]
         if not any(not _discards(s, cause) or _forwards(s, cause) for s, cause in causes):
             is_limited = any(source.length_max for source in sources)
             rule = "below the length limit" if is_limited else "without a cause"
             self.violations.append((f"dead-lettered {rule}", f"{first}"))
+
+    def _may_have_refused_first(self, message, queue):
+        """Returns whether the queue may have been full for an attempt that was then repeated."""
+        if not (message.failed_first and queue.length_max and queue in message.route.queues):
+            return False
+        ready = self._ready_max(queue, message.sent_at, message.confirmed_at, message)
+        return ready + len(message.batch) > queue.length_max
 
     def _check_refusal(self, message):
         (queue,) = message.route.queues

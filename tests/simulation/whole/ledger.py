@@ -33,6 +33,7 @@ class SentMessage:
     dedup_id: str = ""
     batch: list = field(default_factory=list)
     attempts: int = 1
+    failed_first: bool = False  # It was not confirmed when it was sent again.
     confirmed_at: float = NEVER
     refused_at: float = NEVER  # The broker said that it did not store the message.
     met_full_queue: bool = False
@@ -45,10 +46,19 @@ class SentMessage:
     def confirm(self):
         self.confirmed_at = min(self.confirmed_at, now())
 
+    def repeat(self):
+        self.attempts += 1
+        self.failed_first = self.confirmed_at == NEVER
+        self.refused_at, self.met_full_queue = NEVER, False
+
     def refuse(self, *, is_full=False):
         """Notes a refusal. After a repeat, it says nothing about the earlier attempts."""
         if self.attempts == 1 and len(self.route.queues) + self.route.has_full_subscriber == 1:
             self.refused_at, self.met_full_queue = now(), is_full
+
+    def sources_of(self, queue):
+        """Returns the queues from which this message can be dead-lettered to the queue."""
+        return [one for one in self.route.reachable() if queue in one.targets]
 
     def due_at(self, queue):
         """Returns the earliest time at which the queue may deliver the message."""

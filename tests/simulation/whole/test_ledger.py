@@ -78,6 +78,51 @@ def test_only_ready_records_justify_an_eviction():
     assert history.broken_rules() == []
 
 
+def test_a_redriven_record_fills_the_queue_that_evicted_it():
+    dead = QueuePlan("dead", "declared", "dead")
+    history = _History(length_max=1, targets=[dead])
+    first, second = history.send(-9), history.send(-8)
+    history.deliver(first, -7, "release", queue=dead)
+    history.deliver(second, -4, queue=dead)
+    history.deliver(first, -2)
+    assert "dead-lettered below the length limit" in history.broken_rules()
+    history.ledger.redrives.append(Period(dead, -5))
+    assert history.broken_rules() == []
+
+
+def test_a_redrive_returns_a_record_only_to_its_own_source():
+    dead = QueuePlan("dead", "declared", "dead")
+    history = _History(targets=[dead])
+    other = QueuePlan("other", "declared", targets=[dead], length_max=1, overflow="reject-publish")
+    history.ledger.layout.queues.append(other)
+    history.ledger.redrives.append(Period(dead, -5))
+    history.deliver(history.send(-9), -8, "reject")
+    history.send(-9).route = RoutePlan([other], "other")
+    history.state.waiting.add((history.ledger.messages[b"m1"], other))
+    assert history.broken_rules() == ["lost dead letter"]
+
+
+@pytest.mark.parametrize(
+    ("was_full", "first_confirmed_at", "rules"),
+    [
+        (True, NEVER, []),
+        (True, -7.9, ["dead-lettered below the length limit"]),
+        (False, NEVER, ["dead-lettered below the length limit"]),
+    ],
+)
+def test_only_a_refused_attempt_of_a_repeat_is_dead_lettered(was_full, first_confirmed_at, rules):
+    dead = QueuePlan("dead", "declared", "dead")
+    history = _History(length_max=1, overflow="reject-publish-dlx", targets=[dead])
+    history.deliver(history.send(-9), -7 if was_full else -8.5)
+    message = history.send(-8, dedup_id="id")
+    message.confirmed_at = first_confirmed_at
+    message.repeat()
+    message.confirmed_at = min(first_confirmed_at, -6)
+    history.deliver(message, -5)
+    history.deliver(message, -4, queue=dead)
+    assert history.broken_rules() == rules
+
+
 def test_a_backup_must_keep_a_dead_letter_that_moves_meanwhile():
     dead = QueuePlan("dead", "declared", "dead")
     history = _History(targets=[dead])

@@ -126,8 +126,7 @@ class World:
             if batch[0].dedup_id and random.random() < 0.5:
                 self.facts["batch repeated with dedup ids"] += 1
                 for message in batch:
-                    message.attempts += 1
-                    message.refused_at, message.met_full_queue = NEVER, False
+                    message.repeat()
                 yield batch
 
     def failed(self, message, error):
