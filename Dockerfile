@@ -1,4 +1,4 @@
-# Builds the image of a node and the `quorumq` command. See docs/deployment.md.
+# Builds the image of a node and the `quorumq` command. See docs/operate/deployment.md.
 ARG BASE_IMAGE=python:3.13-slim
 
 FROM ${BASE_IMAGE} AS build

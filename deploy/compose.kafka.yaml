@@ -1,4 +1,4 @@
-# Adds the Kafka protocol to compose.yaml, with or without compose.tls.yaml. See docs/deployment.md.
+# Adds the Kafka protocol to compose.yaml, with or without compose.tls.yaml. See docs/operate/deployment.md.
 #
 #   docker compose -f deploy/compose.yaml -f deploy/compose.kafka.yaml up --build --wait
 #

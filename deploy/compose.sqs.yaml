@@ -1,4 +1,4 @@
-# Adds the Amazon SQS API to compose.yaml, with or without compose.tls.yaml. See docs/deployment.md.
+# Adds the Amazon SQS API to compose.yaml, with or without compose.tls.yaml. See docs/operate/deployment.md.
 #
 #   docker compose -f deploy/compose.yaml -f deploy/compose.sqs.yaml up --build --wait
 services:

@@ -1,4 +1,4 @@
-# Adds TLS and authentication to compose.yaml. See docs/deployment.md.
+# Adds TLS and authentication to compose.yaml. See docs/operate/deployment.md.
 #
 #   docker compose -f deploy/compose.yaml -f deploy/compose.tls.yaml up --build --wait
 x-environment: &environment

@@ -1,4 +1,4 @@
-# Three nodes on one machine, for development and evaluation. See docs/deployment.md.
+# Three nodes on one machine, for development and evaluation. See docs/operate/deployment.md.
 #
 #   docker compose -f deploy/compose.yaml up --build --wait
 #

@@ -20,9 +20,9 @@ from cluster.tasks import TaskGroup
 from node.config import default_of
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_codec import CATALOG_CODEC
-from node.metadata.model import SubscriptionKind
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.topic_settings import settings_of_number
+from node.metadata.topics.model import SubscriptionKind
+from node.metadata.topics.topic_settings import settings_of_number
 from node.observability.counters import NodeCounters
 from node.replica.compactor import KeyCompactor
 from node.replica.local import LocalReplica, LocalReplicas

@@ -4,8 +4,8 @@
 
 The fields of NodeConfig are the table: each one has its meaning, unit and default here, its flag
 (`--data-dir`), its variable (`QUORUMQ_DATA_DIR`) and its key in the file (`data_dir`) follow from
-the name, and docs/configuration.md is generated from it. A contradiction is a ConfigError:
-one line that names the setting and where its value came from.
+the name, and docs/reference/configuration.md is generated from it. A contradiction is a
+ConfigError: one line that names the setting and where its value came from.
 
 Unknown keys of the file are refused, for they are typing errors. Unknown variables are not:
 orchestrators put their own there (QUORUMQ_SERVICE_HOST), and clients read QUORUMQ_SERVERS.
@@ -660,7 +660,7 @@ def _check_auth(config: NodeConfig) -> None:
 
 
 def table() -> str:
-    """The configuration table of docs/configuration.md, Markdown."""
+    """The configuration table of docs/reference/configuration.md, Markdown."""
     lines = ["| setting | default | meaning |", "|---|---|---|"]
     for setting in SETTINGS:
         default = setting.metadata["shown"] or f"`{shown_default(setting)}`"

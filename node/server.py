@@ -45,8 +45,8 @@ from node.broker import Broker, BrokerOptions
 from node.config import NodeConfig
 from node.listeners import ListenerParts, OptionalListeners
 from node.metadata.catalog_access import shown
-from node.metadata.endpoints import await_advertised
-from node.metadata.topic_settings import FEATURE_LEVEL
+from node.metadata.objects.endpoints import await_advertised
+from node.metadata.topics.topic_settings import FEATURE_LEVEL
 from node.observability import logs
 from node.observability.counters import NodeCounters, watch_loop
 from node.observability.exposition import MetricsServer, Sources

@@ -37,10 +37,10 @@ from node.consume.dead_letters.exchange_router import DeadLetterRouter
 from node.consume.groups.coordinator import GroupCoordinator
 from node.consume.service import ConsumeService
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.endpoints import advertise
-from node.metadata.objects import ObjectStore
+from node.metadata.objects.access import ObjectStore
+from node.metadata.objects.endpoints import advertise
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.producer_ids import ProducerIds
+from node.metadata.topics.producer_ids import ProducerIds
 from node.observability.counters import NodeCounters
 from node.produce.links import Links
 from node.produce.producers import ProducerService

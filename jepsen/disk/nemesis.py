@@ -11,7 +11,7 @@ from jepsen.disk import FaultyDisk
 from jepsen.installation import FOLDER
 from jepsen.nemeses.nemesis import Nemesis
 
-# Exit codes of nodes, see docs/cli.md: no room, no luck at the start, a write that failed.
+# The exit codes for a full disk, a storage error at start-up and a failed write.
 DISK_EXITS = frozenset({13, 15, 16})
 _FLUSHES_MS = (5, 50, 300)
 

@@ -15,7 +15,7 @@ from google.protobuf.empty_pb2 import Empty
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
 from node.metadata.catalog_access import CatalogAccess, shown
-from node.metadata.endpoints import endpoints_of
+from node.metadata.objects.endpoints import endpoints_of
 from node.metadata.partition_router import PartitionRouter
 from node.records import ingest
 from node.rpc.call import Call, Deadline

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from node.admin.dead_letter_census import DeadLetterCensus
-from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, full_name
-from node.metadata.subscription_settings import queue_settings
+from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.metadata.topics.subscription_settings import queue_settings
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 

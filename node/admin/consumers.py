@@ -6,9 +6,9 @@ from node.admin.consumer_views import RANGES_MAX, ConsumerViews, merge_session
 from node.admin.partition_pages import partition_page, place_token
 from node.consume.groups.locator import CoordinatorLocator
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.group_records import group_members
-from node.metadata.model import Subscription, SubscriptionKind, Topic
+from node.metadata.objects.group_records import group_members
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from node.rpc.fan_out import ask_all, ask_each

@@ -6,8 +6,8 @@ from collections import Counter
 
 from node.consume.dead_letters.targets import TargetFinder
 from node.metadata.catalog import TopicCatalog
-from node.metadata.model import Subscription, SubscriptionKind
-from node.metadata.subscription_settings import queue_settings
+from node.metadata.topics.model import Subscription, SubscriptionKind
+from node.metadata.topics.subscription_settings import queue_settings
 from node.replica.pacing import WorkPace
 from quorumq.v1 import admin_pb2 as pb
 

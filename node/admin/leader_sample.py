@@ -10,9 +10,9 @@ from itertools import chain, islice
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow
 from node.consume.dead_letters.pending import PendingLetters
-from node.metadata.group_records import group_members
-from node.metadata.model import Subscription, Topic
+from node.metadata.objects.group_records import group_members
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Subscription, Topic
 from node.partition.machine import PartitionMachine
 from node.partition.queue import Queue
 from node.partition.queue_rows import Row

@@ -12,8 +12,8 @@ from node.consume.queue.scheduling.key_order import KEY_GROUPS_MAX
 from node.consume.queue.session.pull import RECORDS_MAX as PULLED_RECORDS_MAX
 from node.consume.queue.session.session import SETTLES_MAX
 from node.consume.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
-from node.metadata import model as topic_model
-from node.metadata.subscription_settings import LEASED_RECORDS_MAX
+from node.metadata.topics import model as topic_model
+from node.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
 from node.partition import commands
 from node.records import ingest
 from node.records.batches import SPLIT_RECORDS_MAX

@@ -8,8 +8,8 @@ from node.consume.dead_letters.selection import is_move
 from node.consume.dead_letters.targets import TargetFinder
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, full_name
+from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.partition.commands import LEASE_OPTIONS_VERSION
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request

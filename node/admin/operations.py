@@ -24,8 +24,8 @@ from node.admin.rows import operation_message
 from node.admin.scans import OFFSET_MAX
 from node.consume.dead_letters.selection import SELECTED_RECORDS_MAX, encode_arguments
 from node.metadata.catalog_access import CatalogAccess, found
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter, full_name
+from node.metadata.topics.model import Topic
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request, check_within
 from node.rpc.fan_out import ask_each

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
-from node.metadata.model import Topic
 from node.metadata.partition_router import no_partition
+from node.metadata.topics.model import Topic
 from node.rpc.errors import RequestRefused, bad_request
 from node.rpc.fan_out import AT_ONCE_MAX, ask_all
 from node.rpc.paging import after_of, token_of

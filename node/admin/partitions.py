@@ -7,8 +7,8 @@ from node.admin.partition_pages import chosen_partitions, partition_page
 from node.admin.partition_views import PartitionViews
 from node.admin.rows import topic_info
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Topic
 from node.read.offsets import Offsets, check_queries
 from node.read.request import check_message_bytes
 from node.rpc.call import Call, Deadline

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from cluster.controller.model import Operation, OperationKind
-from node.metadata import subscription_settings
 from node.metadata.catalog_access import public_reason
-from node.metadata.model import Subscription, Topic
-from node.metadata.topic_settings import with_defaults
+from node.metadata.topics import subscription_settings
+from node.metadata.topics.model import Subscription, Topic
+from node.metadata.topics.topic_settings import with_defaults
 from node.rpc.errors import KIND_OF
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from node.admin.partition_pages import place_of, place_token
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionOperation, PartitionRouter
+from node.metadata.topics.model import Topic
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from node.v1 import monitoring_pb2 as own

@@ -12,9 +12,9 @@ from contextlib import suppress
 
 from node.consume.groups.model import NO_OFFSET
 from node.consume.queue.leader.leader_link import FindQueue
-from node.metadata.group_records import using_group
-from node.metadata.model import Topic
+from node.metadata.objects.group_records import using_group
 from node.metadata.partition_router import PartitionRouter, propose
+from node.metadata.topics.model import Topic
 from node.partition import commands
 from node.replica.local import LocalReplica
 from node.replica.progress import progress_of

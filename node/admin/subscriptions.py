@@ -9,12 +9,12 @@ from node.admin.consumers import subscription_of
 from node.admin.partition_pages import chosen_partitions
 from node.admin.rows import subscription_info
 from node.admin.subscription_views import SubscriptionViews
-from node.metadata import commands as t
-from node.metadata import subscription_settings as settings
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.group_records import group_members, refuse_active_group
-from node.metadata.model import Subscription, SubscriptionKind, Topic, is_short_name
+from node.metadata.objects.group_records import group_members, refuse_active_group
 from node.metadata.partition_router import PartitionRouter, full_name
+from node.metadata.topics import commands as t
+from node.metadata.topics import subscription_settings as settings
+from node.metadata.topics.model import Subscription, SubscriptionKind, Topic, is_short_name
 from node.partition.commands import LEASE_OPTIONS_VERSION
 from node.read.offsets import Offsets, check_start
 from node.replica.progress import progress_of

@@ -12,13 +12,13 @@ from cluster.controller.plan import assign_groups
 from node.admin.rows import topic_config, topic_info
 from node.consume.queue.config import refuse_lifetime
 from node.growth.driver import GrowthDriver
-from node.metadata import commands as t
-from node.metadata.apply_growth import grown
 from node.metadata.catalog_access import CatalogAccess, full_limit
-from node.metadata.model import REPLICATION_FACTOR, Topic, TopicGrowth, is_short_name
 from node.metadata.partition_router import PartitionRouter, full_name
-from node.metadata.subscription_settings import effective_config
-from node.metadata.topic_settings import feature_level_of, violations, with_defaults
+from node.metadata.topics import commands as t
+from node.metadata.topics.growth import grown
+from node.metadata.topics.model import REPLICATION_FACTOR, Topic, TopicGrowth, is_short_name
+from node.metadata.topics.subscription_settings import effective_config
+from node.metadata.topics.topic_settings import feature_level_of, violations, with_defaults
 from node.partition.commands import COMPACTION_VERSION
 from node.rpc.call import HOLD_S, Call, Deadline
 from node.rpc.errors import RequestRefused

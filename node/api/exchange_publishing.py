@@ -17,8 +17,8 @@ from node.api.ticket import Ticket
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
-from node.metadata.model import Topic
-from node.metadata.routing_model import DEFAULT_EXCHANGE
+from node.metadata.routing.model import DEFAULT_EXCHANGE
+from node.metadata.topics.model import Topic
 from node.queues.transient.directory import reply_target
 from node.records.batches import batch_of
 from node.records.ingest import BatchRefused

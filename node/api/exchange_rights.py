@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from node.auth.permissions import Action, Permission
-from node.metadata.object_model import QUEUE_KIND
-from node.metadata.routing_model import DEFAULT_EXCHANGE
-from node.metadata.tables import TopicTables
+from node.metadata.objects.model import QUEUE_KIND
+from node.metadata.routing.model import DEFAULT_EXCHANGE
+from node.metadata.topics.tables import TopicTables
 from node.routing.router import RoutedQueue, resource_of
 from quorumq.v1.queues_pb2 import QueueConfig
 

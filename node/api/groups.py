@@ -45,9 +45,9 @@ from node.consume.groups.model import (
     PartitionName,
 )
 from node.consume.groups.term import CoordinatorTerm
-from node.metadata.group_records import stored_keys
-from node.metadata.names import escape
-from node.metadata.object_model import GROUP_KIND
+from node.metadata.objects.group_records import stored_keys
+from node.metadata.objects.model import GROUP_KIND
+from node.metadata.topics.names import escape
 from node.rpc.errors import RequestRefused
 from node.v1.groups_pb2 import GroupAssignment
 from node.v1.objects_pb2 import AuditedObject

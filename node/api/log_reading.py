@@ -12,8 +12,8 @@ from node.api.rules import AccessRule
 from node.api.ticket import Ticket
 from node.auth.permissions import Action
 from node.auth.quotas import Traffic
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Topic
 from node.read.fetch import ASK_S, FetchService
 from node.read.fetch import FetchedPartition as FetchedPartition
 from node.read.newest import NewestRecords

@@ -15,8 +15,8 @@ from node.auth.options import AuthMode
 from node.auth.permissions import ANONYMOUS, Action, Permission
 from node.auth.quotas import Traffic
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.producer_ids import ProducerIds
-from node.metadata.topic_settings import settings_of
+from node.metadata.topics.producer_ids import ProducerIds
+from node.metadata.topics.topic_settings import settings_of
 from node.observability.counters import NodeCounters
 from node.partition.commands import SELF_FENCING_VERSION, SequenceRules
 from node.produce.service import ProduceService

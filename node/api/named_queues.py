@@ -9,8 +9,8 @@ from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
 from node.api.queue_rights import forwarding_rights, queue_right, require_on_queue
 from node.auth.permissions import Action, Permission
-from node.metadata.model import is_short_name, namespace_of
-from node.metadata.names import escape
+from node.metadata.topics.model import is_short_name, namespace_of
+from node.metadata.topics.names import escape
 from node.queues.handle import QueueHandle
 from node.queues.service import NamedQueues
 from node.queues.spec import spec_of

@@ -1,5 +1,5 @@
 """Offers adapters the one mapping from their protocols' names to valid topic names."""
 
-from node.metadata.names import escape, unescape
+from node.metadata.topics.names import escape, unescape
 
 __all__ = ["escape", "unescape"]

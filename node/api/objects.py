@@ -10,8 +10,9 @@ from node.api.admission import AS_REFUSALS, Admission
 from node.api.changes import admitted_change, require
 from node.api.context import RequestContext
 from node.auth.permissions import Action, Permission
-from node.metadata.object_commands import PutObject
-from node.metadata.object_model import (
+from node.metadata.objects.access import ObjectStore
+from node.metadata.objects.commands import PutObject
+from node.metadata.objects.model import (
     GROUP_KIND,
     NODE_KIND,
     OBJECT_BYTES_MAX,
@@ -19,7 +20,6 @@ from node.metadata.object_model import (
     StoredObject,
     is_object_kind,
 )
-from node.metadata.objects import ObjectStore
 from node.metadata.partition_router import full_name
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request

@@ -9,8 +9,8 @@ from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.rules import denied
 from node.auth.options import AuthMode
 from node.auth.permissions import Action, Permission
-from node.metadata.model import EPOCH_MAX, namespace_of
-from node.metadata.security_model import SECURITY_VERSION
+from node.metadata.security.model import SECURITY_VERSION
+from node.metadata.topics.model import EPOCH_MAX, namespace_of
 from node.produce.producers import ProducerService
 from node.rpc.errors import RequestRefused
 from node.v1 import wire_pb2 as wire

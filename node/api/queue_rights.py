@@ -9,7 +9,7 @@ from node.api.context import RequestContext
 from node.api.exchange_rights import dead_letter_rights
 from node.auth import server_named
 from node.auth.permissions import Action, Permission
-from node.metadata.tables import TopicTables
+from node.metadata.topics.tables import TopicTables
 from node.queues.handle import QueueHandle
 from node.queues.replicated.directory import SUBSCRIPTION
 from quorumq.v1 import queues_pb2 as pb

@@ -12,7 +12,7 @@ from node.api.context import RequestContext
 from node.api.named_queues import NamedQueueApi
 from node.api.queue_rights import queue_right, require_on_queue
 from node.auth.permissions import Action, Permission
-from node.metadata.names import escape
+from node.metadata.topics.names import escape
 from node.queues.replicated.directory import NamedQueue as Queue
 from node.queues.service import NamedQueues
 from node.queues.spec import QueueChange, QueueSpec

@@ -19,9 +19,9 @@ from node.api.records import WireProtocol
 from node.api.rules import denied
 from node.auth.permissions import Action, Permission
 from node.metadata.catalog import TopicCatalog
-from node.metadata.model import namespace_of
-from node.metadata.names import escape
-from node.metadata.object_model import QUEUE_KIND
+from node.metadata.objects.model import QUEUE_KIND
+from node.metadata.topics.model import namespace_of
+from node.metadata.topics.names import escape
 from node.records.compression import decompressed
 from node.records.ingest import HEADERS_PER_BATCH_MAX, parse
 from node.rpc.errors import RequestRefused

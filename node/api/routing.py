@@ -19,7 +19,7 @@ from node.api.rules import AUTHENTICATED
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
-from node.metadata.routing_model import StoredBinding
+from node.metadata.routing.model import StoredBinding
 from node.routing.copies import RoutedMessage, no_room
 from node.routing.origin import remove_exchange
 from node.routing.service import RoutingCore

@@ -9,8 +9,8 @@ from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
 from node.api.rules import missing_right
 from node.auth.permissions import Action, Permission
-from node.metadata.model import Topic
-from node.metadata.topic_settings import with_defaults
+from node.metadata.topics.model import Topic
+from node.metadata.topics.topic_settings import with_defaults
 from node.metadata.topology import PartitionPlace, Topology
 from node.records.ingest import BYTES_LIMIT
 from node.rpc.call import Deadline

@@ -8,8 +8,7 @@ from itertools import islice
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.exchange_rights import describe_right, exchange_right
 from node.auth.permissions import Action
-from node.metadata.model import is_short_name
-from node.metadata.routing_model import (
+from node.metadata.routing.model import (
     BINDINGS_PER_COMMAND_MAX,
     DEFAULT_EXCHANGE,
     PREDECLARED,
@@ -18,7 +17,8 @@ from node.metadata.routing_model import (
     StoredBinding,
     StoredExchange,
 )
-from node.metadata.routing_tables import RoutingTables
+from node.metadata.routing.tables import RoutingTables
+from node.metadata.topics.model import is_short_name
 from node.routing.arguments import arguments_of, stored_arguments
 from node.routing.router import resource_of
 from node.routing.service import RoutingCore

@@ -10,7 +10,7 @@ import re
 import secrets
 
 from node.auth.credentials import SignedRequest
-from node.metadata.security_model import StoredToken
+from node.metadata.security.model import StoredToken
 from node.rpc.errors import RequestRefused
 
 _KEY_ID = re.compile(r"QMQK[0-9A-F]{16}")

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator
 
 from node.auth import server_named
 from node.auth.permissions import Action, Permission, Principal
-from node.metadata.model import namespace_of
-from node.metadata.security_model import AclRule
-from node.metadata.security_tables import SecurityTables
+from node.metadata.security.model import AclRule
+from node.metadata.security.tables import SecurityTables
+from node.metadata.topics.model import namespace_of
 
 ALL_TOPICS = "*/*"
 

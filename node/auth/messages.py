@@ -7,9 +7,8 @@ from collections.abc import Sequence
 
 from node.auth.authorizer import ALL_TOPICS
 from node.auth.permissions import ANONYMOUS, ROOT_NAME, Action
-from node.metadata.model import NUMBER_MAX, is_short_name, is_topic_name
-from node.metadata.security_commands import ChangeQuota
-from node.metadata.security_model import (
+from node.metadata.security.commands import ChangeQuota
+from node.metadata.security.model import (
     DEFAULT_PRINCIPAL,
     NAMESPACE_LIMITS,
     PRINCIPAL_LIMITS,
@@ -18,6 +17,7 @@ from node.metadata.security_model import (
     StoredToken,
     StoredUser,
 )
+from node.metadata.topics.model import NUMBER_MAX, is_short_name, is_topic_name
 from node.rpc.errors import RequestRefused, bad_request, check_within
 from node.rpc.field_masks import refuse_unknown_fields
 from quorumq.v1 import security_pb2 as pb

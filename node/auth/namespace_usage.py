@@ -10,8 +10,8 @@ from google.protobuf.empty_pb2 import Empty
 
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.interfaces import StorageError
-from node.metadata.model import namespace_of
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import namespace_of
 from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_all
 from node.v1.security_pb2 import NamespaceShares

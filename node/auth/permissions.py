@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from node.metadata.security_model import Action
+from node.metadata.security.model import Action
 
 __all__ = ["ANONYMOUS", "ROOT_NAME", "Action", "AuthMethod", "Permission", "Principal"]
 

@@ -8,8 +8,8 @@ from enum import StrEnum
 
 from node.auth.permissions import Principal
 from node.auth.rate_limit import TokenBucket, throttled
-from node.metadata.security_model import DEFAULT_PRINCIPAL
-from node.metadata.security_tables import SecurityTables
+from node.metadata.security.model import DEFAULT_PRINCIPAL
+from node.metadata.security.tables import SecurityTables
 from node.observability.counters import NodeCounters
 
 # A paused stream checks this often whether its quota has changed.

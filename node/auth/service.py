@@ -10,10 +10,10 @@ from node.auth import messages, scram
 from node.auth.access_keys import new_access_key
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.tokens import digest_of, new_token
-from node.metadata import security_commands as s
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.security_model import (
+from node.metadata.security import commands as s
+from node.metadata.security.model import (
     ACCESS_KEY_VERSION,
     SECURITY_VERSION,
     StoredQuota,

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from node.metadata.object_model import PROTOCOLS_VERSION
-from node.metadata.routing_model import ROUTING_VERSION
+from node.metadata.objects.model import PROTOCOLS_VERSION
+from node.metadata.routing.model import ROUTING_VERSION
 from node.rpc import backup_methods as methods
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator
 from node.backup.errors import BackupDamaged
 from node.backup.manifest import Manifest
 from node.backup.topology import dead_letter_exchanges, kept_topology
-from node.metadata.object_model import NODE_KIND, QUEUE_KIND
-from node.metadata.routing_model import DEFAULT_EXCHANGE
+from node.metadata.objects.model import NODE_KIND, QUEUE_KIND
+from node.metadata.routing.model import DEFAULT_EXCHANGE
 from node.v1.backup_pb2 import BackupCatalog, BackupInventory, InventoryItem
 from node.v1.objects_pb2 import QueueDefinition, StoredObject
 from quorumq.v1.admin_pb2 import SubscriptionConfig

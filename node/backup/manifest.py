@@ -1,4 +1,4 @@
-"""Defines the files of a store (see docs/backups.md), which later releases must read."""
+"""Defines the files of a store (see docs/operate/backups.md), which later releases must read."""
 
 from __future__ import annotations
 

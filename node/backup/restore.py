@@ -24,7 +24,7 @@ from node.backup.topology import restored_bindings
 from node.backup.transfer import Pace, TransferProgress, for_each
 from node.backup.translation import Translation
 from node.backup.verify import verify
-from node.metadata.restore_commands import restore_mark
+from node.metadata.restore.commands import restore_mark
 from node.partition.machine import PartitionMachine
 from node.records.sparse import shrunk
 from node.rpc import backup_methods as methods

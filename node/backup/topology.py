@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from node.metadata.routing_model import PREDECLARED
-from node.metadata.subscription_settings import effective_config
+from node.metadata.routing.model import PREDECLARED
+from node.metadata.topics.subscription_settings import effective_config
 from node.v1.backup_pb2 import BackupCatalog
 from node.v1.routing_pb2 import StoredBinding, StoredExchange
 from quorumq.v1.admin_pb2 import SubscriptionConfig

@@ -27,7 +27,7 @@ from node.cli.groups import CommandGroup
 from node.cli.numbers import ByteSize
 from node.cli.output import Output, shown_bytes, shown_time
 from node.cli.session import confirm, options, run, settings_of, yes_option
-from node.metadata.model import is_topic_name
+from node.metadata.topics.model import is_topic_name
 from quorumq import Client
 
 _DEFAULT_RATE = 32 << 20

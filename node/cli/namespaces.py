@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from node.metadata.model import is_short_name
+from node.metadata.topics.model import is_short_name
 
 
 def _namespace(_ctx: click.Context, _: click.Parameter, value: str | None) -> str | None:

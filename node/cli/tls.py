@@ -130,7 +130,8 @@ def init(directory: TlsDirectory, nodes: dict[int, list[str]], lifetime: timedel
         f"export QUORUMQ_CA_FILE={shlex.quote(str(directory.ca_file))}\n"
         f"export QUORUMQ_TOKEN_FILE={shlex.quote(str(directory.root_token_file))}\n"
         "quorumq whoami\n\n"
-        "A cluster that already runs without TLS needs the rolling steps in docs/tls.md instead."
+        "A cluster that already runs without TLS needs the rolling steps in "
+        "docs/operate/tls.md instead."
     )
 
 

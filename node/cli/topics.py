@@ -13,7 +13,7 @@ from node.cli.groups import CommandGroup
 from node.cli.numbers import Milliseconds
 from node.cli.output import Output, as_dict, shown_time, table
 from node.cli.session import confirm, options, run, settings_of, yes_option
-from node.metadata.model import REPLICATION_FACTOR
+from node.metadata.topics.model import REPLICATION_FACTOR
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 

@@ -20,12 +20,12 @@ from cluster.controller import commands as c
 from cluster.tasks import TaskGroup
 from node.consume.passing_time import passing_ms
 from node.consume.queue.leader.registry import DispatcherRegistry
-from node.metadata import commands as t
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.group_records import active_group, empty_generation
-from node.metadata.model import Subscription, Topic
+from node.metadata.objects.group_records import active_group, empty_generation
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.subscription_settings import IDLE_EXPIRY_MS_MAX, idle_expiry_ms
+from node.metadata.topics import commands as t
+from node.metadata.topics.model import Subscription, Topic
+from node.metadata.topics.subscription_settings import IDLE_EXPIRY_MS_MAX, idle_expiry_ms
 from node.replica.local import LocalReplica
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused

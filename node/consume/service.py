@@ -31,10 +31,10 @@ from node.consume.queue.settings import settings_in_force
 from node.consume.stream.owners import PartitionOwners
 from node.consume.stream.session import StreamSession
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.group_records import refuse_active_group
-from node.metadata.model import Subscription, SubscriptionKind, Topic
+from node.metadata.objects.group_records import refuse_active_group
 from node.metadata.partition_router import PartitionRouter, no_partition
-from node.metadata.subscription_settings import QueueSettings, check_lease, queue_settings
+from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.metadata.topics.subscription_settings import QueueSettings, check_lease, queue_settings
 from node.observability.counters import NodeCounters
 from node.partition.commands import DECLARED_QUEUES_VERSION
 from node.read.positions import PositionService

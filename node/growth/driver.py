@@ -19,11 +19,11 @@ from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.controller.plan import assign_groups
 from cluster.tasks import TaskGroup
 from node.growth.subscriptions import AddedSubscriptions
-from node.metadata import commands as t
-from node.metadata.apply_growth import refuse_growth
 from node.metadata.catalog_access import CatalogAccess, full_limit, public_reason
-from node.metadata.model import GROWTH_VERSION, Topic
 from node.metadata.partition_router import PartitionRouter, propose, topic_deleted
+from node.metadata.topics import commands as t
+from node.metadata.topics.growth import refuse_growth
+from node.metadata.topics.model import GROWTH_VERSION, Topic
 from node.partition.commands import FenceSlotMap, SlotMapFenced
 from node.replica.local import LocalReplica
 from node.rpc.call import HOLD_S, Deadline

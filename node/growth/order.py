@@ -11,8 +11,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from cluster.tasks import TaskGroup
-from node.metadata.model import Topic, TopicGrowth
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Topic, TopicGrowth
 from node.partition.queue import Queue
 from node.replica.local import LocalReplica
 from node.rpc.call import Deadline

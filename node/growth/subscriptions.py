@@ -6,8 +6,8 @@ import asyncio
 import logging
 
 from cluster.tasks import TaskGroup
-from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionOperation, PartitionRouter
+from node.metadata.topics.model import Subscription, Topic
 from node.replica.local import LocalReplica
 from node.rpc.call import HOLD_S, Deadline
 from node.rpc.errors import RequestRefused

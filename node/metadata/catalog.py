@@ -8,20 +8,18 @@ from __future__ import annotations
 from typing import ClassVar
 
 from cluster.controller.catalog import Catalog, Handlers
-from node.metadata import (
-    apply_growth,
-    apply_objects,
-    apply_restore,
-    apply_routing,
-    apply_security,
-    apply_topics,
-)
-from node.metadata import commands as t
-from node.metadata import object_commands as o
-from node.metadata import restore_commands as r
-from node.metadata import routing_commands as x
-from node.metadata import security_commands as s
-from node.metadata.routing_tables import RoutingTables
+from node.metadata.objects import apply as apply_objects
+from node.metadata.objects import commands as o
+from node.metadata.restore import apply as apply_restore
+from node.metadata.restore import commands as r
+from node.metadata.routing import apply as apply_routing
+from node.metadata.routing import commands as x
+from node.metadata.routing.tables import RoutingTables
+from node.metadata.security import apply as apply_security
+from node.metadata.security import commands as s
+from node.metadata.topics import apply as apply_topics
+from node.metadata.topics import commands as t
+from node.metadata.topics import growth as apply_growth
 
 
 class TopicCatalog(RoutingTables, Catalog):

@@ -18,12 +18,14 @@ from cluster.controller.model import (
     REPLICAS_MAX,
     RUNNING_OPERATIONS_MAX,
 )
-from node.metadata import commands as t
-from node.metadata import object_commands as o
-from node.metadata import routing_commands as x
-from node.metadata.apply_routing import full_routing_limit
 from node.metadata.catalog import TopicCatalog
-from node.metadata.model import (
+from node.metadata.objects import commands as o
+from node.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
+from node.metadata.partition_router import full_name
+from node.metadata.routing import commands as x
+from node.metadata.routing.apply import full_routing_limit
+from node.metadata.topics import commands as t
+from node.metadata.topics.model import (
     GROWTHS_MAX,
     SUBSCRIPTIONS_MAX,
     SUBSCRIPTIONS_PER_TOPIC_MAX,
@@ -33,8 +35,6 @@ from node.metadata.model import (
     is_short_name,
     namespace_of,
 )
-from node.metadata.object_model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
-from node.metadata.partition_router import full_name
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, refused_of
 

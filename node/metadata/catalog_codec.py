@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from cluster.api import Codec
-from node.metadata import (
-    commands,
-    model,
-    object_commands,
-    object_model,
-    restore_commands,
-    routing_commands,
-    routing_model,
-    security_commands,
-    security_model,
-)
+from node.metadata.objects import commands as object_commands
+from node.metadata.objects import model as object_model
+from node.metadata.restore import commands as restore_commands
+from node.metadata.routing import commands as routing_commands
+from node.metadata.routing import model as routing_model
+from node.metadata.security import commands as security_commands
+from node.metadata.security import model as security_model
+from node.metadata.topics import commands, model
 from node.v1 import catalog_pb2 as pb
 from node.v1 import objects_pb2, restore_pb2, routing_pb2, security_pb2
 

@@ -32,7 +32,12 @@ from cluster.api import (
 from cluster.controller import commands as c
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.metadata.catalog import TopicCatalog
-from node.metadata.model import GROWTH_VERSION, PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
+from node.metadata.topics.model import (
+    GROWTH_VERSION,
+    PARTITIONS_PER_TOPIC_MAX,
+    Topic,
+    is_topic_name,
+)
 from node.partition import commands
 from node.replica import codec
 from node.replica.local import LocalReplica, LocalReplicas

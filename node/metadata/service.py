@@ -7,9 +7,9 @@ import asyncio
 from cluster.api import Cluster
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.metadata.catalog_access import CatalogAccess, shown
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter, full_name
-from node.metadata.topic_settings import with_defaults
+from node.metadata.topics.model import Topic
+from node.metadata.topics.topic_settings import with_defaults
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from quorumq.v1 import admin_pb2 as pb

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from cluster.api import Cluster
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.metadata.catalog_access import CatalogAccess, shown
-from node.metadata.endpoints import endpoints_of
-from node.metadata.model import Topic
+from node.metadata.objects.endpoints import endpoints_of
+from node.metadata.topics.model import Topic
 from node.rpc.call import Call, Deadline
 
 _POLL_S = 0.02

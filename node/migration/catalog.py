@@ -24,8 +24,8 @@ from cluster.controller.model import (
 from cluster.v1 import catalog_pb2
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_codec import CATALOG_CODEC
-from node.metadata.commands import AdvanceVersion, CreateSubscription, DeleteTopic
-from node.metadata.model import Subscription, TopicCounters
+from node.metadata.topics.commands import AdvanceVersion, CreateSubscription, DeleteTopic
+from node.metadata.topics.model import Subscription, TopicCounters
 from node.protocols.grpc.legacy_messages import start_position
 from node.v1 import legacy_pb2 as legacy
 

@@ -14,9 +14,9 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 
 from cluster.interfaces import CorruptRow
 from node.metadata.catalog import TopicCatalog
-from node.metadata.group_records import group_members
-from node.metadata.model import SubscriptionKind
-from node.metadata.subscription_settings import queue_settings
+from node.metadata.objects.group_records import group_members
+from node.metadata.topics.model import SubscriptionKind
+from node.metadata.topics.subscription_settings import queue_settings
 from node.partition.machine import PartitionMachine
 from node.replica.local import LocalReplica
 from node.replica.progress import progress_of

@@ -13,9 +13,9 @@ import asyncio
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 
-from node.metadata.model import Topic
-from node.metadata.object_model import PROTOCOLS_VERSION
-from node.metadata.topic_settings import settings_of
+from node.metadata.objects.model import PROTOCOLS_VERSION
+from node.metadata.topics.model import Topic
+from node.metadata.topics.topic_settings import settings_of
 from node.partition import commands
 from node.partition.append_runs import run_places
 from node.partition.commands import SHARED_DEDUP_VERSION, Append, ProducerSequence

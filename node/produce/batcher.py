@@ -9,11 +9,11 @@ from functools import partial
 
 from cluster.api import ControllerUnavailable
 from cluster.tasks import TaskGroup
-from node.metadata.model import Topic
 from node.metadata.partition_router import topic_deleted
-from node.metadata.producer_ids import ProducerIds
-from node.metadata.tables import TopicTables
-from node.metadata.topic_settings import settings_of
+from node.metadata.topics.model import Topic
+from node.metadata.topics.producer_ids import ProducerIds
+from node.metadata.topics.tables import TopicTables
+from node.metadata.topics.topic_settings import settings_of
 from node.produce.batch import Budget
 from node.produce.fan_out_window import FanOutWindow, WindowPlace
 from node.produce.overflow import Overflow, overflow_of

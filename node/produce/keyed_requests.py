@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from cluster.api import RandomSource
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter, growth_unfinished, topic_deleted
-from node.metadata.topic_settings import settings_of
+from node.metadata.topics.model import Topic
+from node.metadata.topics.topic_settings import settings_of
 from node.produce.batch import ProducedBatch
 from node.produce.split_answer import Answer, combined_answer
 from node.records.batches import batch_of, records_of, split_by_partition

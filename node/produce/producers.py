@@ -7,11 +7,11 @@ import asyncio
 from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.tasks import TaskGroup
-from node.metadata import commands as t
 from node.metadata.catalog_access import public_reason
-from node.metadata.model import Topic, is_topic_name
 from node.metadata.partition_router import PartitionRouter, propose
-from node.metadata.producer_ids import ProducerIds
+from node.metadata.topics import commands as t
+from node.metadata.topics.model import Topic, is_topic_name
+from node.metadata.topics.producer_ids import ProducerIds
 from node.observability.counters import NodeCounters
 from node.partition.commands import OpenProducer, ProducerOpened
 from node.replica.local import LocalReplica

@@ -10,10 +10,10 @@ from functools import partial
 
 from cluster.api import RandomSource
 from cluster.tasks import TaskGroup
-from node.metadata.model import Topic
-from node.metadata.object_model import PROTOCOLS_VERSION
+from node.metadata.objects.model import PROTOCOLS_VERSION
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.producer_ids import ProducerIds
+from node.metadata.topics.model import Topic
+from node.metadata.topics.producer_ids import ProducerIds
 from node.produce.batch import Budget
 from node.produce.batcher import PartitionBatcher
 from node.produce.fan_out_window import FanOutWindow

@@ -13,9 +13,9 @@ from cluster.api import RandomSource
 from cluster.interfaces import Engine
 from cluster.tasks import TaskGroup
 from node.config import default_of
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.topic_settings import settings_of
+from node.metadata.topics.model import Topic
+from node.metadata.topics.topic_settings import settings_of
 from node.observability.counters import NodeCounters
 from node.partition.commands import ProducerSequence, SequenceRules
 from node.produce.batch import Budget, ProducedBatch

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from node.metadata.catalog import TopicCatalog
-from node.metadata.model import namespace_of
+from node.metadata.topics.model import namespace_of
 from node.queues.handle import QueueHandle
 from node.queues.refused_copies import RefusedCopies
 from node.queues.replicated.queue import ReplicatedQueue, ReplicatedServices

@@ -16,8 +16,8 @@ from typing import NamedTuple
 from cluster.api import Leadership
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Topic
 from node.read.local import TURN_BYTES, Cursor, LocalSource
 from node.read.offsets import Offsets
 from node.read.request import MESSAGE_BYTES_MAX, Taken

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from node.metadata.model import Topic
+from node.metadata.topics.model import Topic
 from node.read.local import Cursor
 
 

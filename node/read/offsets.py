@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Sequence
 from functools import partial
 
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Topic
 from node.partition.offset_bits import run_bits
 from node.records.batches import first_created, records_of
 from node.records.ingest import BYTES_LIMIT, NUMBER_MAX

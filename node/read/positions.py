@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from functools import partial
 
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.group_records import refuse_active_group
-from node.metadata.model import Subscription, SubscriptionKind, Topic
+from node.metadata.objects.group_records import refuse_active_group
 from node.metadata.partition_router import PartitionRouter, propose
+from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.partition.commands import (
     POSITION_METADATA_BYTES_MAX,
     CommitPositions,

@@ -7,7 +7,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from node.metadata.model import Topic
+from node.metadata.topics.model import Topic
 from node.read.budget import BudgetShare
 from node.read.local import TURN_BYTES, Cursor
 from node.rpc.errors import reason_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from node.metadata.model import Topic
+from node.metadata.topics.model import Topic
 from node.read.offsets import check_start, check_time_by
 from node.records.ingest import NUMBER_MAX
 from node.rpc.errors import RequestRefused, bad_request, not_enabled

@@ -19,9 +19,9 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from cluster.tasks import TaskGroup
-from node.metadata.model import GROWTH_VERSION, Topic
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.service import growth_messages
+from node.metadata.topics.model import GROWTH_VERSION, Topic
 from node.observability.counters import NodeCounters
 from node.read.budget import BudgetShare, ReadBudget
 from node.read.growth import HeldCursors

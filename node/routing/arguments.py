@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
-from node.metadata.routing_model import ARGUMENT_BYTES_MAX
+from node.metadata.routing.model import ARGUMENT_BYTES_MAX
 from node.rpc.errors import bad_request
 from node.v1.routing_pb2 import BindingArguments
 from quorumq.v1 import records_pb2 as pb

@@ -20,7 +20,7 @@ from google.protobuf.empty_pb2 import Empty
 from cluster.api import Cluster, ControllerUnavailable, PeerError, PeerMethod, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
-from node.metadata.routing_model import ROUTING_VERSION
+from node.metadata.routing.model import ROUTING_VERSION
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_all

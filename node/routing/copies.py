@@ -10,9 +10,9 @@ from itertools import groupby
 from typing import NamedTuple
 
 from node.consume.queue.scheduling.budget import BYTES_PER_US
-from node.metadata.model import Topic
-from node.metadata.routing_model import DEFAULT_EXCHANGE
-from node.metadata.tables import TopicTables
+from node.metadata.routing.model import DEFAULT_EXCHANGE
+from node.metadata.topics.model import Topic
+from node.metadata.topics.tables import TopicTables
 from node.observability.counters import NodeCounters
 from node.produce.fan_out_window import is_wide
 from node.produce.publications import Outcome

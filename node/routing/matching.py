@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Hashable, Mapping, Sequence
 from typing import TypeVar
 
-from node.metadata.routing_model import StoredBinding
+from node.metadata.routing.model import StoredBinding
 from node.routing.arguments import Pair, condition_of
 from node.routing.paced_work import Steps
 

@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from node.metadata.catalog import TopicCatalog
-from node.metadata.names import escape
-from node.metadata.routing_model import (
+from node.metadata.routing.model import (
     DEFAULT_EXCHANGE,
     ExchangeKind,
     StoredBinding,
     StoredExchange,
 )
+from node.metadata.topics.names import escape
 from node.queues.replicated.directory import NamedQueue, QueueDirectory
 from node.queues.transient.directory import TransientDirectory, TransientTarget, reply_target
 from node.routing.arguments import Pair, pairs_of

@@ -11,7 +11,7 @@ from node.consume.dead_letters.routes import LetterCopy
 from node.consume.queue.scheduling.budget import WorkBudget
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.routing_model import ExchangeKind, StoredExchange
+from node.metadata.routing.model import ExchangeKind, StoredExchange
 from node.observability.counters import NodeCounters
 from node.produce.publisher import Publisher
 from node.queues.refused_copies import RefusedCopies

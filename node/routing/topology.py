@@ -11,11 +11,11 @@ from itertools import chain, islice
 
 from cluster.controller.commands import CatalogCommand
 from cluster.tasks import TaskGroup, TaskGroupClosing
-from node.metadata import routing_commands as r
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.object_model import QUEUE_KIND
+from node.metadata.objects.model import QUEUE_KIND
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.routing_model import (
+from node.metadata.routing import commands as r
+from node.metadata.routing.model import (
     DEFAULT_EXCHANGE,
     RESERVED_PREFIX,
     ROUTING_VERSION,

@@ -52,7 +52,7 @@ def test_an_sqs_client_shares_a_queue(cluster, channels, name) -> None:
 
 
 async def test_the_example_prints_the_documented_output(cluster) -> None:
-    page = (ROOT / "docs/amqp.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/protocols/amqp.md").read_text(encoding="utf-8")
     ((source, expected),) = re.findall(r"```python\n([^`]*)```\n\n```text\n([^`]*)```", page)
     assert "127.0.0.1:5672" in source
     source = source.replace("127.0.0.1:5672", cluster.nodes[1].amqp_endpoint)

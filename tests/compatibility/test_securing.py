@@ -1,4 +1,4 @@
-"""Follows docs/tls.md: secures a running cluster of 5c4ed57 under load, then rotates its CA."""
+"""Follows docs/operate/tls.md: secures a busy cluster of 5c4ed57, then rotates its CA."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from cluster.identity import decode_hello
 from cluster.wire import decode_chunk, decode_stream_request
 from node.auth.credentials import parse_authorization
 from node.consume.queue.receipts import subscription_of
-from node.metadata.record_filter import record_filter
+from node.filters.cel import record_filter
 from node.protocols.sqs.exchange import REQUEST_BYTES_MAX, SqsRequest
 from node.protocols.sqs.protocol import parse_request
 from node.records.batches import split_by_partition

@@ -62,7 +62,7 @@ async def leader_of(cluster: LocalCluster, topic: str, partition: int) -> int:
 
 
 async def test_getting_started(cluster: LocalCluster) -> None:
-    text = (ROOT / "docs/getting-started.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/start/getting-started.md").read_text(encoding="utf-8")
     before, after = text.split("## Kill a leader")
     printed = list(run_blocks(before, cluster))
     assert len(printed[3].splitlines()) == 3
@@ -95,7 +95,7 @@ async def test_examples_print_the_documented_output(cluster: LocalCluster, page:
 
 
 async def test_migration_examples(cluster: LocalCluster) -> None:
-    text = page_for(cluster, "docs/migrating.md")
+    text = page_for(cluster, "docs/start/migrating.md")
     connecting, *pairs = [source for source, _ in _EXAMPLE.findall(text)]
     before, after = pairs[::2], pairs[1::2]
     assert len(before) == len(after) == text.count("\n## From ")

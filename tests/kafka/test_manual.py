@@ -1,4 +1,4 @@
-"""Checks the example and the tables of docs/kafka.md."""
+"""Checks the example and the tables of docs/protocols/kafka.md."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.kafka.confluent import result
 from tests.kafka.wire import api_versions
 from tests.tidy.source import ROOT
 
-PAGE = (ROOT / "docs/kafka.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/protocols/kafka.md").read_text(encoding="utf-8")
 
 
 async def test_the_example_prints_the_documented_output(cluster) -> None:

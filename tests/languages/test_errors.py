@@ -14,7 +14,9 @@ from tests.tidy.source import ROOT
 CLASS_OF = {
     reason: kind
     for kind, reasons in re.findall(
-        r"^\| `(\w+)` \| (`[A-Z_]+`.*) \|$", (ROOT / "docs/clients.md").read_text(), re.MULTILINE
+        r"^\| `(\w+)` \| (`[A-Z_]+`.*) \|$",
+        (ROOT / "docs/clients/libraries.md").read_text(),
+        re.MULTILINE,
     )
     for reason in re.findall(r"`(\w+)`", reasons)
 }

@@ -1,4 +1,4 @@
-"""The example of docs/other-languages.md on real nodes, with freshly generated Go stubs."""
+"""The example of docs/protocols/grpc.md on real nodes, with freshly generated Go stubs."""
 
 from __future__ import annotations
 

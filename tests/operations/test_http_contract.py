@@ -115,7 +115,7 @@ def without_varying(text):
 
 
 async def test_the_examples_of_the_manual_print_what_it_shows(tmp_path):
-    examples = _EXAMPLE.findall((ROOT / "docs/http-api.md").read_text())
+    examples = _EXAMPLE.findall((ROOT / "docs/protocols/http.md").read_text())
     script = "\necho @@@\n".join(code for code, _ in examples)
     async with LocalCluster(1, http=True) as plain, LocalCluster(1, http=True, secure=True) as tls:
         script = script.replace("http://127.0.0.1:9480", plain.nodes[1].http_url)

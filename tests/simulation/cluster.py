@@ -21,8 +21,8 @@ from cluster.controller.model import MACHINE_VERSION
 from cluster.identity import Identity
 from cluster.interfaces import Receiver, Transport
 from node.broker import Broker, BrokerOptions
-from node.metadata import commands as t
-from node.metadata.topic_settings import FEATURE_LEVEL
+from node.metadata.topics import commands as t
+from node.metadata.topics.topic_settings import FEATURE_LEVEL
 from node.observability.counters import NodeCounters
 from node.replica.local import LocalReplica
 from node.rpc.errors import status_of

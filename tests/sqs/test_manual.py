@@ -1,4 +1,4 @@
-"""Runs the Python examples of docs/sqs.md."""
+"""Runs the Python examples of docs/protocols/sqs.md."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _EXAMPLE = re.compile(r"```python\n(.*?)```\n(?:\n```text\n(.*?)```)?", re.DOTAL
 
 
 async def test_the_examples_print_the_documented_output(cluster) -> None:
-    page = (FOLDER.parents[1] / "docs/sqs.md").read_text(encoding="utf-8")
+    page = (FOLDER.parents[1] / "docs/protocols/sqs.md").read_text(encoding="utf-8")
     address = cluster.nodes[1].sqs_url.removeprefix("http://")
     names: dict[str, Any] = {}
     for source, expected in _EXAMPLE.findall(page):

@@ -49,12 +49,10 @@ CONTROLLER_PURE = tuple(
 TOPICS_PURE = tuple(
     f"node.metadata.{name}"
     for name in (
-        *("apply_topics", "catalog", "commands", "model", "tables"),
-        *("apply_growth", "slot_map"),
-        *("apply_restore", "restore_commands"),
-        *("apply_objects", "object_commands", "object_model"),
-        *("apply_routing", "routing_commands", "routing_model", "routing_tables"),
-        *("apply_security", "security_commands", "security_model", "security_tables"),
+        *("catalog", "restore", "routing", "security"),
+        *("topics.apply", "topics.commands", "topics.model", "topics.tables"),
+        *("topics.growth", "topics.slot_map"),
+        *("objects.apply", "objects.commands", "objects.model"),
     )
 )
 
@@ -78,6 +76,7 @@ LAYERS = (
     "node.read",
     "node.produce",
     "node.metadata",
+    "node.filters",
     "node.rpc",
 )
 # Modules that the subpackages of node/consume share.

@@ -10,7 +10,7 @@ from quorumq import errors
 from quorumq.testing import MemoryBroker
 from tests.tidy.source import ROOT
 
-TEXT = (ROOT / "docs/python-client.md").read_text(encoding="utf-8")
+TEXT = (ROOT / "docs/clients/python.md").read_text(encoding="utf-8")
 
 
 def test_every_error_is_in_the_table_with_its_policy() -> None:

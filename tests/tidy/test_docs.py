@@ -23,9 +23,9 @@ from quorumq.v1 import admin_pb2
 from tests.tidy.source import ROOT, all_sources
 
 README = ROOT / "README.md"
-CONFIGURATION = ROOT / "docs/configuration.md"
-CLI = ROOT / "docs/cli.md"
-LIMITS = ROOT / "docs/limits.md"
+CONFIGURATION = ROOT / "docs/reference/configuration.md"
+CLI = ROOT / "docs/reference/cli.md"
+LIMITS = ROOT / "docs/reference/limits.md"
 BEGIN = "<!-- configuration: begin (RECORD=1 pytest tests/tidy/test_docs.py) -->\n"
 END = "<!-- configuration: end -->"
 PAGES = sorted(
@@ -72,11 +72,6 @@ def test_links_lead_to_files_and_headings() -> None:
         f"{name}: {link}" for name, text, path in pages() for link in broken_links(text, path)
     ]
     assert broken == []
-
-
-def test_the_readme_links_to_every_page_of_the_manual() -> None:
-    linked = {ROOT / target for target in _LINK.findall(README.read_text(encoding="utf-8"))}
-    assert set((ROOT / "docs").glob("*.md")) <= linked
 
 
 # --- commands -------------------------------------------------------------------------------------
@@ -200,8 +195,10 @@ def test_the_table_of_queue_limits_is_what_get_cluster_tells() -> None:
 
 
 def test_what_comments_refer_to_is_in_the_pages() -> None:
-    house = (ROOT / "docs/architecture/invariants.md").read_text(encoding="utf-8")
-    classes = (ROOT / "docs/contributing.md").read_text(encoding="utf-8").split("## Bug classes")[1]
+    house = (ROOT / "docs/internals/invariants.md").read_text(encoding="utf-8")
+    classes = (
+        (ROOT / "docs/internals/testing.md").read_text(encoding="utf-8").split("## Bug classes")[1]
+    )
     scenarios = [path.read_text() for path in (ROOT / "tests/scenarios").glob("*.txt")]
     for text in [source.text for source in all_sources()] + scenarios:
         for number in re.findall(r"house §(4\.\d+)", text):

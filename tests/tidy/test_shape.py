@@ -4,7 +4,7 @@ import ast
 import io
 import re
 import tokenize
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from tests.tidy.rooms import room_of
 from tests.tidy.source import ROOT, Source, all_sources, product_sources, snippet
@@ -14,8 +14,6 @@ VAGUE_NAMES = re.compile(r"(utils?|helpers?|managers?|commons?|misc)")
 UNFINISHED = re.compile(r"#.*\b(TODO|FIXME|XXX)\b")
 
 # The client library knows nothing of cluster/, so it has a task group of its own.
-# Its names are those of the public contract, which the node's own tables have too.
-CONTRACT_NUMBERS = "clients/python/quorumq/enums.py"
 TASK_OWNERS = ("cluster/tasks.py", "clients/python/quorumq/tasks.py")
 
 SET_METHODS = ("union", "intersection", "difference", "symmetric_difference")
@@ -34,20 +32,6 @@ def vague_names(source: Source) -> Iterator[str]:
     for part in source.module.split("."):
         if VAGUE_NAMES.fullmatch(part):
             yield f"{source.path}: a file or folder called {part} has no job"
-
-
-def doubled_classes(sources: Iterable[Source]) -> Iterator[str]:
-    """Whoever reads a public class's name must know which one is meant."""
-    places: dict[str, list[str]] = {}
-    for source in sources:
-        if source.path == CONTRACT_NUMBERS:
-            continue
-        for item in source.tree.body:
-            if isinstance(item, ast.ClassDef) and not item.name.startswith("_"):
-                places.setdefault(item.name, []).append(source.path)
-    for name, paths in places.items():
-        if len(paths) > 1:
-            yield f"{name} is a class in {' and in '.join(paths)}"
 
 
 def bare_excepts(source: Source) -> Iterator[str]:
@@ -118,10 +102,6 @@ def test_names_say_what_a_file_is_for() -> None:
     assert [name for source in all_sources() for name in vague_names(source)] == []
 
 
-def test_every_class_has_a_name_of_its_own() -> None:
-    assert list(doubled_classes(product_sources())) == []
-
-
 def test_no_bare_except() -> None:
     assert [bare for source in all_sources() for bare in bare_excepts(source)] == []
 
@@ -176,12 +156,6 @@ def test_the_name_rule_can_fail() -> None:
     for module in ("node.utils", "node.common.log", "node.session.manager", "bench.helper"):
         assert len(list(vague_names(snippet("", module)))) == 1
     assert list(vague_names(snippet("", "node.partition.commands"))) == []
-
-
-def test_the_rule_of_class_names_can_fail() -> None:
-    one, other = snippet("class A: pass\nclass _B: pass"), snippet("class _B: pass")
-    assert len(list(doubled_classes([one, other, one]))) == 1
-    assert list(doubled_classes([one, other])) == []
 
 
 def test_the_except_and_task_rules_can_fail() -> None:

@@ -1,4 +1,4 @@
-# docs/deployment.md explains installation, TLS and scaling.
+# docs/operate/deployment.md explains installation, TLS and scaling.
 
 # Number of nodes. Pod NAME-1 is node 1. Remove a node from the cluster before lowering this.
 replicas: 3
@@ -53,7 +53,7 @@ kafka:
 amqp:
   enabled: false
 
-# Other node settings from docs/configuration.md, such as `log_level: debug`.
+# Other node settings from docs/reference/configuration.md, such as `log_level: debug`.
 settings: {}
 extraEnv: []
 extraVolumes: []

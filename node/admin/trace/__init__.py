@@ -1,1 +1,1 @@
-"""Answers TraceRecord from the state and log entries that partitions keep; see docs/tracing.md."""
+"""Answers TraceRecord from the state and log entries that partitions keep."""

@@ -16,10 +16,10 @@ from node.consume.dead_letters.provenance import (
 )
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.metadata.catalog import TopicCatalog
-from node.metadata.group_records import group_owner
-from node.metadata.model import Subscription, SubscriptionKind
-from node.metadata.subscription_settings import QueueRules, queue_settings
-from node.metadata.topic_settings import settings_of
+from node.metadata.objects.group_records import group_owner
+from node.metadata.topics.model import Subscription, SubscriptionKind
+from node.metadata.topics.subscription_settings import QueueRules, queue_settings
+from node.metadata.topics.topic_settings import settings_of
 from node.partition.lease_deadlines import deadline_of
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, History, Lease, Row, Waiting, within

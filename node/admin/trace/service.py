@@ -8,7 +8,7 @@ from node.admin.scans import OFFSET_MAX, ask_briefly, scan_page
 from node.admin.trace.operations import TraceOperations
 from node.admin.trace.tracer import Tracer
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.model import Topic
+from node.metadata.topics.model import Topic
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request, check_within
 from node.rpc.fan_out import ask_each

@@ -9,9 +9,9 @@ from node.admin.scans import PARTITIONS_PER_PAGE, ask_briefly
 from node.admin.trace.operations import TraceOperations, unavailable
 from node.consume.dead_letters.provenance import former_id, is_from
 from node.consume.dead_letters.targets import TargetFinder
-from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import full_name
-from node.metadata.subscription_settings import queue_settings
+from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.metadata.topics.subscription_settings import queue_settings
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_each

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from zlib import crc32
 
 from node.consume.queue.leader.queue_leader import QueueLeader
-from node.metadata.record_filter import record_filter
-from node.metadata.subject_filter import SubjectTrie
-from node.metadata.subscription_settings import QueueSettings
+from node.filters.cel import record_filter
+from node.filters.subjects import SubjectTrie
+from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting
 from quorumq.v1 import admin_pb2 as pb

@@ -16,11 +16,11 @@ from node.backup.service.captures import Captures, capture_lost, letters_digest
 from node.backup.service.places import group_of
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.catalog_codec import CATALOG_CODEC
-from node.metadata.model import NamedProducer, Subscription, Topic
-from node.metadata.object_model import StoredObject
+from node.metadata.objects.model import StoredObject
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.routing_model import StoredBinding, StoredExchange
-from node.metadata.security_model import StoredAcl, StoredQuota, StoredToken, StoredUser
+from node.metadata.routing.model import StoredBinding, StoredExchange
+from node.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
+from node.metadata.topics.model import NamedProducer, Subscription, Topic
 from node.partition.commands import ROUTED_LETTERS_VERSION
 from node.replica.local import LocalReplica
 from node.replica.store import row_bytes, row_columns, row_features, stored_batch

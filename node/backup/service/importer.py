@@ -12,25 +12,25 @@ from cluster.api import Cluster, RaftRefused
 from cluster.controller import commands as c
 from cluster.controller.plan import assign_groups
 from node.backup.service.places import group_of
-from node.metadata import commands as t
-from node.metadata import restore_commands as r
-from node.metadata.apply_growth import is_growth_history
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.catalog_codec import CATALOG_CODEC
-from node.metadata.model import (
+from node.metadata.objects.commands import ImportObjects
+from node.metadata.objects.model import PROTOCOLS_VERSION, StoredObject
+from node.metadata.partition_router import PartitionRouter, propose, topic_deleted
+from node.metadata.restore import commands as r
+from node.metadata.routing.commands import ImportTopology, TopologyChanged
+from node.metadata.routing.model import ROUTING_VERSION
+from node.metadata.security.model import ACCESS_KEY_VERSION
+from node.metadata.topics import commands as t
+from node.metadata.topics.growth import is_growth_history
+from node.metadata.topics.model import (
     GROWTH_VERSION,
     NUMBER_MAX,
     PARTITIONS_PER_TOPIC_MAX,
     Subscription,
     Topic,
 )
-from node.metadata.object_commands import ImportObjects
-from node.metadata.object_model import PROTOCOLS_VERSION, StoredObject
-from node.metadata.partition_router import PartitionRouter, propose, topic_deleted
-from node.metadata.routing_commands import ImportTopology, TopologyChanged
-from node.metadata.routing_model import ROUTING_VERSION
-from node.metadata.security_model import ACCESS_KEY_VERSION
-from node.metadata.topic_settings import feature_level_of, violations
+from node.metadata.topics.topic_settings import feature_level_of, violations
 from node.partition import commands
 from node.partition.commands import UNSTAMPED, Stamp
 from node.replica import codec

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from node.cli.rabbitmq.definitions import Definition
 from node.cli.rabbitmq.report import ImportItem, ImportReport
-from node.metadata.names import escape
+from node.metadata.topics.names import escape
 from quorumq.security import AclAction
 
 _EVERYTHING = re.compile(r"\^?\.[*+]\$?")

@@ -19,8 +19,8 @@ from node.cli.rabbitmq.plan import (
 )
 from node.cli.rabbitmq.report import ImportItem, ImportReport, ItemOutcome
 from node.consume.queue.config import refuse_other_config
-from node.metadata.model import TOPICS_MAX
-from node.metadata.routing_model import BINDINGS_PER_COMMAND_MAX
+from node.metadata.routing.model import BINDINGS_PER_COMMAND_MAX
+from node.metadata.topics.model import TOPICS_MAX
 from node.rpc.errors import RequestRefused
 from quorumq import Client, errors
 from quorumq.v1.queues_pb2 import QueueInfo

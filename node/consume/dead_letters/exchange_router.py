@@ -26,8 +26,8 @@ from node.consume.dead_letters.routes import (
 )
 from node.consume.dead_letters.storing import LetterStore, TargetPartition
 from node.consume.queue.scheduling.budget import BYTES_PER_US, RECORD_US
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Topic
 from node.observability.counters import NodeCounters
 from node.partition.commands import ROUTED_LETTERS_VERSION, DeadLetterOrigin
 from node.partition.offset_bits import offsets_of

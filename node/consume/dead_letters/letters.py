@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter, propose
+from node.metadata.topics.model import Topic
 from node.partition.commands import Append, Appended
 from node.produce.overflow import AppendGate
 from node.records.deaths import DEATHS_HEADER, LETTER_PREFIX, deaths_of

@@ -28,9 +28,9 @@ from node.consume.dead_letters.letters import (
 from node.consume.dead_letters.storing import LetterStore, TargetPartition
 from node.consume.queue.leader.dispatcher import Dispatcher
 from node.consume.queue.leader.queue_leader import EXPIRED, MAXLEN, QueueLeader
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.subscription_settings import QueueSettings
+from node.metadata.topics.model import Topic
+from node.metadata.topics.subscription_settings import QueueSettings
 from node.observability.counters import NodeCounters
 from node.partition.commands import DEAD_LETTERS_MAX, ROUTED_LETTERS_VERSION, DeadLetterOrigin
 from node.partition.offset_bits import runs

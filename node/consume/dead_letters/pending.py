@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from node.consume.dead_letters.targets import named_subscriptions
 from node.metadata.catalog import TopicCatalog
-from node.metadata.model import Subscription, SubscriptionKind, Topic
-from node.metadata.subscription_settings import queue_settings
+from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.metadata.topics.subscription_settings import queue_settings
 from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN
 from node.partition.offset_bits import bits_at, run_bits
 from node.partition.queue import Queue

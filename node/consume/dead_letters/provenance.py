@@ -10,7 +10,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from node.consume.dead_letters.letters import PREFIX, RETURN_PREFIX
-from node.metadata.model import Topic
+from node.metadata.topics.model import Topic
 from node.partition.commands import ADDRESSED, Append
 from node.records.deaths import deaths_of, reason_of
 from node.replica import codec

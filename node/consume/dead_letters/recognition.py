@@ -8,7 +8,7 @@ from node.consume.dead_letters.letters import Letter, letter_of
 from node.consume.dead_letters.provenance import append_of, is_given_up
 from node.consume.dead_letters.targets import QueueAddress, TargetFinder, address_of
 from node.metadata.catalog import TopicCatalog
-from node.metadata.model import Topic, namespace_of
+from node.metadata.topics.model import Topic, namespace_of
 from node.records.deaths import deaths_of, reason_of
 from node.replica.local import LocalReplica
 from node.storage.record_index import RecordRow

@@ -19,8 +19,8 @@ from node.consume.dead_letters.letters import retry_after_s
 from node.consume.dead_letters.redriver import Redriver
 from node.consume.dead_letters.selection import decode_arguments, selected_offsets
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Topic
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.v1 import consume_pb2 as pb

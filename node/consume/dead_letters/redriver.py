@@ -38,8 +38,8 @@ from node.consume.dead_letters.selection import decode_arguments, is_move, selec
 from node.consume.dead_letters.targets import has_owned, partition_of_key
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, propose
+from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.observability.counters import NodeCounters
 from node.partition.commands import (
     ADDRESSED,

@@ -9,9 +9,9 @@ from typing import NamedTuple, Protocol
 from node.consume.dead_letters.storing import TargetPartition
 from node.consume.dead_letters.targets import address_of, partition_of_key
 from node.metadata.catalog import TopicCatalog
-from node.metadata.model import Topic
-from node.metadata.subscription_settings import queue_settings
-from node.metadata.topic_settings import settings_of
+from node.metadata.topics.model import Topic
+from node.metadata.topics.subscription_settings import queue_settings
+from node.metadata.topics.topic_settings import settings_of
 from node.partition.offset_bits import offsets_of
 from node.rpc.errors import RequestRefused
 from quorumq.v1.records_pb2 import Record

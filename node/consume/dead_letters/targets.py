@@ -7,7 +7,10 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from node.metadata.catalog import TopicCatalog
-from node.metadata.model import (
+from node.metadata.objects.model import QUEUE_KIND
+from node.metadata.partition_router import full_name
+from node.metadata.routing.model import DEFAULT_EXCHANGE, ExchangeKind
+from node.metadata.topics.model import (
     SLOTS_PER_PARTITION,
     Subscription,
     SubscriptionKind,
@@ -15,12 +18,9 @@ from node.metadata.model import (
     TopicGrowth,
     namespace_of,
 )
-from node.metadata.names import escape
-from node.metadata.object_model import QUEUE_KIND
-from node.metadata.partition_router import full_name
-from node.metadata.routing_model import DEFAULT_EXCHANGE, ExchangeKind
-from node.metadata.slot_map import grown_slot_map
-from node.metadata.subscription_settings import queue_settings
+from node.metadata.topics.names import escape
+from node.metadata.topics.slot_map import grown_slot_map
+from node.metadata.topics.subscription_settings import queue_settings
 from node.rpc.errors import RequestRefused
 
 _OWN_SUBSCRIPTION = "queue"  # A queue without an object is this subscription of its topic.

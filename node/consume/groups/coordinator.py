@@ -18,9 +18,9 @@ from node.consume.groups.offsets import GroupOffsets
 from node.consume.groups.removal import GroupRemoval
 from node.consume.groups.term import CoordinatorTerm
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.endpoints import endpoints_of
-from node.metadata.group_records import stored_keys
-from node.metadata.objects import ObjectStore
+from node.metadata.objects.access import ObjectStore
+from node.metadata.objects.endpoints import endpoints_of
+from node.metadata.objects.group_records import stored_keys
 from node.metadata.partition_router import PartitionRouter
 from node.rpc.errors import RequestRefused
 from node.v1.groups_pb2 import RemoveGroupMember

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 
 from node.consume.groups.group import GroupMachine
 from node.consume.groups.model import GROUP_TOPICS_MAX, GROUPS_MAX
-from node.metadata.group_records import encode_group, object_name, stored_group
-from node.metadata.object_commands import PutObject
-from node.metadata.object_model import GROUP_KIND, StoredObject
-from node.metadata.objects import ObjectStore
+from node.metadata.objects.access import ObjectStore
+from node.metadata.objects.commands import PutObject
+from node.metadata.objects.group_records import encode_group, object_name, stored_group
+from node.metadata.objects.model import GROUP_KIND, StoredObject
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.v1.groups_pb2 import GroupRecord

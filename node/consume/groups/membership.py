@@ -26,7 +26,7 @@ from node.consume.groups.model import (
 )
 from node.consume.groups.offsets import GroupOffsets, has_owner
 from node.consume.groups.term import STEP_S, CoordinatorTerm
-from node.metadata.tables import TopicTables
+from node.metadata.topics.tables import TopicTables
 from node.rpc.call import Deadline
 from node.rpc.fan_out import ask_each
 

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 from cluster.controller.commands import Done
 from node.consume.groups.model import NO_OFFSET, GroupError, GroupRefused
-from node.metadata import commands as t
-from node.metadata import subscription_settings
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.model import Subscription, SubscriptionKind, Topic
 from node.metadata.partition_router import PartitionRouter, propose
+from node.metadata.topics import commands as t
+from node.metadata.topics import subscription_settings
+from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.partition.commands import (
     DAY_MS,
     GROUPS_VERSION,

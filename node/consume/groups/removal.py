@@ -16,7 +16,7 @@ from node.consume.groups.model import (
 )
 from node.consume.groups.offsets import GroupOffsets, has_owner, is_automatic, is_unused
 from node.consume.groups.term import STEP_S, CoordinatorTerm
-from node.metadata.model import Subscription, Topic
+from node.metadata.topics.model import Subscription, Topic
 from node.rpc.call import Deadline
 from node.rpc.fan_out import ask_each
 

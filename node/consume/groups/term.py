@@ -14,7 +14,7 @@ from node.consume.groups.hosted import HostedGroup
 from node.consume.groups.model import ALL_GROUPS_BYTES_MAX, GroupError, GroupRefused
 from node.consume.groups.offsets import GroupOffsets
 from node.consume.passing_time import passing_ms
-from node.metadata.objects import ObjectStore
+from node.metadata.objects.access import ObjectStore
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 

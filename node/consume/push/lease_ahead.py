@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from node.metadata.subscription_settings import QueueSettings
+from node.metadata.topics.subscription_settings import QueueSettings
 
 TICK_S = 0.05
 AHEAD_RECORDS_MAX = 1_024

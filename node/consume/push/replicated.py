@@ -12,7 +12,7 @@ from node.consume.push.lease_ahead import TICK_S, LeaseAhead, may_lease_ahead
 from node.consume.push.roster import ConsumerRoster
 from node.consume.push.shared_session import BUFFER_BYTES_MAX, SharedSession
 from node.consume.push.source import Disposition, PushReceiver, SourcedMessage
-from node.metadata.subscription_settings import QueueSettings
+from node.metadata.topics.subscription_settings import QueueSettings
 from node.rpc.call import HOLD_S
 from node.rpc.errors import RequestRefused
 

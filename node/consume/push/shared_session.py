@@ -11,7 +11,7 @@ from typing import Any
 from node.consume.push.holdings import PartitionHoldings
 from node.consume.push.source import Disposition, SourcedMessage
 from node.consume.queue.session.session import ConsumeSession
-from node.metadata.subscription_settings import LEASED_RECORDS_MAX
+from node.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 

@@ -13,7 +13,7 @@ from cluster.tasks import TaskGroup
 from node.consume.push.replicated import ReplicatedSource
 from node.consume.push.shared_session import BufferedBytes, SharedSession
 from node.consume.queue.session.session import ConsumeSession
-from node.metadata.subscription_settings import QueueSettings
+from node.metadata.topics.subscription_settings import QueueSettings
 from node.read.request import MESSAGE_BYTES_MAX
 from node.records.ingest import PRIORITY_MAX
 from node.rpc.call import Send

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from node.metadata.subscription_settings import LEASED_RECORDS_MAX, bad_config, effective_config
+from node.metadata.topics.subscription_settings import (
+    LEASED_RECORDS_MAX,
+    bad_config,
+    effective_config,
+)
 from node.rpc.errors import RequestRefused
 from node.rpc.field_masks import refuse_unknown_fields
 from quorumq.v1 import queues_pb2 as pb

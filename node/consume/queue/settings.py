@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from google.protobuf.message import DecodeError
 
-from node.metadata.model import Subscription
-from node.metadata.object_model import QUEUE_KIND
-from node.metadata.subscription_settings import QueueSettings, queue_settings
-from node.metadata.tables import TopicTables
+from node.metadata.objects.model import QUEUE_KIND
+from node.metadata.topics.model import Subscription
+from node.metadata.topics.subscription_settings import QueueSettings, queue_settings
+from node.metadata.topics.tables import TopicTables
 from node.v1.objects_pb2 import QueueDefinition
 
 _SQS_ATTRIBUTES = "sqs"

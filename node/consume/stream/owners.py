@@ -16,7 +16,7 @@ from cluster.tasks import TaskGroup
 from node.consume.passing_time import passing_ms
 from node.consume.stream.assignor import ConsumerGroup
 from node.growth.order import GrowthOrder
-from node.metadata.group_records import active_group
+from node.metadata.objects.group_records import active_group
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition.commands import AssignPartition, PartitionAssigned
 from node.replica.local import LocalReplica

@@ -21,9 +21,9 @@ from node.consume.stream.commits import StreamCommits
 from node.consume.stream.feed import OwnedPartition, StreamFeed
 from node.consume.stream.heartbeats import StreamHeartbeats
 from node.consume.stream.owners import PartitionOwners
-from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.subscription_settings import revoke_timeout_ms
+from node.metadata.topics.model import Subscription, Topic
+from node.metadata.topics.subscription_settings import revoke_timeout_ms
 from node.read.positions import PositionService
 from node.read.request import Taken
 from node.read.service import ReadService

@@ -1,1 +1,1 @@
-"""Serves the JSON API and the console's files. docs/http-api.md describes the protocol."""
+"""Serves the JSON API and the console's files. docs/protocols/http.md describes the protocol."""

@@ -1,1 +1,1 @@
-"""Translates the Amazon SQS API into calls on the broker API. See docs/sqs.md."""
+"""Translates the Amazon SQS API into calls on the broker API. See docs/protocols/sqs.md."""

@@ -10,14 +10,14 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from node.admin.subscriptions import AdminSubscriptions
 from node.admin.topics import AdminTopics
-from node.metadata import commands as t
-from node.metadata import object_commands as o
-from node.metadata import subscription_settings as settings
-from node.metadata.model import Subscription, SubscriptionKind, Topic
-from node.metadata.object_model import QUEUE_KIND, StoredObject
-from node.metadata.objects import ObjectStore, not_known
+from node.metadata.objects import commands as o
+from node.metadata.objects.access import ObjectStore, not_known
+from node.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.metadata.partition_router import full_name
-from node.metadata.topic_settings import feature_level_of, violations
+from node.metadata.topics import commands as t
+from node.metadata.topics import subscription_settings as settings
+from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.metadata.topics.topic_settings import feature_level_of, violations
 from node.queues.replicated.directory import SUBSCRIPTION, NamedQueue, QueueDirectory
 from node.queues.spec import QueueChange, QueueSpec
 from node.rpc.call import Call, Deadline

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from google.protobuf.message import DecodeError
 
 from node.admin.rows import topic_config
-from node.metadata import subscription_settings
-from node.metadata.model import SubscriptionKind, namespace_of
-from node.metadata.names import unescape
-from node.metadata.object_model import QUEUE_KIND, StoredObject
-from node.metadata.tables import TopicTables
+from node.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.metadata.topics import subscription_settings
+from node.metadata.topics.model import SubscriptionKind, namespace_of
+from node.metadata.topics.names import unescape
+from node.metadata.topics.tables import TopicTables
 from node.v1.objects_pb2 import QueueDefinition
 from quorumq.v1 import admin_pb2 as pb
 

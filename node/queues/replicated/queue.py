@@ -16,9 +16,9 @@ from node.consume.queue.config import (
     refuse_other_config,
     subscription_config_of,
 )
-from node.metadata.model import namespace_of
 from node.metadata.partition_router import PartitionOperation, PartitionRouter
-from node.metadata.subscription_settings import bad_config, effective_config
+from node.metadata.topics.model import namespace_of
+from node.metadata.topics.subscription_settings import bad_config, effective_config
 from node.partition.commands import DECLARED_QUEUES_VERSION
 from node.queues.handle import deletion_refusal
 from node.queues.replicated.declarations import QueueDeclarations

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
-from node.metadata.object_model import QUEUE_KIND, StoredObject
-from node.metadata.tables import TopicTables
+from node.metadata.objects.model import QUEUE_KIND, StoredObject
+from node.metadata.topics.tables import TopicTables
 from node.v1.transient_pb2 import TransientQueueDefinition
 
 # Older nodes would take the objects for damaged queues, and would put them into backups.

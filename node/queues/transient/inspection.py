@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from cluster.api import Cluster, PeerError, peer_method
-from node.metadata.model import namespace_of
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import namespace_of
 from node.queues.handle import deletion_refusal
 from node.queues.transient.directory import TransientTarget
 from node.queues.transient.memory_queue import InMemoryQueue

@@ -10,8 +10,8 @@ from typing import NoReturn
 
 from cluster.api import Cluster, ControllerUnavailable
 from cluster.tasks import TaskGroup
-from node.metadata.object_commands import DeleteObject
-from node.metadata.object_model import QUEUE_KIND
+from node.metadata.objects.commands import DeleteObject
+from node.metadata.objects.model import QUEUE_KIND
 from node.queues.transient.directory import TransientDirectory, TransientTarget
 
 logger = logging.getLogger(__name__)

@@ -9,12 +9,12 @@ from functools import partial
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.tasks import TaskGroup
 from node.consume.dead_letters.exchange_router import DeadLetterRouter
-from node.metadata.model import namespace_of
-from node.metadata.names import escape
-from node.metadata.object_commands import PutObject
-from node.metadata.object_model import QUEUE_KIND, StoredObject
-from node.metadata.objects import ObjectStore
+from node.metadata.objects.access import ObjectStore
+from node.metadata.objects.commands import PutObject
+from node.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import namespace_of
+from node.metadata.topics.names import escape
 from node.observability.counters import NodeCounters
 from node.queues.transient import directory
 from node.queues.transient.budget import TransientBudget

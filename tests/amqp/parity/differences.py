@@ -52,7 +52,7 @@ _FETCHED = {key: value for key, value in _delivery(1, "b").items() if key != "co
 _FETCHED["message_count"] = 0
 _REDELIVERY = _delivery(22, "m", headers={"x-delivery-count": 21}) | {"redelivered": True}
 
-# Each key is a quotation from docs/amqp.md.
+# Each key is a quotation from docs/protocols/amqp.md.
 DIFFERENCES = {
     "`basic.qos` also applies to the channel's running consumers": KnownDifference(
         [

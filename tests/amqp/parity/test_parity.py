@@ -58,4 +58,6 @@ def test_a_known_difference_exists_and_is_documented(brokers, statement) -> None
     for method in same:
         brokers.require([method])
     brokers.require([last], observed)
-    assert statement in " ".join((ROOT / "docs/amqp.md").read_text(encoding="utf-8").split())
+    assert statement in " ".join(
+        (ROOT / "docs/protocols/amqp.md").read_text(encoding="utf-8").split()
+    )

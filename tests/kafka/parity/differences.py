@@ -1,4 +1,4 @@
-"""Lists the accepted differences, which docs/kafka.md explains to users.
+"""Lists the accepted differences, which docs/protocols/kafka.md explains to users.
 
 For each scenario and label, the pair holds Kafka's answer and then quorumq's.
 """

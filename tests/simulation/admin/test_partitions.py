@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from node.metadata import commands as t
+from node.metadata.topics import commands as t
 from node.rpc.paging import token_of
 from node.storage import keys
 from quorumq import methods

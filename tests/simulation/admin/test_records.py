@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from node.admin import browsing
-from node.metadata.model import NUMBER_MAX
+from node.metadata.topics.model import NUMBER_MAX
 from node.partition.queue import Queue
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb

@@ -6,7 +6,7 @@ import hmac
 from node.api.context import RequestContext
 from node.auth.credentials import Origin, SignedRequest
 from node.auth.failed_logins import USER_FAILURES_BURST
-from node.metadata.security_model import ACCESS_KEY_VERSION
+from node.metadata.security.model import ACCESS_KEY_VERSION
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import security_pb2 as pb
 from tests.simulation.api.secured import QUEUE, caller, refused, root, secured

@@ -7,7 +7,7 @@ import zstandard
 
 from node.api.queues import QueueSpec
 from node.api.records import WireProtocol, encode_batch, payload_of, protocol_data
-from node.metadata.object_model import OBJECT_BYTES_MAX, PROTOCOLS_VERSION
+from node.metadata.objects.model import OBJECT_BYTES_MAX, PROTOCOLS_VERSION
 from node.rpc.errors import RequestRefused
 from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire

@@ -9,7 +9,7 @@ import pytest
 from node.api.context import RequestContext
 from node.api.publishing import Published
 from node.api.records import encode_batch
-from node.metadata.topic_settings import settings_of
+from node.metadata.topics.topic_settings import settings_of
 from node.partition.commands import ExpireProducers
 from node.replica import codec
 from node.rpc.errors import RequestRefused

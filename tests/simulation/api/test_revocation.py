@@ -8,7 +8,7 @@ import pytest
 from node.api.context import RequestContext
 from node.auth.credentials import Origin, Password
 from node.auth.failed_logins import USER_FAILURES_BURST
-from node.metadata.security_model import TOKENS_PER_USER_MAX
+from node.metadata.security.model import TOKENS_PER_USER_MAX
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb

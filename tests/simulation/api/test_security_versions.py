@@ -3,7 +3,7 @@
 import asyncio
 
 from node.api.context import RequestContext
-from node.metadata.security_model import SECURITY_VERSION
+from node.metadata.security.model import SECURITY_VERSION
 from quorumq.v1 import security_pb2 as security
 from tests.simulation.api.secured import refused
 from tests.simulation.cluster import SimCluster

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from node.consume.queue.scheduling import budget
-from node.metadata.subject_filter import SubjectTrie
+from node.filters.subjects import SubjectTrie
 from tests.simulation.cluster import SimCluster
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.produce.test_produce_seams import lead

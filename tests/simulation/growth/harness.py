@@ -4,7 +4,7 @@ import asyncio
 
 from cluster.controller.commands import Done
 from node.api.records import decode_delivery, encode_batch
-from node.metadata.commands import BeginGrowth
+from node.metadata.topics.commands import BeginGrowth
 from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin

@@ -6,8 +6,8 @@ from collections import Counter
 import pytest
 
 from cluster.controller.commands import Done
-from node.metadata.commands import AllocateProducerIds, FinishGrowth
-from node.metadata.model import GROWTH_VERSION
+from node.metadata.topics.commands import AllocateProducerIds, FinishGrowth
+from node.metadata.topics.model import GROWTH_VERSION
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import security_pb2 as security
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated

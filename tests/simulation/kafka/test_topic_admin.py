@@ -5,7 +5,7 @@ import asyncio
 from kafka.protocol import admin as wire
 
 from node.api.context import RequestContext
-from node.metadata.topic_settings import settings_of
+from node.metadata.topics.topic_settings import settings_of
 from node.protocols.kafka.errors import KafkaCode as Code
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.kafka.harness import simulate

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from node.metadata import commands as t
-from node.metadata.model import SubscriptionKind
+from node.metadata.topics import commands as t
+from node.metadata.topics.model import SubscriptionKind
 from quorumq import methods
 from quorumq.v1 import errors_pb2
 from quorumq.v1 import messaging_pb2 as pb

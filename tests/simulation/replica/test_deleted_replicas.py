@@ -9,7 +9,7 @@ import pytest
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.broker import Broker
-from node.metadata import commands as t
+from node.metadata.topics import commands as t
 from node.storage import keys
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.loop import run_simulation

@@ -11,7 +11,7 @@ import pytest
 
 from cluster.controller import commands as c
 from cluster.controller import model as m
-from node.metadata import commands as t
+from node.metadata.topics import commands as t
 from node.partition.commands import CommitPositions, PositionCommit, Trim
 from node.replica import codec
 from quorumq.errors import QuorumqError

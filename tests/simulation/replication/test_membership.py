@@ -15,8 +15,8 @@ from cluster.controller import commands as c
 from cluster.controller import model as m
 from cluster.interfaces import Envelope, Peer
 from cluster.tasks import TaskGroup
-from node.metadata import commands as t
 from node.metadata.catalog import TopicCatalog
+from node.metadata.topics import commands as t
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.loop import SimClock, run_simulation
 from tests.simulation.replication.test_cluster import Writer, agreed, check_exactly_once

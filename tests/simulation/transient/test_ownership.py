@@ -7,7 +7,7 @@ import pytest
 
 from node.api.named_queues import QueueLocked
 from node.api.queues import QueueSpec
-from node.metadata.object_commands import PutObject
+from node.metadata.objects.commands import PutObject
 from node.queues.transient import service
 from node.queues.transient.directory import TRANSIENT_QUEUES_VERSION
 from node.rpc.errors import RequestRefused

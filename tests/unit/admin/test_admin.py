@@ -15,12 +15,13 @@ from cluster.controller import commands as c
 from cluster.controller import model
 from cluster.controller.model import OperationKind, OperationState
 from node.admin.rows import operation_message
-from node.metadata import catalog_access, topic_settings
-from node.metadata import commands as t
-from node.metadata import model as topic_model
+from node.metadata import catalog_access
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_access import full_limit
-from node.metadata.model import SubscriptionKind
+from node.metadata.topics import commands as t
+from node.metadata.topics import model as topic_model
+from node.metadata.topics import topic_settings
+from node.metadata.topics.model import SubscriptionKind
 from node.rpc.call import Deadline
 from node.rpc.errors import KIND_OF, RequestRefused
 from node.rpc.fan_out import AT_ONCE_MAX, ask_all

@@ -37,7 +37,7 @@ def test_the_plot_mirrors_a_win_and_an_equal_loss() -> None:
 
 
 def test_new_results_replace_only_the_previous_results() -> None:
-    page = (ROOT / "docs/performance.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/performance.md").read_text("utf-8")
     updated = with_results(with_results(page, "OLD\n"), "NEW\n")
     assert updated == with_results(page, "NEW\n")
     before, after = updated.split("\nNEW\n\n")

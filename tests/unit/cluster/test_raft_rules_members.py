@@ -487,7 +487,7 @@ def test_r20_a_leader_that_sleeps_speaks_up_at_a_pre_vote() -> None:
 
 
 def test_r20_word_of_a_lost_node_wakes_a_replica_and_ends_the_lease() -> None:
-    """Node liveness stands in for the clocks of sleeping groups (docs/architecture/raft.md)."""
+    """Node liveness stands in for the clocks of sleeping groups (docs/internals/raft.md)."""
     group = asleep()
     group.cut_off = [1]
     for follower in (2, 3):

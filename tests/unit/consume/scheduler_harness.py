@@ -15,7 +15,7 @@ from node.consume.queue.scheduling.batch_reader import BatchCache, BatchReader
 from node.consume.queue.scheduling.budget import WorkBudget
 from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.consume.queue.scheduling.scheduler import LeaseScheduler
-from node.metadata.subscription_settings import queue_settings
+from node.metadata.topics.subscription_settings import queue_settings
 from node.partition.commands import MACHINE_VERSION, Appended, Deliver, OpenQueue, Stamp
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of

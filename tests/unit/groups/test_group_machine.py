@@ -22,8 +22,8 @@ from node.consume.groups.model import (
     GroupSynced,
     MemberClaim,
 )
-from node.metadata.group_records import encode_group
-from node.metadata.object_model import OBJECT_BYTES_MAX
+from node.metadata.objects.group_records import encode_group
+from node.metadata.objects.model import OBJECT_BYTES_MAX
 from node.v1.groups_pb2 import GroupAssignment, GroupRecord
 
 SESSION_MS, REBALANCE_MS, ROOM = 10_000, 30_000, 1 << 30

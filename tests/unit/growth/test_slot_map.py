@@ -6,8 +6,8 @@ from itertools import pairwise
 
 import pytest
 
-from node.metadata.apply_growth import grown, is_growth_history
-from node.metadata.model import Topic, TopicGrowth
+from node.metadata.topics.growth import grown, is_growth_history
+from node.metadata.topics.model import Topic, TopicGrowth
 
 
 def topics_along(counts):

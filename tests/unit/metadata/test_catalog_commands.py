@@ -11,8 +11,8 @@ from cluster.controller import model as m
 from cluster.controller.catalog import Catalog
 from cluster.controller.codec import CODEC
 from cluster.controller.machine import CatalogMachine
-from node.metadata import commands as t
-from node.metadata import model as tm
+from node.metadata.topics import commands as t
+from node.metadata.topics import model as tm
 from node.partition import commands
 from tests.unit.catalog_harness import Cluster, node
 

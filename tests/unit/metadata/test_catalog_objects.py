@@ -3,15 +3,15 @@
 from dataclasses import replace
 
 from cluster.controller import commands as c
-from node.metadata import apply_objects
-from node.metadata import commands as t
-from node.metadata import object_commands as o
-from node.metadata import restore_commands as r
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_access import full_limit
 from node.metadata.catalog_codec import CATALOG_CODEC
-from node.metadata.model import SETTINGS_BYTES_MAX, SubscriptionKind
-from node.metadata.object_model import ALL_OBJECTS_BYTES_MAX, OBJECT_BYTES_MAX
+from node.metadata.objects import apply as apply_objects
+from node.metadata.objects import commands as o
+from node.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECT_BYTES_MAX
+from node.metadata.restore import commands as r
+from node.metadata.topics import commands as t
+from node.metadata.topics.model import SETTINGS_BYTES_MAX, SubscriptionKind
 from tests.unit.catalog_harness import Cluster
 
 PUT = o.PutObject(kind="queue", name="default/q", value=b"v", revision=0, request_id=1)

@@ -18,10 +18,10 @@ from cluster.controller.tables import Changes
 from cluster.interfaces import CheckpointMeta, CorruptRow
 from cluster.raft.configuration import Configuration
 from cluster.raft.messages import Entry, EntryKind
-from node.metadata import commands as t
-from node.metadata import model as tm
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_codec import CATALOG_CODEC as CODEC
+from node.metadata.topics import commands as t
+from node.metadata.topics import model as tm
 
 Draw = Callable[[int], int]  # draw(n): 0 <= number < n
 # A run is a seed and a length: long runs reach deep states, a failing one shrinks by its length.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.controller.table import Table
-from node.metadata.model import DeletedTopic
+from node.metadata.topics.model import DeletedTopic
 
 
 def deleted(number: int, name: str) -> DeletedTopic:

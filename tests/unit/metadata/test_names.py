@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
-from node.metadata.model import is_short_name
-from node.metadata.names import NAME_BYTES_MAX, escape, unescape
+from node.metadata.topics.model import is_short_name
+from node.metadata.topics.names import NAME_BYTES_MAX, escape, unescape
 from node.rpc.errors import RequestRefused
 
 

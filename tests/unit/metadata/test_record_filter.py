@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from node.metadata.record_filter import FilterError, record_filter, stored_form
+from node.filters.cel import FilterError, record_filter, stored_form
 from quorumq.records import HeaderValue, encoded_header
 from quorumq.v1 import records_pb2 as pb
 

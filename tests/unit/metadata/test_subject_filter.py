@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from node.metadata.subject_filter import SubjectTrie
+from node.filters.subjects import SubjectTrie
 
 
 def subject_filter(pattern: str) -> Callable[[str], bool]:

@@ -12,7 +12,7 @@ from multidict import CIMultiDict
 
 from node.auth import access_keys
 from node.auth.credentials import BearerToken
-from node.metadata.security_model import StoredToken
+from node.metadata.security.model import StoredToken
 from node.protocols.sqs.signature import HttpParts, SignatureRefused, credentials_of
 
 KEY_ID, SECRET = access_keys.new_access_key()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from node.metadata.model import Topic
+from node.metadata.topics.model import Topic
 from node.read.offsets import check_queries
 from node.read.request import MESSAGE_BYTES, Taken, check_limits, check_partitions
 from node.rpc.errors import RequestRefused

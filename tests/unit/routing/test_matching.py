@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from node.metadata.routing_model import StoredBinding
+from node.metadata.routing.model import StoredBinding
 from node.routing.arguments import check_match_mode, pairs_of, stored_arguments
 from node.routing.matching import HeadersMatcher, StepBudget, TopicMatcher
 from node.rpc.errors import RequestRefused

@@ -2,15 +2,15 @@
 
 from dataclasses import replace
 
-from node.metadata import apply_routing
-from node.metadata import commands as t
-from node.metadata import object_commands as o
-from node.metadata import routing_commands as r
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_access import full_limit
 from node.metadata.catalog_codec import CATALOG_CODEC
-from node.metadata.model import SubscriptionKind
-from node.metadata.routing_model import ExchangeKind, StoredBinding, StoredExchange
+from node.metadata.objects import commands as o
+from node.metadata.routing import apply as apply_routing
+from node.metadata.routing import commands as r
+from node.metadata.routing.model import ExchangeKind, StoredBinding, StoredExchange
+from node.metadata.topics import commands as t
+from node.metadata.topics.model import SubscriptionKind
 from tests.unit.catalog_harness import Cluster
 
 IN_MEMORY = o.PutObject(kind="queue", name="default/m", value=b"", revision=0, request_id=1)

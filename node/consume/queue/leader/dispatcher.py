@@ -24,7 +24,7 @@ from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import TURN_US
 from node.growth.order import GrowthOrder, QueueHold
-from node.metadata.subscription_settings import QueueSettings
+from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.commands import Append, Deliver, Delivered, Stamp
 from node.produce.overflow import Overflow
 from node.replica import codec

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from node.consume.queue.leader.census import ConsumerCensus
-from node.metadata.subscription_settings import QueueRules
+from node.metadata.topics.subscription_settings import QueueRules
 from node.replica.store import PartitionStore
 
 # TTLs are rounded up, so a message could otherwise outlast a slightly longer idle expiry.

@@ -33,7 +33,7 @@ from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.deadlines import Deadlines
 from node.consume.queue.scheduling.scheduler import LeaseScheduler, TurnPlan
 from node.growth.order import QueueHold
-from node.metadata.subscription_settings import QueueSettings
+from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.commands import DECLARED_QUEUES_VERSION, RECLAIM_VERSION, Append, Stamp
 from node.partition.presence import SessionPresence
 from node.partition.queue import Queue

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cluster.api import RandomSource
-from node.metadata.subscription_settings import QueueSettings
+from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.commands import Stamp
 from node.partition.queue import Queue
 

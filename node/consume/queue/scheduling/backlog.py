@@ -14,7 +14,7 @@ from node.consume.queue.scheduling.key_order import KeyOrderPolicy
 from node.consume.queue.scheduling.oversized import OversizedRecords
 from node.consume.queue.scheduling.policy import EligibilityPolicy
 from node.consume.queue.scheduling.ready_rows import ReadyRows
-from node.metadata.subscription_settings import QueueSettings
+from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting
 

@@ -15,7 +15,7 @@ from node.consume.queue.scheduling.budget import (
     ROW_US,
     WorkBudget,
 )
-from node.metadata.subject_filter import SubjectTrie
+from node.filters.subjects import SubjectTrie
 from node.partition.offset_bits import first_bit, run_bits
 from node.records.batches import BatchCutter
 from node.records.compression import decompressed

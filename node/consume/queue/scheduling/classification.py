@@ -11,8 +11,8 @@ from node.consume.queue.scheduling.budget import RECORD_US, ROW_US
 from node.consume.queue.scheduling.delay import PROMOTION_VERSION, shared_due_ms, wall_times_ms
 from node.consume.queue.scheduling.expiry import declared_expiries_ms
 from node.consume.queue.scheduling.tenant_fairness import tenants_of
-from node.metadata.record_filter import record_filter
-from node.metadata.subscription_settings import QueueSettings
+from node.filters.cel import record_filter
+from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import bits_at, offsets_of, run_bits
 from node.partition.queue import Queue

@@ -13,9 +13,9 @@ from node.consume.queue.scheduling.budget import ROW_US
 from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.consume.queue.scheduling.ready_bytes import ReadyBytes
 from node.consume.queue.scheduling.ready_rows import ReadyRows
-from node.metadata.record_filter import record_filter
-from node.metadata.subject_filter import SubjectTrie
-from node.metadata.subscription_settings import QueueRules, QueueSettings
+from node.filters.cel import record_filter
+from node.filters.subjects import SubjectTrie
+from node.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.partition.commands import Append, Appended
 from node.partition.offset_bits import lowest
 from node.partition.queue import Queue

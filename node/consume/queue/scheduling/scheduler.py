@@ -25,7 +25,7 @@ from node.consume.queue.scheduling.lease_builder import LeaseBuilder
 from node.consume.queue.scheduling.length_limit import LengthLimit
 from node.consume.queue.scheduling.pending_appends import PendingAppends, ProposedAppend
 from node.consume.queue.scheduling.suspects import IsolatedConsumers, SuspectPolicy
-from node.metadata.subscription_settings import EXPIRY_VERSION, QueueRules, QueueSettings
+from node.metadata.topics.subscription_settings import EXPIRY_VERSION, QueueRules, QueueSettings
 from node.partition.commands import (
     DEAD_LETTERS_MAX,
     DECLARED_QUEUES_VERSION,

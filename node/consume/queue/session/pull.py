@@ -26,9 +26,9 @@ from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.session.demand import LOW_PRIORITY_EVERY
 from node.consume.queue.session.long_poll import LongPoll
 from node.consume.queue.session.supply_feed import DemandPools
-from node.metadata.model import Subscription, Topic
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.subscription_settings import QueueSettings, check_lease, queue_settings
+from node.metadata.topics.model import Subscription, Topic
+from node.metadata.topics.subscription_settings import QueueSettings, check_lease, queue_settings
 from node.partition.commands import LEASE_OPTIONS_VERSION
 from node.partition.lease_deadlines import overdue
 from node.partition.offset_bits import runs

@@ -25,8 +25,8 @@ from node.consume.queue.session.heartbeats import HeartbeatRelay
 from node.consume.queue.session.node_link import LinkStream, NodeLink
 from node.consume.queue.session.settlements import SettlementForwarder, SettlementPlan
 from node.consume.queue.session.window import CreditWindow
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Topic
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from node.rpc.fan_out import ask_all

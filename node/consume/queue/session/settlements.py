@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.consume.queue.receipts import without_receipts
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.subscription_settings import check_lease
+from node.metadata.topics.model import Topic
+from node.metadata.topics.subscription_settings import check_lease
 from node.partition.commands import DEAD_LETTER_REASON_BYTES_MAX
 from node.partition.queue_turn import EXPIRE_NOW, SettlementOutcome
 from node.records.ingest import NUMBER_MAX, RECORDS_MAX, BatchLimits, BatchRefused, ingest

@@ -10,8 +10,8 @@ from cluster.api import Leadership
 from cluster.tasks import TaskGroup
 from node.consume.queue.session.demand import DemandPool
 from node.consume.queue.session.node_link import LinkStream, NodeLink
-from node.metadata.model import Topic
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Topic
 from node.v1 import consume_pb2 as pb
 
 _CLAIM_S = 0.25  # then records that are still reported are offered to other waiters

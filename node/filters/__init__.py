@@ -1,0 +1,1 @@
+"""Selects records by CEL expressions and by wildcard patterns on their subjects."""

@@ -1,0 +1,1 @@
+"""Defines catalog objects, which hold protocol state, consumer groups and listener addresses."""

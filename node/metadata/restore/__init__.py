@@ -1,0 +1,1 @@
+"""Defines and applies the catalog commands that restore a backup."""

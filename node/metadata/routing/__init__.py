@@ -1,0 +1,1 @@
+"""Defines the catalog of exchanges and bindings."""

@@ -1,0 +1,1 @@
+"""Defines the catalog of users, tokens, ACL entries and quotas."""

@@ -1,0 +1,1 @@
+"""Defines the catalog of topics, subscriptions and producers, and interprets their settings."""
