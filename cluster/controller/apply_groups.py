@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster import features
 from cluster.controller.commands import (
     CatalogReason,
     CatalogRefused,
@@ -162,7 +163,7 @@ def report_configuration(tables: Tables, command: ReportConfiguration) -> Catalo
     if not _same_but_for_place(observed, group.observed):
         group = replace(group, observed=observed)
         tables.put(group)
-    elif tables.counters.machine_version < 3:
+    elif tables.counters.machine_version < features.RECOVERED_REPORTS:
         return desired_replicas(group)  # even if only now the leader knows the desired state
     if command.generation == group.generation:
         drop_unneeded(tables, group)
@@ -174,7 +175,7 @@ def note_recovery(tables: Tables, command: NoteRecovery) -> CatalogReply:
     if group is None:
         return _refused(CatalogReason.GROUP_NOT_FOUND, f"no group {command.group_id}")
     observed = group.observed
-    if tables.counters.machine_version >= 3:
+    if tables.counters.machine_version >= features.RECOVERED_REPORTS:
         # What goes on may have fewer entries and terms than the lost ones had, and reports of them.
         observed = replace(observed, index=0, term=0)
     tables.put(replace(group, recovered_at_ms=tables.counters.wall_ms, observed=observed))

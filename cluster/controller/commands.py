@@ -10,13 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-from cluster.controller.model import (
-    MACHINE_VERSION,
-    MACHINE_VERSION_MIN,
-    MemberState,
-    OperationKind,
-    OperationState,
-)
+from cluster import features
+from cluster.controller.model import MemberState, OperationKind, OperationState
 
 
 class CatalogReason(StrEnum):
@@ -65,8 +60,8 @@ class Announcement:
     advertised: str
     zone: str = ""
     software_version: str = ""
-    machine_version_min: int = MACHINE_VERSION_MIN
-    machine_version_max: int = MACHINE_VERSION
+    machine_version_min: int = features.MACHINE_VERSION_MIN
+    machine_version_max: int = features.MACHINE_VERSION
     format_max: int = 0
     feature_level_max: int = 0
 

@@ -11,11 +11,9 @@ import hashlib
 from dataclasses import dataclass
 from enum import IntEnum
 
+from cluster import features
+
 CONTROLLER_GROUP_ID = 1
-# Versions of the rules by which all logs are applied, the catalog's and the partitions': the newest
-# and the oldest that this code knows.
-MACHINE_VERSION = 10
-MACHINE_VERSION_MIN = 1
 
 # Limits. They decide what a command is refused for, so every replica must have the same ones: they
 # are constants of the machine version, not settings of a node. When full: refused with QUOTA.
@@ -42,10 +40,10 @@ class UnknownMachineVersion(Exception):
 def known_machine_version(version: int) -> int:
     """The version, which is in force from now on: others have agreed on it, so there is no refusing
     it here. Raises UnknownMachineVersion."""
-    if not MACHINE_VERSION_MIN <= version <= MACHINE_VERSION:
+    if not features.MACHINE_VERSION_MIN <= version <= features.MACHINE_VERSION:
         raise UnknownMachineVersion(
             f"the cluster is at machine version {version}, this software knows"
-            f" {MACHINE_VERSION_MIN} to {MACHINE_VERSION}"
+            f" {features.MACHINE_VERSION_MIN} to {features.MACHINE_VERSION}"
         )
     return version
 
@@ -99,7 +97,7 @@ class Counters:
     version: int = 0
     log_time_ms: int = 0
     wall_ms: int = 0
-    machine_version: int = MACHINE_VERSION_MIN
+    machine_version: int = features.MACHINE_VERSION_MIN
     feature_level: int = 0
     next_replica_id: int = 1
     next_group_id: int = CONTROLLER_GROUP_ID + 1
@@ -121,8 +119,8 @@ class Member:
     state: MemberState
     controller_replica_id: int
     software_version: str = ""
-    machine_version_min: int = MACHINE_VERSION_MIN
-    machine_version_max: int = MACHINE_VERSION
+    machine_version_min: int = features.MACHINE_VERSION_MIN
+    machine_version_max: int = features.MACHINE_VERSION
     format_max: int = 0
     feature_level_max: int = 0
     joined_at_ms: int = 0

@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from cluster import features
 from cluster.controller import commands as c
 from cluster.controller.catalog import Catalog
 from cluster.controller.model import (
     CONTROLLER_GROUP_ID,
-    MACHINE_VERSION,
     CatalogGroup,
     Member,
     MemberState,
@@ -277,7 +277,7 @@ def _versions(catalog: Catalog) -> list[c.CatalogCommand]:
     rule: rolling upgrades never diverge)."""
     members, in_force = catalog.members(), catalog.counters
     commands: list[c.CatalogCommand] = []
-    version = min(MACHINE_VERSION, *(member.machine_version_max for member in members))
+    version = min(features.MACHINE_VERSION, *(member.machine_version_max for member in members))
     if version > in_force.machine_version:
         commands.append(c.SetCatalogMachineVersion(version=version))
     level = min(member.feature_level_max for member in members)

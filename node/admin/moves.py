@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster import features
 from cluster.controller.model import OperationKind
 from node.admin.subscription_views import SubscriptionViews
 from node.consume.dead_letters.selection import is_move
@@ -10,7 +11,6 @@ from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter, full_name
 from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
-from node.partition.commands import LEASE_OPTIONS_VERSION
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from quorumq.v1 import admin_pb2 as pb
@@ -35,7 +35,7 @@ class MoveChecks:
             raise bad_request("destination_topic", "and destination_subscription go together")
         if not is_move(wanted):
             return 0
-        await self._router.ensure_cluster_version(LEASE_OPTIONS_VERSION)
+        await self._router.ensure_cluster_version(features.LEASE_OPTIONS)
         wanted.allowed_topics[:] = map(full_name, list(wanted.allowed_topics))
         if wanted.destination_topic:
             wanted.destination_topic = full_name(wanted.destination_topic)

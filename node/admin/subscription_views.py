@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from cluster import features
 from node.consume.groups.model import NO_OFFSET
 from node.consume.queue.leader.leader_link import FindQueue
 from node.metadata.objects.group_records import using_group
@@ -75,12 +76,12 @@ class SubscriptionViews:
             position = machine.first_offset
             if using_group(catalog, topic, row) is not None:
                 # The group has committed nothing here, and this mark never replaces a commit.
-                await self._router.ensure_machine_version(local, commands.GROUPS_VERSION)
+                await self._router.ensure_machine_version(local, features.GROUPS)
                 mark = commands.GroupMark(0, 0, NO_OFFSET)
             elif request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
                 exclusive = await self._inherited_use(local, topic, subscription_id)
         if request.config.kind == pb.SUBSCRIPTION_KIND_QUEUE:
-            await self._router.ensure_machine_version(local, 2)
+            await self._router.ensure_machine_version(local, features.QUEUES)
             open_queue = commands.OpenQueue(
                 local.store.stamp(),
                 subscription_id,
@@ -102,7 +103,7 @@ class SubscriptionViews:
 
         Other consumers could otherwise reach an added partition before that session does.
         """
-        if self._router.catalog.counters.machine_version < commands.INHERITED_USE_VERSION:
+        if self._router.catalog.counters.machine_version < features.INHERITED_USE:
             return OpenConsumer()
         request = pb.DescribeSubscriptionRequest(name=subscription_id)
         for group_id in topic.group_ids[: min(topic.initial_partitions, _ASKED_MAX)]:
@@ -111,7 +112,7 @@ class SubscriptionViews:
             except RequestRefused:
                 continue  # The new partition must not depend on the older ones for long.
             if found.session_id:
-                await self._router.ensure_machine_version(local, commands.INHERITED_USE_VERSION)
+                await self._router.ensure_machine_version(local, features.INHERITED_USE)
             return found
         return OpenConsumer()
 
@@ -160,7 +161,7 @@ class SubscriptionViews:
         await local.group.read_index()
         end = local.store.machine.next_offset
         if request.keep_sessions and local.store.machine.queues.get(request.subscription):
-            await self._router.ensure_machine_version(local, commands.LEASE_OPTIONS_VERSION)
+            await self._router.ensure_machine_version(local, features.LEASE_OPTIONS)
             _, leader = self._find(local.group_id, request.subscription)
             purge = commands.PurgeQueue(local.store.stamp(), request.subscription, end)
             reply = await propose(local, purge)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 
+from cluster import features
 from cluster.controller import commands as c
 from node.admin.consumers import subscription_of
 from node.admin.partition_pages import chosen_partitions
@@ -15,7 +16,6 @@ from node.metadata.partition_router import PartitionRouter, full_name
 from node.metadata.topics import commands as t
 from node.metadata.topics import subscription_settings as settings
 from node.metadata.topics.model import Subscription, SubscriptionKind, Topic, is_short_name
-from node.partition.commands import LEASE_OPTIONS_VERSION
 from node.read.offsets import Offsets, check_start
 from node.replica.progress import progress_of
 from node.rpc.call import Call, Deadline
@@ -133,9 +133,9 @@ class AdminSubscriptions:
     async def _ensure_version(self, config: pb.SubscriptionConfig) -> None:
         """Nodes of older software would ignore these settings. Raises RequestRefused."""
         if config.dead_letter_expired or config.idle_expiry_ms:
-            await self._router.ensure_cluster_version(settings.EXPIRY_VERSION)
+            await self._router.ensure_cluster_version(features.EXPIRY)
         if settings.uses_lease_options(config):
-            await self._router.ensure_cluster_version(LEASE_OPTIONS_VERSION)
+            await self._router.ensure_cluster_version(features.LEASE_OPTIONS)
 
     # --- alter, delete ---------------------------------------------------------------------------
 
@@ -265,7 +265,7 @@ class AdminSubscriptions:
             subscription=row.subscription_id, keep_sessions=request.keep_sessions
         )
         if request.keep_sessions:
-            await self._router.ensure_cluster_version(LEASE_OPTIONS_VERSION)
+            await self._router.ensure_cluster_version(features.LEASE_OPTIONS)
 
         async def ask(group_id: int) -> pb.PurgeResponse:
             return await self._router.ask(group_id, self._views.purge, purge, deadline)

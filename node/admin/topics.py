@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.controller.model import MemberState, OperationKind
@@ -19,7 +20,6 @@ from node.metadata.topics.growth import grown
 from node.metadata.topics.model import REPLICATION_FACTOR, Topic, TopicGrowth, is_short_name
 from node.metadata.topics.subscription_settings import effective_config
 from node.metadata.topics.topic_settings import feature_level_of, violations, with_defaults
-from node.partition.commands import COMPACTION_VERSION
 from node.rpc.call import HOLD_S, Call, Deadline
 from node.rpc.errors import RequestRefused
 from node.rpc.field_masks import merged, refuse_others, refuse_unknown_fields
@@ -68,7 +68,7 @@ class AdminTopics:
     async def _ensure_version(self, config: pb.TopicConfig) -> None:
         """Older nodes would ignore compaction. Raises RequestRefused."""
         if config.compaction:
-            await self._router.ensure_cluster_version(COMPACTION_VERSION)
+            await self._router.ensure_cluster_version(features.COMPACTION)
 
     async def _create(self, name: str, config: pb.TopicConfig, deadline: Deadline) -> str:
         """The new topic's id; "" if somebody was quicker."""

@@ -6,6 +6,7 @@ import asyncio
 import hmac
 from typing import NamedTuple
 
+from cluster import features
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
 from node.api.reply_topics import reply_topic_rule
@@ -18,7 +19,7 @@ from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.producer_ids import ProducerIds
 from node.metadata.topics.topic_settings import settings_of
 from node.observability.counters import NodeCounters
-from node.partition.commands import SELF_FENCING_VERSION, SequenceRules
+from node.partition.commands import SequenceRules
 from node.produce.service import ProduceService
 from node.records.ingest import BatchLimits
 from node.rpc.call import Deadline
@@ -78,7 +79,7 @@ class LogWritingApi:
         """Returns a token that works for every topic to which the caller may produce."""
         with AS_REFUSALS, await self._admission.admit("OpenProducer", context):
             timeout_ms = max(1, int(Deadline.of(context).left_s() * 1000))
-            await self._router.ensure_cluster_version(SELF_FENCING_VERSION)
+            await self._router.ensure_cluster_version(features.SELF_FENCING)
             producer_id = await self._producer_ids.next(timeout_ms=timeout_ms)
             if producer_id >> _ID_BITS:
                 raise RequestRefused("QUOTA", "the cluster has used up its producer ids")
@@ -130,7 +131,7 @@ class LogWritingApi:
     ) -> None:
         if not self._is_owned(sequence.token, context):
             raise RequestRefused("PRODUCER_EXPIRED", "the producer id was not issued to the caller")
-        await self._router.ensure_cluster_version(SELF_FENCING_VERSION)
+        await self._router.ensure_cluster_version(features.SELF_FENCING)
         producer.producer_id = sequence.token % (1 << _ID_BITS)
         producer.epoch = sequence.epoch + 1
         producer.base_sequence = sequence.base_sequence

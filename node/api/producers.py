@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import hmac
 
+from cluster import features
 from node.api.admission import Admission
 from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.rules import denied
 from node.auth.options import AuthMode
 from node.auth.permissions import Action, Permission
-from node.metadata.security.model import SECURITY_VERSION
 from node.metadata.topics.model import EPOCH_MAX, namespace_of
 from node.produce.producers import ProducerService
 from node.rpc.errors import RequestRefused
@@ -37,7 +37,7 @@ class ProducerOwnership:
         if context.authorizer is None:
             return await self._service.open_producer(request, context)
         # Nodes of earlier versions would apply the command without its owner.
-        records_owner = self._catalog.counters.machine_version >= SECURITY_VERSION
+        records_owner = self._catalog.counters.machine_version >= features.SECURITY
         response = await self._service.open_producer(
             request,
             context,

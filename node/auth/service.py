@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 
+from cluster import features
 from cluster.controller.commands import CatalogCommand, Done
 from node.auth import messages, scram
 from node.auth.access_keys import new_access_key
@@ -13,12 +14,7 @@ from node.auth.tokens import digest_of, new_token
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.security import commands as s
-from node.metadata.security.model import (
-    ACCESS_KEY_VERSION,
-    SECURITY_VERSION,
-    StoredQuota,
-    StoredUser,
-)
+from node.metadata.security.model import StoredQuota, StoredUser
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request, check_within
 from node.rpc.paging import page
@@ -99,7 +95,7 @@ class SecurityAdmin:
             ttl_ms=request.ttl_ms,
             signing_secret=secret if request.access_key else "",
         )
-        version = ACCESS_KEY_VERSION if request.access_key else SECURITY_VERSION
+        version = features.ACCESS_KEYS if request.access_key else features.SECURITY
         await self._propose(command, Deadline.of(call), version)
         token = self._catalog.tokens.get(token_id)
         if token is None:
@@ -188,7 +184,7 @@ class SecurityAdmin:
         return user
 
     async def _propose(
-        self, command: CatalogCommand, deadline: Deadline, version: int = SECURITY_VERSION
+        self, command: CatalogCommand, deadline: Deadline, version: int = features.SECURITY
     ) -> None:
         await self._access.current(deadline)
         await self._router.ensure_cluster_version(version)

@@ -6,8 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from node.metadata.objects.model import PROTOCOLS_VERSION
-from node.metadata.routing.model import ROUTING_VERSION
+from cluster import features
 from node.rpc import backup_methods as methods
 from node.v1 import backup_pb2 as pb
 from node.v1.catalog_pb2 import Topic
@@ -21,9 +20,9 @@ TABLES = (
     *("exchanges", "bindings"),
 )
 _FIRST_VERSIONS = {
-    "objects": PROTOCOLS_VERSION,
-    "exchanges": ROUTING_VERSION,
-    "bindings": ROUTING_VERSION,
+    "objects": features.PROTOCOLS,
+    "exchanges": features.ROUTING,
+    "bindings": features.ROUTING,
 }
 _REFERRED_TO = ("topics", "subscriptions", "exchanges")
 _READS_MAX = 3

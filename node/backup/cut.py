@@ -17,6 +17,7 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
+from cluster import features
 from cluster.tasks import TaskGroup
 from node.backup.calls import BackupCalls, ClusterCatalog, PartitionId, places_of
 from node.backup.errors import BackupFailed
@@ -30,7 +31,6 @@ from quorumq.errors import QuorumqError, TopicNotFound
 COPIES_AT_ONCE = 4
 # This many captures may wait to be copied. Before machine version 10, a node keeps only 16.
 OPEN_CAPTURES_MAX, _OPEN_CAPTURES_MAX_BEFORE = 500, 8
-_MANY_CAPTURES_VERSION = 10
 _ROUNDS_MAX = 20
 # Until this round, only the partitions that have ever received letters are held.
 _HOLD_ALL_FROM_ROUND = 2
@@ -174,7 +174,7 @@ class ConsistentCut:
                 self._open[place], self._epochs[place] = copy, places[place].partition_epoch
                 self._lost.remove(place)
 
-        is_current = machine_version >= _MANY_CAPTURES_VERSION
+        is_current = machine_version >= features.MANY_CAPTURES
         open_max = OPEN_CAPTURES_MAX if is_current else _OPEN_CAPTURES_MAX_BEFORE
         waiting = list(places)
         while waiting:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
 
+from cluster import features
 from cluster.api import Platform
 from cluster.tasks import TaskGroup
 from node.consume.consumer_stream import (
@@ -36,7 +37,6 @@ from node.metadata.partition_router import PartitionRouter, no_partition
 from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.metadata.topics.subscription_settings import QueueSettings, check_lease, queue_settings
 from node.observability.counters import NodeCounters
-from node.partition.commands import DECLARED_QUEUES_VERSION
 from node.read.positions import PositionService
 from node.read.request import accepts_zstd, check_message_bytes
 from node.read.service import ReadService
@@ -156,7 +156,7 @@ class ConsumeService:
         self, opened: pb.OpenSession, send: Send[wire.ConsumeResponse]
     ) -> AsyncIterator[ConsumeSession]:
         """Builds the session that the consumers of protocol adapters share on this node."""
-        await self._router.ensure_cluster_version(DECLARED_QUEUES_VERSION)
+        await self._router.ensure_cluster_version(features.DECLARED_QUEUES)
         topic, subscription = await self._subscription(opened, Deadline(HOLD_S))
         consumer, partitions = self._consumer(opened, subscription), _partitions((), topic)
         consumer.consumer_name = f"shared by node {self._router.node_id}"

@@ -13,6 +13,7 @@ import asyncio
 import logging
 from contextlib import suppress
 
+from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
 from cluster.controller.model import CONTROLLER_GROUP_ID
@@ -23,7 +24,7 @@ from node.metadata.catalog_access import CatalogAccess, full_limit, public_reaso
 from node.metadata.partition_router import PartitionRouter, propose, topic_deleted
 from node.metadata.topics import commands as t
 from node.metadata.topics.growth import refuse_growth
-from node.metadata.topics.model import GROWTH_VERSION, Topic
+from node.metadata.topics.model import Topic
 from node.partition.commands import FenceSlotMap, SlotMapFenced
 from node.replica.local import LocalReplica
 from node.rpc.call import HOLD_S, Deadline
@@ -62,7 +63,7 @@ class GrowthDriver:
 
     async def check(self, topic: Topic, partitions: int) -> None:
         """Raises RequestRefused unless the topic could grow to this many partitions now."""
-        await self._router.ensure_cluster_version(GROWTH_VERSION)
+        await self._router.ensure_cluster_version(features.GROWTH)
         catalog, command = self._access.catalog, self._begin_command(topic, partitions)
         if (refused := refuse_growth(catalog, topic, partitions, command.assignment)) is not None:
             limit = full_limit(catalog, command)
@@ -175,7 +176,7 @@ class GrowthDriver:
     async def _fence_here(
         self, local: LocalReplica, request: own.FenceRequest
     ) -> own.FenceResponse:
-        await self._router.ensure_machine_version(local, GROWTH_VERSION)
+        await self._router.ensure_machine_version(local, features.GROWTH)
         reply = await propose(local, FenceSlotMap(local.store.stamp(), request.partition_epoch))
         assert isinstance(reply, SlotMapFenced), f"{reply!r} to a FenceSlotMap"
         return own.FenceResponse(boundary_offset=reply.boundary_offset)

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import cache, lru_cache
 from typing import Any, Generic
 
+from cluster import features
 from cluster.api import (
     Cluster,
     ControllerUnavailable,
@@ -32,12 +33,7 @@ from cluster.api import (
 from cluster.controller import commands as c
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.metadata.catalog import TopicCatalog
-from node.metadata.topics.model import (
-    GROWTH_VERSION,
-    PARTITIONS_PER_TOPIC_MAX,
-    Topic,
-    is_topic_name,
-)
+from node.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
 from node.partition import commands
 from node.replica import codec
 from node.replica.local import LocalReplica, LocalReplicas
@@ -109,7 +105,7 @@ class PartitionRouter:
         topic = self.catalog.topic(topic.number) or topic
         if (
             partition >= topic.partitions
-            and self.catalog.counters.machine_version >= GROWTH_VERSION
+            and self.catalog.counters.machine_version >= features.GROWTH
         ):
             await self._refresh(deadline, f"partition {partition} of {topic.name}")
         return self.catalog.topic(topic.number) or topic
@@ -153,7 +149,7 @@ class PartitionRouter:
 
     async def settled(self, topics: Sequence[Topic], deadline: Deadline) -> list[Topic]:
         """Returns the topics once every growth that began before this call has finished."""
-        if self.catalog.counters.machine_version >= GROWTH_VERSION:
+        if self.catalog.counters.machine_version >= features.GROWTH:
             await self._refresh(deadline, "the number of partitions")
         current = [self.catalog.topic(topic.number) or topic for topic in topics]
         return [

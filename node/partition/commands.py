@@ -11,23 +11,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
 
+from cluster import features
 from node.partition.holes import Hole
 from node.partition.queue_turn import QueueTurn, SessionOpening
-
-# The newest commands this code can apply, and the oldest: a rolling upgrade mixes two neighbours.
-# 2 added queues and shared partitions, 3 dead letters of expired records, 4 `lost_majority`.
-# 5 added suspects, per-record lease deadlines, final dead-lettering and counts of dropped records.
-# 6 added the commands that restore a backup, 7 the lease operations of protocol adapters.
-# 8 added key compaction, 9 the evictions and consumer counts of declared queues.
-MACHINE_VERSION = 10
-MACHINE_VERSION_MIN = 1
-LEASE_OPTIONS_VERSION = 7
-COMPACTION_VERSION = 8
-GROUPS_VERSION = 8
-DECLARED_QUEUES_VERSION = 9
-RECLAIM_VERSION = PULL_SESSIONS_VERSION = INHERITED_USE_VERSION = 10
-ROUTED_LETTERS_VERSION = 10
-SHARED_DEDUP_VERSION = 10
 
 # Bounds of one partition's state. What happens at each of them stands where it is checked.
 PRODUCER_WINDOW_BATCHES = 64
@@ -61,10 +47,10 @@ class NewerMachineVersion(Exception):
 
 def check_machine_version(version: int) -> None:
     """Raises NewerMachineVersion."""
-    if version > MACHINE_VERSION:
+    if version > features.MACHINE_VERSION:
         raise NewerMachineVersion(
             f"a partition is at machine version {version}, this software knows"
-            f" {MACHINE_VERSION_MIN} to {MACHINE_VERSION}"
+            f" {features.MACHINE_VERSION_MIN} to {features.MACHINE_VERSION}"
         )
 
 
@@ -112,9 +98,6 @@ class SequenceRules(IntEnum):
     SELF_FENCING = 1
     # Like SELF_FENCING, but a producer that the partition does not know may start at any sequence.
     RESUMING = 2
-
-
-SELF_FENCING_VERSION = 8
 
 
 @dataclass(slots=True)
@@ -330,8 +313,8 @@ class SetMachineVersion:
 class OpenQueue:
     """Begin a queue subscription at `position`; one that is there already stays as it is.
 
-    From INHERITED_USE_VERSION on, the other fields describe a session that has exclusive use of the
-    queue in the topic's older partitions, and so begins with it here.
+    From features.INHERITED_USE on, the other fields describe a session that has exclusive use of
+    the queue in the topic's older partitions, and so begins with it here.
     """
 
     stamp: Stamp
@@ -342,7 +325,7 @@ class OpenQueue:
     consumer_name: str = ""
 
     def exclusive_session(self, machine_version: int) -> SessionOpening | None:
-        if machine_version < INHERITED_USE_VERSION or not self.exclusive_session_id:
+        if machine_version < features.INHERITED_USE or not self.exclusive_session_id:
             return None
         return SessionOpening(
             self.exclusive_session_id, self.session_timeout_ms, self.consumer_name

@@ -6,13 +6,9 @@ import struct
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from cluster import features
 from node.partition.buckets import SUBSCRIPTION_BUCKETS, BucketTable, subscription_bucket
-from node.partition.commands import (
-    ROUTED_LETTERS_VERSION,
-    CommandRefused,
-    DeadLetterOrigin,
-    Reason,
-)
+from node.partition.commands import CommandRefused, DeadLetterOrigin, Reason
 from node.partition.offset_bits import bytes_of, run_bits
 from node.partition.queue import Queue
 from node.partition.state import FORMAT_VERSION, SegmentReader
@@ -93,9 +89,9 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
     def upgrade(
         self, version_before: int, version: int, queues: Iterable[Queue], next_offset: int
     ) -> None:
-        """Notes what precedes ROUTED_LETTERS_VERSION: the records that may be dead letters without
+        """Notes what precedes features.ROUTED_LETTERS: the records that may be dead letters without
         an origin, and the letters in transit, which a leader may have stored by dedup id."""
-        for queue in queues if version_before < ROUTED_LETTERS_VERSION <= version else ():
+        for queue in queues if version_before < features.ROUTED_LETTERS <= version else ():
             if next_offset:
                 self._set((_BEFORE_UPGRADE, 0, ""), StoredNumbers(next_offset))
             if queue.dead_letters:
@@ -105,11 +101,11 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
     def precedes_upgrade(self, machine_version: int, offset: int) -> bool:
         """Returns whether a queue's record was stored before routed letters had an origin."""
         end = self._get((_BEFORE_UPGRADE, 0, "")).last
-        return machine_version < ROUTED_LETTERS_VERSION or offset < end
+        return machine_version < features.ROUTED_LETTERS or offset < end
 
     def imported(self, machine_version: int, next_offset: int) -> None:
         """Notes the end of the restored records, whose commands have lost their origins."""
-        if machine_version >= ROUTED_LETTERS_VERSION and next_offset:
+        if machine_version >= features.ROUTED_LETTERS and next_offset:
             self._set((_BEFORE_RESTORE, 0, ""), StoredNumbers(next_offset))
 
     def is_imported(self, offset: int) -> bool:
@@ -119,7 +115,7 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
         """Returns how many of the next dead letters of this partition's queue, at most, an exchange
         must route with dedup ids instead of an origin."""
         first = next(iter(queue.dead_letters.values()), None)
-        if first is None or machine_version < ROUTED_LETTERS_VERSION:
+        if first is None or machine_version < features.ROUTED_LETTERS:
             return queue.dead_letter_records
         last = self._get((_BEFORE_UPGRADE, 0, queue.subscription_id)).last
         return max(0, last + 1 - first.first_number)

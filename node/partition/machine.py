@@ -11,15 +11,12 @@ from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import replace
 
+from cluster import features
 from node.partition.append_runs import add_answer, runs_of
 from node.partition.commands import (
     ADDRESSED,
     CANCELLED_MAX,
-    COMPACTION_VERSION,
-    DECLARED_QUEUES_VERSION,
     EXPIRE_PRODUCERS_MAX,
-    LEASE_OPTIONS_VERSION,
-    MACHINE_VERSION_MIN,
     Append,
     Appended,
     AppendedInPart,
@@ -103,7 +100,7 @@ class PartitionMachine:
     no hole begins at first_offset. `log_time_ms` and `wall_time_ms` never fall.
     `stored_bytes_ever` counts the batches of all records, trimmed ones included."""
 
-    def __init__(self, machine_version: int = MACHINE_VERSION_MIN) -> None:
+    def __init__(self, machine_version: int = features.MACHINE_VERSION_MIN) -> None:
         self.applied_index = 0
         self.machine_version = machine_version
         self.next_offset = 0
@@ -211,7 +208,7 @@ class PartitionMachine:
         """A term began with a configuration, not with a leader's no-op: one replica goes on alone,
         as a person ordered (cluster/recovery.py). It does not know which leases and generations the
         others gave, and gives none of them again."""
-        if self.machine_version >= 4:
+        if self.machine_version >= features.RECOVERY_FENCING:
             self.queues.skip_ids(_FORGOTTEN_MAX)
             self.positions.skip_generations(_FORGOTTEN_MAX)
 
@@ -456,7 +453,7 @@ class PartitionMachine:
 
     def _grant(self, append: Append, base_offset: int) -> None:
         """In the order given; a run that does not begin where its queue stands is void."""
-        at_ms = self.wall_time_ms if self.machine_version >= LEASE_OPTIONS_VERSION else 0
+        at_ms = self.wall_time_ms if self.machine_version >= features.LEASE_OPTIONS else 0
         numbers = iter(append.grants)
         for number, session, lease_ms, first, count in zip(*[numbers] * 5, strict=True):
             queue = self.queues.numbered(number)
@@ -485,7 +482,7 @@ class PartitionMachine:
         if queue is None:
             return _UNKNOWN_QUEUE
         position, pending = self._within(command.position), queue.pending_records(self.next_offset)
-        if command.spares_leases and self.machine_version >= DECLARED_QUEUES_VERSION:
+        if command.spares_leases and self.machine_version >= features.DECLARED_QUEUES:
             queue.purge_ready(position)
         else:
             queue.trim(position)
@@ -505,7 +502,7 @@ class PartitionMachine:
         else:
             reply = redrives.end(command)
         bits ^= redrives.departed.unsettled(base_offset, bits)
-        if bits and self.machine_version >= LEASE_OPTIONS_VERSION:
+        if bits and self.machine_version >= features.LEASE_OPTIONS:
             for queue in self.queues:
                 queue.remove_departed(offsets_of(base_offset, bits), next_offset=self.next_offset)
         return reply
@@ -546,7 +543,9 @@ class PartitionMachine:
         """Dead letters on their way stay, also those that were not yet when this was decided."""
         records = self.count_records()
         pending = [(queue, queue.pending_records(self.next_offset)) for queue in self.queues]
-        is_counted = self.machine_version >= 5 and not self._is_requested(command)
+        is_counted = self.machine_version >= features.DROP_COUNTS and not self._is_requested(
+            command
+        )
         letters = self.queues.dead_letter_offsets(self.machine_version)
         added = [
             hole
@@ -584,8 +583,8 @@ class PartitionMachine:
 
     def _compact(self, command: Compact | EndCompaction) -> Outcome:
         """Checks the leader's choice again, since a queue may have been opened or moved back."""
-        if self.machine_version < COMPACTION_VERSION:
-            text = f"compaction needs machine version {COMPACTION_VERSION}"
+        if self.machine_version < features.COMPACTION:
+            text = f"compaction needs machine version {features.COMPACTION}"
             return CommandRefused(Reason.FEATURE_NOT_ENABLED, text), ()
         if isinstance(command, EndCompaction):
             self.compaction.end_round(command, self.wall_time_ms)

@@ -17,15 +17,12 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import replace
 
+from cluster import features
 from node.partition.commands import (
     DEAD_LETTERS_MAX,
-    DECLARED_QUEUES_VERSION,
     DEPARTED_AHEAD_MAX,
-    LEASE_OPTIONS_VERSION,
     PULL_SESSIONS_MAX,
-    PULL_SESSIONS_VERSION,
     QUEUE_ROWS_MAX,
-    RECLAIM_VERSION,
     SESSIONS_MAX,
 )
 from node.partition.compacted import CompactedOffsets, skip_gaps
@@ -219,7 +216,7 @@ class Queue:
         if turn.dead_lettered_below:
             self._dead_lettered(turn.dead_lettered_below)
         self._grant(turn, next_offset, log_time_ms)
-        if machine_version >= DECLARED_QUEUES_VERSION:
+        if machine_version >= features.DECLARED_QUEUES:
             if turn.evicted:
                 self._evict(turn)
             if turn.presence or turn.had_consumer:
@@ -230,7 +227,7 @@ class Queue:
         self._now_ms, self._failed_attempts_max = wall_time_ms, turn.failed_attempts_max
         self._keeps_attempts, self._machine_version = turn.keeps_attempts, machine_version
         self._retry_rows = RetryRows(self.waiting, self.changed_blocks, turn.retry_rows_max)
-        has_options = machine_version >= LEASE_OPTIONS_VERSION
+        has_options = machine_version >= features.LEASE_OPTIONS
         self._delivered_at_ms = wall_time_ms if has_options else 0
         self._settles_waiting = has_options and turn.settles_waiting
         self._counts_every_delivery = has_options and turn.counts_every_delivery
@@ -419,7 +416,7 @@ class Queue:
         if row is None or not 0 < row.history.expires_at_ms <= self._now_ms:
             return
         self._drop_waiting(row_id, row, row.bits)
-        if self._machine_version >= 5:
+        if self._machine_version >= features.DROP_COUNTS:
             self.dropped.ttl += row.bits.bit_count()
             self._counts.ttl_dropped_records += row.bits.bit_count()
         if reason:
@@ -472,10 +469,12 @@ class Queue:
 
     def _extend_all(self, turn: QueueTurn, log_time_ms: int) -> bytes:
         ranges: dict[int, list[tuple[int, int]]] = {}
-        numbers = iter(turn.extended_ranges if self._machine_version >= 5 else ())
+        numbers = iter(
+            turn.extended_ranges if self._machine_version >= features.RECORD_DEADLINES else ()
+        )
         for entry, first, count in zip(numbers, numbers, numbers, strict=True):
             ranges.setdefault(entry, []).append((first, count))
-        numbers = iter(turn.reclaimed if self._machine_version >= RECLAIM_VERSION else ())
+        numbers = iter(turn.reclaimed if self._machine_version >= features.RECLAIM else ())
         reclaimed = dict(zip(numbers, numbers, strict=True))
         numbers = iter(turn.extended)
         return bytes(
@@ -521,7 +520,7 @@ class Queue:
             bits |= within(lease, first, count)
         if not bits:
             return _outcome_of_missing(lease, ranges)
-        if lease_ms == EXPIRE_NOW and self._machine_version >= LEASE_OPTIONS_VERSION:
+        if lease_ms == EXPIRE_NOW and self._machine_version >= features.LEASE_OPTIONS:
             self._expire(lease_id, lease, bits)
             return _SETTLED
         if self._is_too_long(lease.history, lease_ms):
@@ -560,9 +559,9 @@ class Queue:
         return True
 
     def _return_all(self, turn: QueueTurn) -> bytearray:
-        has_options = self._machine_version >= LEASE_OPTIONS_VERSION
+        has_options = self._machine_version >= features.LEASE_OPTIONS
         undelivered = dict.fromkeys(turn.undelivered if has_options else ())
-        purged_below = turn.purged_below if self._machine_version >= DECLARED_QUEUES_VERSION else 0
+        purged_below = turn.purged_below if self._machine_version >= features.DECLARED_QUEUES else 0
         released = _RELEASED if self._counts_every_delivery else None
         numbers, reasons, outcomes = iter(turn.returned), dict(turn.reasons), bytearray()
         returned = zip(*[numbers] * 5, strict=True)
@@ -658,7 +657,7 @@ class Queue:
     ) -> None:
         """Requeues or gives up records of a lost consumer that held `held_records` in all."""
         history, has_failed = lease.history, True
-        if self._machine_version >= 5 and not self._counts_every_delivery:
+        if self._machine_version >= features.SUSPECTS and not self._counts_every_delivery:
             has_limit = self._failed_attempts_max > 0
             # A consumer may be lost with 100,000 leases, most of which share one history.
             loss = history, held_records, is_alone, has_limit
@@ -683,7 +682,7 @@ class Queue:
         self._counts.failed_records += bits.bit_count()
         attempts_max = self._failed_attempts_max
         if attempts_max and lease.history.failed_attempts + 1 >= attempts_max:
-            if self._machine_version >= 5:
+            if self._machine_version >= features.DROP_COUNTS:
                 self.dropped.attempt_limit += bits.bit_count()
                 self._counts.attempt_limit_dropped_records += bits.bit_count()
             self._give_up(lease, bits, reason, b"")
@@ -727,7 +726,10 @@ class Queue:
 
         Before machine version 5, records beyond DEAD_LETTERS_MAX were delivered again instead.
         """
-        if self._machine_version < 5 and self.dead_letter_records >= DEAD_LETTERS_MAX:
+        if (
+            self._machine_version < features.FINAL_DEAD_LETTERS
+            and self.dead_letter_records >= DEAD_LETTERS_MAX
+        ):
             due_at_ms = self._now_ms + DEAD_LETTER_RETRY_MS
             self._wait(row, bits, due_at_ms, reason if has_failed else None)
             return
@@ -761,7 +763,7 @@ class Queue:
         sessions = self.sessions
         if len(sessions) < SESSIONS_MAX:
             return True
-        if self._machine_version < PULL_SESSIONS_VERSION or len(sessions) >= PULL_SESSIONS_MAX:
+        if self._machine_version < features.PULL_SESSIONS or len(sessions) >= PULL_SESSIONS_MAX:
             return False
         return (
             not timeout_ms or sum(1 for one in sessions.values() if one.timeout_ms) < SESSIONS_MAX

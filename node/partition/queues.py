@@ -13,6 +13,7 @@ from dataclasses import astuple
 from functools import partial
 from itertools import chain
 
+from cluster import features
 from node.partition.commands import (
     QUEUES_MAX,
     CommandRefused,
@@ -168,7 +169,7 @@ class Queues:
         only: all of a row lay in one batch."""
         rows = [row for queue in self._queues.values() for row in queue.dead_letters.values()]
         found = (runs(row.base_offset, row.bits) for row in rows)
-        if machine_version < 3:
+        if machine_version < features.LETTERS_ACROSS_BATCHES:
             return sorted(next(row_runs)[0] for row_runs in found)
         return sorted(
             n for first, last in chain.from_iterable(found) for n in range(first, last + 1)

@@ -13,18 +13,18 @@ import asyncio
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 
-from node.metadata.objects.model import PROTOCOLS_VERSION
+from cluster import features
 from node.metadata.topics.model import Topic
 from node.metadata.topics.topic_settings import settings_of
 from node.partition import commands
 from node.partition.append_runs import run_places
-from node.partition.commands import SHARED_DEDUP_VERSION, Append, ProducerSequence
+from node.partition.commands import Append, ProducerSequence
 from node.partition.dedup import COMMAND_RECORDS_MAX
 from node.records.compression import COMPRESSED, decompressed
 from node.records.ingest import BatchRefused, ingest
 from node.v1 import wire_pb2 as wire
 
-# Before SHARED_DEDUP_VERSION each id takes a command. This many are made in one turn of the loop.
+# Before features.SHARED_DEDUP each id takes a command. This many are made in one turn of the loop.
 _DIVIDED_RECORDS_MAX = 1_000
 
 
@@ -124,8 +124,8 @@ class ProducedBatch:
     def check(self, machine_version: int) -> list[range]:
         """Sets `append` if one command stores the batch. Otherwise returns the places of the parts
         to divide it into. Raises BatchRefused."""
-        whole, ids = self._ingest(allows_protocol_data=machine_version >= PROTOCOLS_VERSION)
-        count, is_shared = whole.record_count, machine_version >= SHARED_DEDUP_VERSION
+        whole, ids = self._ingest(allows_protocol_data=machine_version >= features.PROTOCOLS)
+        count, is_shared = whole.record_count, machine_version >= features.SHARED_DEDUP
         if count > 1 and any(ids):
             step = COMMAND_RECORDS_MAX if is_shared else _DIVIDED_RECORDS_MAX
             if count > step:

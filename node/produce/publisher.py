@@ -8,9 +8,9 @@ from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
 
+from cluster import features
 from cluster.api import RandomSource
 from cluster.tasks import TaskGroup
-from node.metadata.objects.model import PROTOCOLS_VERSION
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Topic
 from node.metadata.topics.producer_ids import ProducerIds
@@ -83,7 +83,7 @@ class Publisher:
         been sent yet are dropped.
         """
         deadline = Deadline.of(call)
-        await self._router.ensure_cluster_version(PROTOCOLS_VERSION)
+        await self._router.ensure_cluster_version(features.PROTOCOLS)
         topic = await self._router.topic(name, topic_id, deadline)
         outcomes = await self._publish(topic, records, encoded, deadline)
         return await self._reroute_stale(topic, records, encoded, outcomes, deadline)
@@ -103,7 +103,7 @@ class Publisher:
         `done` in a later turn of the event loop, by `answer_by` in the loop's time.
 
         It never refuses for lack of room, so the caller must wait for `room` first. The cluster
-        must have PROTOCOLS_VERSION. `has_dedup_ids` applies to all records or to none. With
+        must have features.PROTOCOLS. `has_dedup_ids` applies to all records or to none. With
         `waits_for_disk`, DISK_FULL is retried, and the partition has no room meanwhile.
         The copies of a wide `fan_out` wait for the `FanOutWindow`.
         """

@@ -17,11 +17,12 @@ import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 
+from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from cluster.tasks import TaskGroup
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.service import growth_messages
-from node.metadata.topics.model import GROWTH_VERSION, Topic
+from node.metadata.topics.model import Topic
 from node.observability.counters import NodeCounters
 from node.read.budget import BudgetShare, ReadBudget
 from node.read.growth import HeldCursors
@@ -413,7 +414,7 @@ class ReadSession:
         at = cursor.next_offset
         if at == before or (taken and taken[-1].delivery.next_offset in (0, at)):
             return taken
-        if self._router.catalog.counters.machine_version < GROWTH_VERSION:
+        if self._router.catalog.counters.machine_version < features.GROWTH:
             return taken
         gap = wire.Delivery(partition=cursor.partition, base_offset=at, next_offset=at)
         return [*taken, wire.ReadResponse(delivery=gap)]

@@ -14,11 +14,8 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from cluster import features
 from node.partition.commands import (
-    COMPACTION_VERSION,
-    ROUTED_LETTERS_VERSION,
-    SELF_FENCING_VERSION,
-    SHARED_DEDUP_VERSION,
     Append,
     AssignPartition,
     CancelRecords,
@@ -125,14 +122,14 @@ def encode_append(append: Append) -> bytes:
         body.dead_letter_origin.partition = origin.partition
         body.dead_letter_origin.subscription_id = origin.subscription_id
         body.dead_letter_origin.number = origin.number
-        message.machine_version = ROUTED_LETTERS_VERSION if origin.bits else 2
+        message.machine_version = features.ROUTED_LETTERS if origin.bits else 2
         body.dead_letter_origin.bits = bytes_of(origin.bits)
     if append.producer is not None and append.producer.rules:
         body.sequence_rules = append.producer.rules
-        message.machine_version = SELF_FENCING_VERSION
+        message.machine_version = features.SELF_FENCING
     if append.dedup_ids:
         body.dedup_ids.extend(append.dedup_ids)
-        message.machine_version = SHARED_DEDUP_VERSION
+        message.machine_version = features.SHARED_DEDUP
     header = message.SerializeToString()
     # Field 15's tag and length. The length is a varint padded to five bytes, which every protobuf
     # parser reads, so that the batch's place follows from header_bytes alone.
@@ -273,7 +270,7 @@ def _put_trim(message: pb.Command, command: Trim) -> None:
 
 
 def _put_compact(message: pb.Command, command: Compact) -> None:
-    message.machine_version = COMPACTION_VERSION
+    message.machine_version = features.COMPACTION
     message.compact.base_offset = command.base_offset
     message.compact.bits = bytes_of(command.bits)
     message.compact.stored_bytes = command.stored_bytes
@@ -408,7 +405,7 @@ _plain(SkipOffsets, "skip_offsets", machine_version=6)
 _plain(StageState, "stage_state", machine_version=6)
 _plain(FinishImport, "finish_import", machine_version=6)
 _plain(PurgeQueue, "purge_queue", machine_version=7)
-_plain(EndCompaction, "end_compaction", machine_version=COMPACTION_VERSION)
+_plain(EndCompaction, "end_compaction", machine_version=features.COMPACTION)
 _plain(FenceSlotMap, "fence_slot_map", machine_version=8)
 
 

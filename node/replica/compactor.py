@@ -9,9 +9,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
+from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
-from node.partition.commands import COMPACTION_VERSION, Compact, EndCompaction, RecordsCompacted
+from node.partition.commands import Compact, EndCompaction, RecordsCompacted
 from node.partition.machine import PartitionMachine
 from node.records.ingest import BatchRefused
 from node.replica import codec
@@ -106,7 +107,7 @@ class KeyCompactor:
         settings, machine = self._settings_of(local.topic), local.store.machine
         if settings is None or not settings.compaction or not local.group.is_leader:
             return None
-        if machine.machine_version < COMPACTION_VERSION or not local.store.leader_term:
+        if machine.machine_version < features.COMPACTION or not local.store.leader_term:
             return None
         # The machine cannot protect the records of a queue that it does not know yet.
         is_known = all(machine.queues.get(one) is not None for one in self._queues_of(local.topic))

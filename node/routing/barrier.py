@@ -17,10 +17,10 @@ from typing import NoReturn, TypeVar
 
 from google.protobuf.empty_pb2 import Empty
 
+from cluster import features
 from cluster.api import Cluster, ControllerUnavailable, PeerError, PeerMethod, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
-from node.metadata.routing.model import ROUTING_VERSION
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_all
@@ -84,7 +84,7 @@ class TopologyBarrier:
         catalog = self._cluster.catalog
         version = catalog.version
         # No node routes in an older cluster, whose leader may not know these calls.
-        if version <= self._spread_version or catalog.counters.machine_version < ROUTING_VERSION:
+        if version <= self._spread_version or catalog.counters.machine_version < features.ROUTING:
             return
         # After this time, every lease is younger than the change, whether or not a leader answers.
         with suppress(TimeoutError):

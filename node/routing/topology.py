@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
 
+from cluster import features
 from cluster.controller.commands import CatalogCommand
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.metadata.catalog_access import CatalogAccess
@@ -18,7 +19,6 @@ from node.metadata.routing import commands as r
 from node.metadata.routing.model import (
     DEFAULT_EXCHANGE,
     RESERVED_PREFIX,
-    ROUTING_VERSION,
     ExchangeKind,
     StoredBinding,
     StoredExchange,
@@ -62,11 +62,11 @@ class RoutingTopology:
 
     async def refresh(self, deadline: Deadline) -> bool:
         """Catches up with the controller. Returns False if it does not answer soon."""
-        await self._router.ensure_cluster_version(ROUTING_VERSION)
+        await self._router.ensure_cluster_version(features.ROUTING)
         return await self._access.fresh(deadline)
 
     async def exchange(self, namespace: str, name: str, deadline: Deadline) -> StoredExchange:
-        await self._router.ensure_cluster_version(ROUTING_VERSION)
+        await self._router.ensure_cluster_version(features.ROUTING)
         if not (self._barrier.is_current() and self._catalog.exchange(namespace, name)):
             await self._access.current(deadline)
         return self._existing(namespace, name)
@@ -206,7 +206,7 @@ class RoutingTopology:
                 raise _AlreadySo
             return command
 
-        await self._router.ensure_cluster_version(ROUTING_VERSION)
+        await self._router.ensure_cluster_version(features.ROUTING)
         try:
             count = (await self._access.command(required, r.TopologyChanged, deadline)).count
         except _AlreadySo:

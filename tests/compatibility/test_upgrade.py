@@ -8,8 +8,8 @@ import shutil
 
 import pytest
 
+from cluster import features
 from node.local_cluster import LocalCluster
-from node.partition.commands import MACHINE_VERSION, MACHINE_VERSION_MIN
 from node.startup import EXIT_OK, WrongVersion
 from quorumq import Client, connect
 from tests.compatibility.releases import REPOSITORY, Release, Releases
@@ -30,11 +30,10 @@ def old_code(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     folder = tmp_path_factory.mktemp("old")
     for room in ("cluster", "node", "clients/python"):
         shutil.copytree(REPOSITORY / room, folder / room)
-    for path in ("cluster/controller/model.py", "node/partition/commands.py"):
-        known = re.compile(r"^MACHINE_VERSION = \d+$", re.MULTILINE)
-        text, count = known.subn("MACHINE_VERSION = 1", (folder / path).read_text())
-        assert count == 1, f"{path} does not say which machine versions it knows"
-        (folder / path).write_text(text)
+    path = folder / "cluster/features.py"
+    text, count = re.subn(r"(?m)^(MACHINE_VERSION: Final = )\d+$", r"\g<1>1", path.read_text())
+    assert count == 1
+    path.write_text(text)
     return Release(folder).environment
 
 
@@ -49,7 +48,9 @@ async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
         await client.admin.create_topic("load", partitions=PARTITIONS)
         traffic = Traffic(client, other, "load")
         for node_id in cluster.nodes:
-            assert (await client.admin.get_cluster()).machine_version == MACHINE_VERSION_MIN
+            assert (
+                await client.admin.get_cluster()
+            ).machine_version == features.MACHINE_VERSION_MIN
             await upgrade(cluster, client, node_id)
             if node_id == 1:
                 await copy_between_versions(cluster, client)
@@ -104,7 +105,7 @@ async def copy_between_versions(cluster: LocalCluster, client: Client) -> None:
 
 async def outdated(cluster: LocalCluster, client: Client) -> str:
     version = (await client.admin.get_cluster()).machine_version
-    if version != MACHINE_VERSION:
+    if version != features.MACHINE_VERSION:
         return f"the cluster is at machine version {version}"
     replicas = [await metrics(node) for node in cluster.nodes.values()]
     count = sum(told["quorumq_outdated_replicas"] for told in replicas)

@@ -15,9 +15,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 
+from cluster import features
 from cluster.api import Bootstrap, HostOptions, NotAMember, Platform, RaftOptions
 from cluster.controller import commands as c
-from cluster.controller.model import MACHINE_VERSION
 from cluster.identity import Identity
 from cluster.interfaces import Receiver, Transport
 from node.broker import Broker, BrokerOptions
@@ -58,7 +58,9 @@ class SimNode:
         self.incarnation = f"i{node_id}.1"
         self.cluster_id = ""
         self.initial_peers: dict[int, str] = {}  # none: those of the cluster
-        self.machine_version_max = MACHINE_VERSION  # lower: as a node of older software announces
+        self.machine_version_max = (
+            features.MACHINE_VERSION
+        )  # lower: as a node of older software announces
         self.feature_level_max = FEATURE_LEVEL
         self.runs = 0
         self.crashed_run = 0  # the last one that ended so

@@ -89,6 +89,7 @@ CONSUME_SHARED = (
 # All that node/ may know of cluster/: the doorway, the seams, the catalog's rows and commands.
 DOORWAY = (
     "cluster.api",
+    "cluster.features",
     "cluster.interfaces",
     "cluster.controller.catalog",
     "cluster.controller.commands",
@@ -155,21 +156,22 @@ ROOMS = (
     Room(
         "controller, pure",
         CONTROLLER_PURE,
-        (*CONTROLLER_PURE, "cluster.raft"),
+        (*CONTROLLER_PURE, "cluster.raft", "cluster.features"),
         pure=True,
     ),
+    Room("features", ("cluster.features",), (), pure=True),
     Room("cluster", ("cluster",), ("cluster",), (*GRPC, "google_crc32c")),
     # node/ gives the bytes meaning.
     Room(
         "partition",
         ("node.partition",),
-        ("node.partition",),
+        ("node.partition", "cluster.features"),
         pure=True,
     ),
     Room(
         "topics, pure",
         TOPICS_PURE,
-        (*TOPICS_PURE, *CONTROLLER_PURE),
+        (*TOPICS_PURE, *CONTROLLER_PURE, "cluster.features"),
         pure=True,
     ),
     Room("codec", ("node.replica.codec",), ("node.partition", "node.v1"), PROTOBUF),
@@ -242,7 +244,7 @@ ROOMS = (
         ("node.backup",),
         (
             *("node.backup", "node.metadata", "node.partition", "node.rpc", "node.v1"),
-            *("node.records", "cluster.tasks", "quorumq"),
+            *("node.records", "cluster.features", "cluster.tasks", "quorumq"),
         ),
         (*PROTOBUF, "boto3", "botocore"),
     ),

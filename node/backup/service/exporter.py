@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol, TypeVar
 
+from cluster import features
 from cluster.api import Cluster
 from cluster.controller.model import MemberState
 from cluster.interfaces import CorruptEntry, CorruptRow, EngineSnapshot
@@ -21,7 +22,6 @@ from node.metadata.partition_router import PartitionRouter
 from node.metadata.routing.model import StoredBinding, StoredExchange
 from node.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
 from node.metadata.topics.model import NamedProducer, Subscription, Topic
-from node.partition.commands import ROUTED_LETTERS_VERSION
 from node.replica.local import LocalReplica
 from node.replica.store import row_bytes, row_columns, row_features, stored_batch
 from node.rpc.call import Call, Deadline
@@ -190,16 +190,16 @@ class BackupExporter:
         return response
 
     async def _inspect_letters(self, local: LocalReplica) -> pb.InspectPartitionResponse:
-        if self._access.catalog.counters.machine_version >= ROUTED_LETTERS_VERSION:
+        if self._access.catalog.counters.machine_version >= features.ROUTED_LETTERS:
             # A new partition begins at an old version, at which backups must watch its letters.
-            await self._router.ensure_machine_version(local, ROUTED_LETTERS_VERSION)
+            await self._router.ensure_machine_version(local, features.ROUTED_LETTERS)
         await local.group.read_index()
         machine = local.store.machine
         version = machine.machine_version
         return pb.InspectPartitionResponse(
             letters_digest=letters_digest(machine),
             letters_end=machine.letters_end,
-            numbers_letters=version >= ROUTED_LETTERS_VERSION
+            numbers_letters=version >= features.ROUTED_LETTERS
             and not any(machine.origins.unnumbered(version, queue) for queue in machine.queues),
         )
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from cluster import features
 from cluster.api import Cluster, RaftRefused
 from cluster.controller import commands as c
 from cluster.controller.plan import assign_groups
@@ -15,21 +16,13 @@ from node.backup.service.places import group_of
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.catalog_codec import CATALOG_CODEC
 from node.metadata.objects.commands import ImportObjects
-from node.metadata.objects.model import PROTOCOLS_VERSION, StoredObject
+from node.metadata.objects.model import StoredObject
 from node.metadata.partition_router import PartitionRouter, propose, topic_deleted
 from node.metadata.restore import commands as r
 from node.metadata.routing.commands import ImportTopology, TopologyChanged
-from node.metadata.routing.model import ROUTING_VERSION
-from node.metadata.security.model import ACCESS_KEY_VERSION
 from node.metadata.topics import commands as t
 from node.metadata.topics.growth import is_growth_history
-from node.metadata.topics.model import (
-    GROWTH_VERSION,
-    NUMBER_MAX,
-    PARTITIONS_PER_TOPIC_MAX,
-    Subscription,
-    Topic,
-)
+from node.metadata.topics.model import NUMBER_MAX, PARTITIONS_PER_TOPIC_MAX, Subscription, Topic
 from node.metadata.topics.topic_settings import feature_level_of, violations
 from node.partition import commands
 from node.partition.commands import UNSTAMPED, Stamp
@@ -80,7 +73,7 @@ class BackupImporter:
         self._check_topic(request)
         await self._require_version(deadline)
         if request.topic.growths:
-            await self._router.ensure_cluster_version(GROWTH_VERSION)
+            await self._router.ensure_cluster_version(features.GROWTH)
         created = await self._access.command(
             lambda: self._create_command(request), t.TopicCreated, deadline
         )
@@ -111,7 +104,7 @@ class BackupImporter:
         )
         await self._require_version(deadline)
         if any(token.signing_secret for token in command.tokens):
-            await self._router.ensure_cluster_version(ACCESS_KEY_VERSION)
+            await self._router.ensure_cluster_version(features.ACCESS_KEYS)
         existing_objects = await self._import_objects(_rows_of(rows.objects), deadline)
         existing_objects += await self._import_topology(rows, deadline)
         await self._access.command(lambda: command, c.Done, deadline)
@@ -130,7 +123,7 @@ class BackupImporter:
         """Returns the kind and name of each row whose place another object has taken."""
         if not rows:
             return []
-        await self._router.ensure_cluster_version(PROTOCOLS_VERSION)
+        await self._router.ensure_cluster_version(features.PROTOCOLS)
         await self._access.command(lambda: ImportObjects(objects=rows), c.Done, deadline)
         return [
             f"{row.kind} {row.name}"
@@ -146,7 +139,7 @@ class BackupImporter:
         command = ImportTopology(
             exchanges=_rows_of(rows.exchanges), bindings=_rows_of(rows.bindings)
         )
-        await self._router.ensure_cluster_version(ROUTING_VERSION)
+        await self._router.ensure_cluster_version(features.ROUTING)
         await self._access.command(lambda: command, TopologyChanged, deadline)
         return [
             f"exchange {row.namespace}/{row.name}"
@@ -180,7 +173,7 @@ class BackupImporter:
 
     async def _require_version(self, deadline: Deadline) -> None:
         await self._access.current(deadline)
-        await self._router.ensure_cluster_version(r.RESTORE_VERSION)
+        await self._router.ensure_cluster_version(features.RESTORE)
 
     def _topic(self, topic_id: str) -> Topic:
         if (topic := self._catalog.topic_by_id(topic_id)) is None:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 
+from cluster import features
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.consume.dead_letters.letters import (
     BATCH_BYTES,
@@ -29,7 +30,7 @@ from node.consume.queue.scheduling.budget import BYTES_PER_US, RECORD_US
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Topic
 from node.observability.counters import NodeCounters
-from node.partition.commands import ROUTED_LETTERS_VERSION, DeadLetterOrigin
+from node.partition.commands import DeadLetterOrigin
 from node.partition.offset_bits import offsets_of
 from node.produce.fan_out_window import FanOutWindow, is_wide
 from node.records.deaths import add_death, cycle_queues
@@ -285,7 +286,7 @@ class DeadLetterRouter:
     ) -> None:
         origin = DeadLetterOrigin(f"{self._process} to {exchange}", 0, "", self._next_number)
         self._next_number += len(letters)
-        is_upgraded = self._router.catalog.counters.machine_version >= ROUTED_LETTERS_VERSION
+        is_upgraded = self._router.catalog.counters.machine_version >= features.ROUTED_LETTERS
         for attempt in range(1, _MEMORY_ATTEMPTS_MAX + 1):
             try:
                 return await self.route(

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.consume.dead_letters.exchange_router import DeadLetterRouter, dead_letter
@@ -32,7 +33,7 @@ from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Topic
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.observability.counters import NodeCounters
-from node.partition.commands import DEAD_LETTERS_MAX, ROUTED_LETTERS_VERSION, DeadLetterOrigin
+from node.partition.commands import DEAD_LETTERS_MAX, DeadLetterOrigin
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, FailedAttempt
@@ -156,7 +157,7 @@ class DeadLetterMover:
         if names is None or subscription is None or not rules or rules.dead_letter_exchange is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted")
         self._check_restored(names[0], source)
-        is_upgraded = machine.machine_version >= ROUTED_LETTERS_VERSION
+        is_upgraded = machine.machine_version >= features.ROUTED_LETTERS
         unnumbered = machine.origins.unnumbered(machine.machine_version, leader.queue)
         letters = []
         for number, (row, offset, data) in enumerate(batch[: unnumbered or None], origin.number):

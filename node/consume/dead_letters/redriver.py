@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
+from cluster import features
 from cluster.api import ProposalLost, ProposalOutcomeUnknown, RaftRefused
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
@@ -43,7 +44,6 @@ from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.observability.counters import NodeCounters
 from node.partition.commands import (
     ADDRESSED,
-    LEASE_OPTIONS_VERSION,
     UNSTAMPED,
     DeadLetterOrigin,
     EndRedrive,
@@ -171,10 +171,10 @@ class Redriver:
     async def _step_here(
         self, local: LocalReplica, request: pb.RedriveStepRequest
     ) -> pb.RedriveStepResponse:
-        await self._router.ensure_machine_version(local, 2)
+        await self._router.ensure_machine_version(local, features.QUEUES)
         wanted = decode_arguments(request.wanted)
         if is_move(wanted):
-            await self._router.ensure_machine_version(local, LEASE_OPTIONS_VERSION)
+            await self._router.ensure_machine_version(local, features.LEASE_OPTIONS)
         async with self._lock(local):
             await self._finish(local)
             if wanted.dry_run:
@@ -376,7 +376,7 @@ class Redriver:
         subscription_id = request.subscription_id
         if self._router.catalog.is_deleted(subscription_id):
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{subscription_id} was deleted")
-        await self._router.ensure_machine_version(local, 2)
+        await self._router.ensure_machine_version(local, features.QUEUES)
         if local.store.machine.queues.get(subscription_id) is None:
             raise RequestRefused("NO_LEADER", f"{subscription_id} has not begun here yet")
         append, _ = ingest(request.batch, LIMITS, has_producer=False)

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from cluster import features
 from node.consume.dead_letters.letters import LIMITS, batch_of, store_once
 from node.metadata.partition_router import PartitionRouter
-from node.partition.commands import ADDRESSED, ROUTED_LETTERS_VERSION, Append, DeadLetterOrigin
+from node.partition.commands import ADDRESSED, Append, DeadLetterOrigin
 from node.partition.offset_bits import bytes_of, lowest, offsets_of
 from node.produce.overflow import AppendGate, overflow_of
 from node.records.batches import records_of
@@ -79,7 +80,7 @@ class LetterStore:
             request.first_number,
             int.from_bytes(request.bits, "little"),
         )
-        version = ROUTED_LETTERS_VERSION if origin.bits else 2
+        version = features.ROUTED_LETTERS if origin.bits else 2
         await self._router.ensure_machine_version(local, version)
         if not origin.bits:
             # A dead-letter topic delivers at once and in order, whatever the records ask for.

@@ -6,12 +6,12 @@ import asyncio
 
 from google.protobuf.empty_pb2 import Empty
 
+from cluster import features
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.consume.groups.model import GroupError, GroupRefused
 from node.consume.groups.term import STEP_S
 from node.metadata.partition_router import PartitionRouter
-from node.partition.commands import GROUPS_VERSION
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.v1.groups_pb2 import RemoveGroupMember
@@ -31,7 +31,7 @@ class CoordinatorLocator:
 
     @property
     def is_enabled(self) -> bool:
-        return self._router.catalog.counters.machine_version >= GROUPS_VERSION
+        return self._router.catalog.counters.machine_version >= features.GROUPS
 
     @property
     def known_node(self) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
+from cluster import features
 from cluster.controller.commands import Done
 from node.consume.groups.model import NO_OFFSET, GroupError, GroupRefused
 from node.metadata.catalog_access import CatalogAccess
@@ -14,7 +15,6 @@ from node.metadata.topics import subscription_settings
 from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.partition.commands import (
     DAY_MS,
-    GROUPS_VERSION,
     CommandRefused,
     CommitPositions,
     GroupMark,
@@ -131,7 +131,7 @@ class GroupOffsets:
         machine, subscription_id = local.store.machine, request.subscription_id
         if not request.sequence and machine.positions.get(subscription_id) is not None:
             return await _read_here(local, request)
-        await self._router.ensure_machine_version(local, GROUPS_VERSION)
+        await self._router.ensure_machine_version(local, features.GROUPS)
         position = machine.first_offset if request.offset < 0 else request.offset
         if position < machine.done_below(subscription_id):
             local.moves_back()

@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 
+from cluster import features
 from cluster.tasks import TaskGroup
 from node.consume.passing_time import passing_ms
 from node.consume.stream.assignor import ConsumerGroup
@@ -27,7 +28,6 @@ from quorumq.v1 import admin_pb2 as admin
 
 logger = logging.getLogger(__name__)
 
-MACHINE_VERSION_NEEDED = 2
 _TICK_S = 0.5
 _EXPIRY_RETRY_MS = 1_000
 # A subscription that was created so long ago has begun in every partition, or will not.
@@ -104,7 +104,7 @@ class PartitionOwners:
         self, local: LocalReplica, request: own.TakePartitionRequest
     ) -> own.TakePartitionResponse:
         if not request.is_coming_back:
-            await self._router.ensure_machine_version(local, MACHINE_VERSION_NEEDED)
+            await self._router.ensure_machine_version(local, features.STREAM_OWNERS)
             if await self._awaits_older_partitions(local, request.subscription_id):
                 return own.TakePartitionResponse()
         while True:

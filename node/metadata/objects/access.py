@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from cluster import features
 from cluster.api import RandomSource
 from cluster.controller.commands import CatalogCommand, Done
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.objects import commands as o
-from node.metadata.objects.model import PROTOCOLS_VERSION, StoredObject
+from node.metadata.objects.model import StoredObject
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import NUMBER_MAX
 from node.rpc.call import Deadline
@@ -35,12 +36,12 @@ class ObjectStore:
 
     @property
     def is_enabled(self) -> bool:
-        return self.catalog.counters.machine_version >= PROTOCOLS_VERSION
+        return self.catalog.counters.machine_version >= features.PROTOCOLS
 
     async def refresh(self, deadline: Deadline) -> bool:
         """Catches up with the controller. Returns False if it does not answer in time."""
         is_fresh = await self._access.fresh(deadline)
-        await self._router.ensure_cluster_version(PROTOCOLS_VERSION)
+        await self._router.ensure_cluster_version(features.PROTOCOLS)
         return is_fresh
 
     async def get(

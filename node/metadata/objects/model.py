@@ -5,9 +5,6 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-# Older nodes cannot decode the commands on objects, nor move records that have `protocol_data`.
-PROTOCOLS_VERSION = 7
-
 OBJECTS_MAX = 50_000
 OBJECT_BYTES_MAX = 64 << 10
 ALL_OBJECTS_BYTES_MAX = 64 << 20

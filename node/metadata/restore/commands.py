@@ -9,9 +9,6 @@ from node.metadata.security.model import StoredAcl, StoredQuota, StoredToken, St
 from node.metadata.topics.commands import CreateTopic
 from node.metadata.topics.model import NamedProducer, TopicGrowth
 
-# Older nodes cannot decode these commands, so they may be proposed only from this version on.
-RESTORE_VERSION = 6
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreateHiddenTopic(CatalogCommand):

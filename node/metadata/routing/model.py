@@ -5,9 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum
 
-# Older nodes cannot decode these rows and their commands.
-ROUTING_VERSION = 9
-
 EXCHANGES_MAX = 20_000
 BINDINGS_MAX = 100_000
 # From one exchange, and to one destination. These are indexed or deleted without a pause.

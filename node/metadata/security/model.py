@@ -5,11 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import IntEnum
 
-# Older nodes cannot decode these rows, so they may be stored only from this machine version on.
-SECURITY_VERSION = 5
-# Older nodes would drop the secret of an access key from its row.
-ACCESS_KEY_VERSION = 7
-
 USERS_MAX = 10_000
 TOKENS_MAX = 50_000
 TOKENS_PER_USER_MAX = 100

@@ -28,7 +28,6 @@ NUMBER_MAX = 2**53 - 1  # what JavaScript can hold
 EPOCH_MAX = 2**31 - 1
 SLOTS_PER_PARTITION = 64
 GROWTHS_MAX = 64  # of one topic
-GROWTH_VERSION = 8  # the machine version from which partitions can be added
 
 _NAME_PART = r"[A-Za-z0-9._-]{1,200}"
 _TOPIC_NAME = re.compile(f"{_NAME_PART}/{_NAME_PART}")

@@ -23,7 +23,6 @@ from quorumq.v1.queues_pb2 import (
 )
 
 REVOKE_TIMEOUT_MS = 10_000
-EXPIRY_VERSION = 3  # the machine version of nodes that know dead_letter_expired, idle_expiry_ms
 LEASED_RECORDS_MAX = 1_000_000  # the most that leased_records_max can be
 _LEASE_MS_MIN, _LEASE_MS_MAX = 1_000, 43_200_000
 _YEAR_MS = 31_536_000_000

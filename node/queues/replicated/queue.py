@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from cluster import features
 from node.consume.push.source import MessageSource
 from node.consume.push.sources import ReplicatedSources
 from node.consume.queue.config import (
@@ -19,11 +20,10 @@ from node.consume.queue.config import (
 from node.metadata.partition_router import PartitionOperation, PartitionRouter
 from node.metadata.topics.model import namespace_of
 from node.metadata.topics.subscription_settings import bad_config, effective_config
-from node.partition.commands import DECLARED_QUEUES_VERSION
 from node.queues.handle import deletion_refusal
 from node.queues.replicated.declarations import QueueDeclarations
 from node.queues.replicated.directory import NamedQueue
-from node.queues.replicated.views import CLAIMS_VERSION, BrokerCall, QueueViews
+from node.queues.replicated.views import BrokerCall, QueueViews
 from node.queues.spec import QueueChange, QueueSpec
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused
@@ -55,7 +55,7 @@ class ReplicatedServices:
     ) -> ReplicatedQueue | None:
         """Returns None if another caller has taken the key."""
         if spec.config is not None:
-            await self.router.ensure_cluster_version(DECLARED_QUEUES_VERSION)
+            await self.router.ensure_cluster_version(features.DECLARED_QUEUES)
             topic = self.router.catalog.topic_by_name(key)
             if topic is not None and topic.partitions > 1:
                 refuse_lifetime(spec.config, "config")
@@ -169,7 +169,7 @@ class ReplicatedQueue:
     ) -> pb.QueueInfo | None:
         """Returns the counts, or None once no node routes to the deleted queue."""
         services = self._services
-        is_known = services.router.catalog.counters.machine_version >= CLAIMS_VERSION
+        is_known = services.router.catalog.counters.machine_version >= features.CLAIMS
         if not (is_known and self._row.subscription_config.declared.auto_delete):
             operation = services.views.count
         request = pb.GetQueueRequest(name=self._row.subscription_id, renew=renew)
@@ -210,7 +210,7 @@ class ReplicatedQueue:
     ) -> list[R] | None:
         """Returns the answer of each partition, or None if the queue has been deleted."""
         router = self._services.router
-        await router.ensure_cluster_version(DECLARED_QUEUES_VERSION)
+        await router.ensure_cluster_version(features.DECLARED_QUEUES)
         if (topic := router.catalog.topic_by_id(self._row.topic_id)) is None:
             return None
         answers = []

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from contextlib import suppress
 
+from cluster import features
 from cluster.api import NotLeader
 from cluster.tasks import TaskGroup
 from node.consume.dead_letters.exchange_router import DeadLetterRouter
@@ -21,7 +22,6 @@ from quorumq.v1 import queues_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
-CLAIMS_VERSION = 10  # Older nodes offer neither `claim` nor `release`.
 
 _CATCH_UP_S = 1.0
 _DEAD_LETTERS_S = 2.0  # A deletion waits this long for them.
@@ -143,7 +143,7 @@ class QueueViews:
     async def _purge(
         self, local: LocalReplica, request: pb.PurgeQueueRequest
     ) -> pb.PurgeQueueResponse:
-        await self._router.ensure_machine_version(local, commands.DECLARED_QUEUES_VERSION)
+        await self._router.ensure_machine_version(local, features.DECLARED_QUEUES)
         leader = await self._leader(local, request.name)
         end = local.store.machine.next_offset
         purge = commands.PurgeQueue(local.store.stamp(), request.name, end, spares_leases=True)

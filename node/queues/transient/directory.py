@@ -13,9 +13,6 @@ from node.metadata.objects.model import QUEUE_KIND, StoredObject
 from node.metadata.topics.tables import TopicTables
 from node.v1.transient_pb2 import TransientQueueDefinition
 
-# Older nodes would take the objects for damaged queues, and would put them into backups.
-TRANSIENT_QUEUES_VERSION = 9
-
 REPLY_PREFIX = "amq.rabbitmq.reply-to."
 
 # The lengths differ, so that no reply address can name an exclusive queue.

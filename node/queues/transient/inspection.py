@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from cluster import features
 from cluster.api import Cluster, PeerError, peer_method
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import namespace_of
@@ -23,8 +24,6 @@ _DESCRIBE = peer_method(
 )
 _DISCARD = peer_method("transient.discard", pb.TransientDiscardRequest, pb.TransientDiscardResponse)
 _ANSWER_S = 1.0
-
-REMOTE_DISCARD_VERSION = 10
 
 
 class TransientInspector:
@@ -66,7 +65,7 @@ class TransientInspector:
         if target.node_id == self._cluster.node_id:
             response = await self._serve_discard(request)
         else:
-            await self._router.ensure_cluster_version(REMOTE_DISCARD_VERSION)
+            await self._router.ensure_cluster_version(features.REMOTE_DISCARD)
             try:
                 response = await self._cluster.calls.ask(
                     target.node_id, _DISCARD, request, timeout_s=deadline.left_s()

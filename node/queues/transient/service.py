@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from cluster import features
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.tasks import TaskGroup
 from node.consume.dead_letters.exchange_router import DeadLetterRouter
@@ -202,7 +203,7 @@ class TransientQueues:
         self, key: str, name: str, config: QueueConfig, owner: QueueOwner, deadline: Deadline
     ) -> InMemoryQueue | None:
         """Returns None if another transient queue has taken the name."""
-        await self._router.ensure_cluster_version(directory.TRANSIENT_QUEUES_VERSION)
+        await self._router.ensure_cluster_version(features.TRANSIENT_QUEUES)
         if len(self._declared) + self._declaring >= NODE_QUEUES_MAX:
             text = f"this node has {NODE_QUEUES_MAX} exclusive queues, the maximum"
             raise RequestRefused("QUOTA", text, limit=("transient_queues", NODE_QUEUES_MAX))

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 
-from cluster.controller.model import MACHINE_VERSION
+from cluster import features
 from node.admin.limits import LIMITS
 from node.metadata.catalog_access import shown
 from node.metadata.service import MetadataService
@@ -339,7 +339,7 @@ def test_the_cluster_as_every_node_tells_it() -> None:
                 assert (node.replica_count, node.leader_count) == (3, 1)
                 assert (node.disk_free_bytes, node.disk_total_bytes) == (6 << 30, 8 << 30)
                 assert not node.disk_full
-                assert node.machine_version == MACHINE_VERSION
+                assert node.machine_version == features.MACHINE_VERSION
                 assert node.silent_ms < 500
             assert told.counts == pb.ClusterCounts(topics=1, partitions=3)
             levels = {row.name: row.feature_level for row in told.features}

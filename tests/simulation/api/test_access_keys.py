@@ -3,10 +3,10 @@
 import asyncio
 import hmac
 
+from cluster import features
 from node.api.context import RequestContext
 from node.auth.credentials import Origin, SignedRequest
 from node.auth.failed_logins import USER_FAILURES_BURST
-from node.metadata.security.model import ACCESS_KEY_VERSION
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import security_pb2 as pb
 from tests.simulation.api.secured import QUEUE, caller, refused, root, secured
@@ -118,7 +118,7 @@ def test_no_key_is_stored_until_the_last_node_is_upgraded():
     async def main(random):
         cluster = SimCluster(random, nodes=3)
         old = cluster.nodes[3]
-        current, old.machine_version_max = old.machine_version_max, ACCESS_KEY_VERSION - 1
+        current, old.machine_version_max = old.machine_version_max, features.ACCESS_KEYS - 1
         await cluster.start()
         security = cluster.nodes[1].services.api.security
         await security.create_user(pb.CreateUserRequest(name="ada"), RequestContext())

@@ -5,9 +5,10 @@ from dataclasses import replace
 
 import zstandard
 
+from cluster import features
 from node.api.queues import QueueSpec
 from node.api.records import WireProtocol, encode_batch, payload_of, protocol_data
-from node.metadata.objects.model import OBJECT_BYTES_MAX, PROTOCOLS_VERSION
+from node.metadata.objects.model import OBJECT_BYTES_MAX
 from node.rpc.errors import RequestRefused
 from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
@@ -161,7 +162,7 @@ async def test_protocol_data_survives_splitting_compression_dead_letters_and_red
 
 def test_nothing_new_is_stored_until_the_last_node_is_upgraded():
     def prepare(cluster):
-        cluster.nodes[3].machine_version_max = PROTOCOLS_VERSION - 1
+        cluster.nodes[3].machine_version_max = features.PROTOCOLS - 1
         cluster.service_options = replace(
             cluster.service_options, protocol_endpoints={"sqs": "a:1"}
         )
@@ -188,7 +189,7 @@ def test_nothing_new_is_stored_until_the_last_node_is_upgraded():
             with refused("FEATURE_NOT_ENABLED"):
                 await call
         assert await endpoints(cluster) == {1: {}, 2: {}, 3: {}}
-        cluster.nodes[3].machine_version_max = PROTOCOLS_VERSION
+        cluster.nodes[3].machine_version_max = features.PROTOCOLS
         await restart(cluster, 3, sqs="c:3")
         await asyncio.sleep(5)
         for call in calls():

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from cluster import features
 from node.api.queues import QueueSpec
-from node.partition.commands import DECLARED_QUEUES_VERSION
 from node.v1 import consume_pb2 as link_pb
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import queues_pb2 as pb
@@ -200,7 +200,7 @@ async def test_a_session_without_consumers_is_not_the_single_active_one(cluster)
 
 def test_an_older_node_prevents_typed_declarations_only():
     def prepare(cluster):
-        cluster.nodes[3].machine_version_max = DECLARED_QUEUES_VERSION - 1
+        cluster.nodes[3].machine_version_max = features.DECLARED_QUEUES - 1
 
     async def scenario(cluster):
         with refused("FEATURE_NOT_ENABLED", "older version"):

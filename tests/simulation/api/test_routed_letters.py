@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from node.partition.commands import MACHINE_VERSION, ROUTED_LETTERS_VERSION
+from cluster import features
 from node.queues.replicated.declarations import QueueSpec
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import routing_pb2 as routing
@@ -105,7 +105,7 @@ async def test_partitions_that_are_added_between_two_attempts_get_no_repeat(clus
 
 def test_letters_in_transit_during_an_upgrade_arrive_once():
     def prepare(cluster):
-        cluster.nodes[3].machine_version_max = ROUTED_LETTERS_VERSION - 1
+        cluster.nodes[3].machine_version_max = features.ROUTED_LETTERS - 1
 
     async def scenario(cluster):
         early, late = await declared(cluster, "early"), await declared(cluster, "late")
@@ -124,7 +124,7 @@ def test_letters_in_transit_during_an_upgrade_arrive_once():
         assert cluster.leader(early.group_id).store.machine.dedup.count == 5
         assert cluster.leader(late.group_id).store.machine.next_offset == 0
         await cluster.nodes[3].stop()
-        cluster.nodes[3].machine_version_max = MACHINE_VERSION
+        cluster.nodes[3].machine_version_max = features.MACHINE_VERSION
         cluster.nodes[3].start()
         await asyncio.sleep(25)
         await reject(source, 5)

@@ -2,8 +2,8 @@
 
 import asyncio
 
+from cluster import features
 from node.api.context import RequestContext
-from node.metadata.security.model import SECURITY_VERSION
 from quorumq.v1 import security_pb2 as security
 from tests.simulation.api.secured import refused
 from tests.simulation.cluster import SimCluster
@@ -31,7 +31,7 @@ def test_nothing_is_stored_until_the_last_node_is_upgraded():
     async def main(random):
         cluster = SimCluster(random, nodes=3)
         new, old = cluster.nodes[1], cluster.nodes[3]
-        current, old.machine_version_max = old.machine_version_max, SECURITY_VERSION - 1
+        current, old.machine_version_max = old.machine_version_max, features.SECURITY - 1
         await cluster.start()
         with refused("FEATURE_NOT_ENABLED", "Upgrade all nodes"):
             await create_user(new)

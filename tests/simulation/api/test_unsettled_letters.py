@@ -2,9 +2,9 @@
 
 import asyncio
 
+from cluster import features
 from node.api.records import decode_delivery
 from node.consume.dead_letters.targets import partition_of_key
-from node.partition.commands import MACHINE_VERSION, ROUTED_LETTERS_VERSION
 from node.records.deaths import add_death
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as messaging
@@ -59,13 +59,13 @@ def with_death(queue, value):
 
 def test_letters_of_an_earlier_release_are_redriven_but_later_forgeries_are_not():
     def prepare(cluster):
-        cluster.nodes[3].machine_version_max = ROUTED_LETTERS_VERSION - 1
+        cluster.nodes[3].machine_version_max = features.ROUTED_LETTERS - 1
 
     async def scenario(cluster):
         dead, source = await declared(cluster, "dead"), await declared(cluster, **into("dead"))
         await dead.publish(with_death("q", b"old"), with_death("gone", b"old"))
         await cluster.nodes[3].stop()
-        cluster.nodes[3].machine_version_max = MACHINE_VERSION
+        cluster.nodes[3].machine_version_max = features.MACHINE_VERSION
         cluster.nodes[3].start()
         await asyncio.sleep(15)
         await dead.publish(with_death("q", b"forged"))

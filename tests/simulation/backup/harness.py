@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from cluster.controller.model import MACHINE_VERSION
+from cluster import features
 from node.backup.create import BackupCreation
 from node.backup.manifest import Manifest
 from node.backup.restore import BackupRestore
@@ -134,7 +134,7 @@ def play(
     scenario: Callable[[BackupScene], Awaitable[None]],
     *,
     nodes: int = 1,
-    version: int = MACHINE_VERSION,
+    version: int = features.MACHINE_VERSION,
 ) -> None:
     async def main(random: Random) -> None:
         cluster = SimCluster(random, nodes=nodes)

@@ -7,9 +7,9 @@ from itertools import pairwise
 
 import pytest
 
+from cluster import features
 from node.backup import cut, manifest
 from node.backup.errors import BackupFailed
-from node.partition.commands import ROUTED_LETTERS_VERSION
 from node.v1 import backup_pb2 as pb
 from quorumq.errors import QuorumqError
 from tests.integration.backups import produce
@@ -92,7 +92,7 @@ def test_a_cycle_that_older_nodes_cannot_pause_fails_the_backup(monkeypatch):
         await assert_all_jobs_are_restored(scene)
 
     monkeypatch.setattr(cut, "_ROUNDS_MAX", 3)
-    play(scenario, version=ROUTED_LETTERS_VERSION - 1)
+    play(scenario, version=features.ROUTED_LETTERS - 1)
 
 
 @pytest.mark.parametrize("step", ["capture", "copy"])

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from cluster import features
 from node.backup.calls import PartitionId
-from node.partition.commands import ROUTED_LETTERS_VERSION
 from node.rpc.backup_methods import INSPECT_PARTITION
 from node.v1 import backup_pb2 as pb
 from tests.integration.backups import HookedCalls, produce
@@ -38,7 +38,9 @@ async def transient_alternate(routing):
 
 
 ROUTES = pytest.mark.parametrize("declare", [direct, chain_of_delays, transient_alternate])
-VERSIONS = pytest.mark.parametrize("version", [ROUTED_LETTERS_VERSION - 1, ROUTED_LETTERS_VERSION])
+VERSIONS = pytest.mark.parametrize(
+    "version", [features.ROUTED_LETTERS - 1, features.ROUTED_LETTERS]
+)
 
 
 async def reject_all(client):

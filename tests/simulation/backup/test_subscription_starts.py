@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.partition.commands import MACHINE_VERSION
+from cluster import features
 from tests.simulation.backup.harness import drain, play
 
 
@@ -34,7 +34,7 @@ async def redriven(client):
     return await drain(client, "jobs")
 
 
-@pytest.mark.parametrize("version", [MACHINE_VERSION - 1, MACHINE_VERSION])
+@pytest.mark.parametrize("version", [features.MACHINE_VERSION - 1, features.MACHINE_VERSION])
 def test_a_restored_subscription_settles_only_what_it_has_received(version):
     async def scenario(scene):
         await declare(scene.client)

@@ -5,9 +5,9 @@ from collections import Counter
 
 import pytest
 
+from cluster import features
 from cluster.controller.commands import Done
 from node.metadata.topics.commands import AllocateProducerIds, FinishGrowth
-from node.metadata.topics.model import GROWTH_VERSION
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import security_pb2 as security
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
@@ -88,7 +88,7 @@ async def test_nothing_begins_while_a_partition_has_no_leader(cluster):
 
 def test_an_older_node_prevents_growth():
     def prepare(cluster):
-        cluster.nodes[3].machine_version_max = GROWTH_VERSION - 1
+        cluster.nodes[3].machine_version_max = features.GROWTH - 1
 
     async def scenario(cluster):
         await create(cluster)

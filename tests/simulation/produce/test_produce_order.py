@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from cluster import features
 from cluster.raft.state import RaftOptions
-from node.partition.commands import SHARED_DEDUP_VERSION
 from node.produce.send_queue import SENT_AT_ONCE_MAX
 from node.rpc.produce_request import received_call
 from quorumq import methods
@@ -159,7 +159,7 @@ def play_at(scenario: Scenario, machine_version: int, raft: RaftOptions | None =
 
 def play_throttled(scenario: Scenario) -> None:
     """A partition takes three commands of 1,000 bytes that are not committed, and no fourth."""
-    for machine_version in (SHARED_DEDUP_VERSION - 1, SHARED_DEDUP_VERSION):
+    for machine_version in (features.SHARED_DEDUP - 1, features.SHARED_DEDUP):
         play_at(scenario, machine_version, RaftOptions(uncommitted_bytes_max=2_500))
 
 
@@ -251,4 +251,4 @@ def test_many_commands_go_to_the_log_in_slices() -> None:
         assert counts == [len(ids), 1]
         assert await stored(cluster, GROUP_ID) == [one.encode() for one in [*ids, "later"]]
 
-    play_at(scenario, SHARED_DEDUP_VERSION - 1)
+    play_at(scenario, features.SHARED_DEDUP - 1)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from node.partition.commands import SHARED_DEDUP_VERSION
+from cluster import features
 from node.partition.dedup import COMMAND_RECORDS_MAX
 from node.replica import codec
 from quorumq import methods
@@ -20,7 +20,7 @@ from tests.simulation.produce.test_produce_order import GROUP_ID, leading, play_
 from tests.simulation.produce.test_producing import play, produce, stored
 from tests.simulation.reading_harness import batch_of
 
-VERSIONS = [SHARED_DEDUP_VERSION - 1, SHARED_DEDUP_VERSION]
+VERSIONS = [features.SHARED_DEDUP - 1, features.SHARED_DEDUP]
 
 
 def named(names, **fields):
@@ -45,7 +45,7 @@ def test_repeats_are_skipped_within_one_entry(version, compressed):
         answers = await results(cluster, named("cXYadcb"), compressed=compressed)
         assert [offset for offset, _ in answers] == [2, 3, 4, 0, 5, 2, 1]
         assert [n for n, (_, duplicate) in enumerate(answers) if duplicate] == [3, 5, 6]
-        assert group.last_index - before == (1 if version == SHARED_DEDUP_VERSION else 6)
+        assert group.last_index - before == (1 if version == features.SHARED_DEDUP else 6)
         for node in cluster.nodes.values():
             await node.crash()
             node.start()
@@ -60,7 +60,7 @@ def test_a_batch_has_no_limit_on_ids(version, count):
     async def scenario(cluster):
         names = [f"n{number}" for number in range(count)]
         assert await results(cluster, named(names), 2) == [(n, False) for n in range(count)]
-        if version == SHARED_DEDUP_VERSION:
+        if version == features.SHARED_DEDUP:
             rows = cluster.leader(GROUP_ID).store.index.rows(0)
             assert [row.record_count for row in rows] == [COMMAND_RECORDS_MAX] * 3
             assert await results(cluster, named(names), 3) == [(n, True) for n in range(count)]

@@ -1,6 +1,6 @@
 """A trace reports the sequence number of a record that follows skipped ones in its entry."""
 
-from node.partition.commands import SHARED_DEDUP_VERSION
+from cluster import features
 from quorumq.v1 import admin_pb2 as admin
 from tests.simulation.api.adapters import ANYONE, api_of
 from tests.simulation.produce.test_produce_order import play_at
@@ -22,4 +22,4 @@ def test_skipped_repeats_keep_their_sequence_numbers():
             sequences.append(trace.producer.sequence)
         assert sequences == [0, 2, 4]
 
-    play_at(scenario, SHARED_DEDUP_VERSION)
+    play_at(scenario, features.SHARED_DEDUP)

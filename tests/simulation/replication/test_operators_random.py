@@ -15,8 +15,8 @@ from typing import Any, Literal
 import pytest
 
 import quorumq
+from cluster import features
 from cluster.api import HostOptions
-from cluster.controller.model import MACHINE_VERSION
 from cluster.raft.errors import RaftRefused
 from cluster.tasks import TaskGroup
 from node.partition.machine import PartitionMachine
@@ -65,7 +65,7 @@ class Run:
             ),
         )
         if random.random() < 0.3:
-            self.cluster.nodes[3].machine_version_max = MACHINE_VERSION - 1
+            self.cluster.nodes[3].machine_version_max = features.MACHINE_VERSION - 1
         self.subscriptions = {
             "shared": Subscription("queue", self._config()),
             "by_key": Subscription("queue", {**self._config(), "ordered_by_key": True}),
@@ -344,9 +344,9 @@ class Run:
 
     async def upgrade(self) -> None:
         node = self.cluster.nodes[3]
-        if node.machine_version_max < MACHINE_VERSION:
+        if node.machine_version_max < features.MACHINE_VERSION:
             await node.stop()
-            node.machine_version_max = MACHINE_VERSION
+            node.machine_version_max = features.MACHINE_VERSION
             node.start()
 
     # --- what must be true -----------------------------------------------------------------------

@@ -9,14 +9,10 @@ from random import Random
 
 import pytest
 
+from cluster import features
 from cluster.api import ProposalOutcomeUnknown, UnknownMachineVersion
 from node.metadata.partition_router import PartitionRouter
-from node.partition.commands import (
-    MACHINE_VERSION,
-    MACHINE_VERSION_MIN,
-    NewerMachineVersion,
-    SetMachineVersion,
-)
+from node.partition.commands import NewerMachineVersion, SetMachineVersion
 from node.replica import codec
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
@@ -34,30 +30,33 @@ def test_the_version_rises_when_the_last_node_is_upgraded() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)
         old = cluster.nodes[3]
-        old.machine_version_max = MACHINE_VERSION_MIN
+        old.machine_version_max = features.MACHINE_VERSION_MIN
         await cluster.start()
         await cluster.create_topic("default/t", partitions=4)
         groups = await led_groups(cluster)
         for group_id in groups:
             router, local = leading(cluster, group_id)
             with pytest.raises(RequestRefused, match="node 3 cannot run") as refused:
-                await router.ensure_machine_version(local, MACHINE_VERSION)
+                await router.ensure_machine_version(local, features.MACHINE_VERSION)
             assert refused.value.reason == "FEATURE_NOT_ENABLED"
-        assert versions(cluster, groups) == {MACHINE_VERSION_MIN}
+        assert versions(cluster, groups) == {features.MACHINE_VERSION_MIN}
 
         await old.stop()
-        old.machine_version_max = MACHINE_VERSION
+        old.machine_version_max = features.MACHINE_VERSION
         old.start()
         catalog = cluster.brokers()[0].controller.catalog
         await cluster.until(
-            lambda: (node := catalog.member(3)) and node.machine_version_max == MACHINE_VERSION,
+            lambda: (
+                (node := catalog.member(3)) and node.machine_version_max == features.MACHINE_VERSION
+            ),
             "a node that announced its new software",
         )
         router, local = leading(cluster, groups[0])
-        await router.ensure_machine_version(local, MACHINE_VERSION)
-        assert local.store.machine.machine_version == MACHINE_VERSION
+        await router.ensure_machine_version(local, features.MACHINE_VERSION)
+        assert local.store.machine.machine_version == features.MACHINE_VERSION
         await cluster.until(
-            lambda: versions(cluster, groups) == {MACHINE_VERSION}, "partitions that were raised"
+            lambda: versions(cluster, groups) == {features.MACHINE_VERSION},
+            "partitions that were raised",
         )
         await cluster.close()
 
@@ -78,7 +77,7 @@ def test_a_new_partition_begins_at_the_version_of_the_cluster() -> None:
         await cluster.until(
             lambda: all(len(cluster.replicas(group_id)) == 3 for group_id in groups), "all replicas"
         )
-        assert versions(cluster, groups) == {MACHINE_VERSION}
+        assert versions(cluster, groups) == {features.MACHINE_VERSION}
         await cluster.close()
 
     run_simulation(scenario, seed=1)
@@ -90,7 +89,7 @@ def test_a_node_of_older_software_is_told_to_stop() -> None:
         await cluster.start()
         old = cluster.nodes[3]
         await old.stop()
-        old.machine_version_max = MACHINE_VERSION_MIN
+        old.machine_version_max = features.MACHINE_VERSION_MIN
         old.start()
         await asyncio.sleep(10.0)
         assert {type(error) for _, error in cluster.failures} == {UnknownMachineVersion}
@@ -98,7 +97,7 @@ def test_a_node_of_older_software_is_told_to_stop() -> None:
 
         newcomer = cluster.nodes[4] = SimNode(cluster, 4)
         cluster.initial_peers = {**cluster.initial_peers, 4: newcomer.endpoint}
-        newcomer.machine_version_max = MACHINE_VERSION_MIN
+        newcomer.machine_version_max = features.MACHINE_VERSION_MIN
         newcomer.start()
         assert newcomer.starting is not None
         with pytest.raises(UnknownMachineVersion, match="node 4 knows 1 to 1"):
@@ -119,7 +118,7 @@ def test_a_node_stops_when_a_partition_goes_over_to_a_version_that_it_does_not_k
         await cluster.create_topic("default/t", partitions=1)
         (group_id,) = await led_groups(cluster)
         _, local = leading(cluster, group_id)
-        newer = SetMachineVersion(local.store.stamp(), MACHINE_VERSION + 1)
+        newer = SetMachineVersion(local.store.stamp(), features.MACHINE_VERSION + 1)
         with pytest.raises(ProposalOutcomeUnknown):
             await local.group.propose(codec.encode(newer))
         await asyncio.sleep(1.0)
@@ -145,7 +144,7 @@ def test_expired_records_wait_until_their_partition_can_make_dead_letters_of_the
         assert error.reason == "FEATURE_NOT_ENABLED"
 
         await old.stop()
-        old.machine_version_max = MACHINE_VERSION
+        old.machine_version_max = features.MACHINE_VERSION
         old.start()
         catalog = cluster.brokers()[0].controller.catalog
         await cluster.until(lambda: catalog.counters.machine_version > 2, "a newer version")

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from node.partition.commands import RECLAIM_VERSION
+from cluster import features
 from tests.simulation.api.adapters import simulate
 from tests.simulation.sqs.harness import FIFO, Sqs, bodies
 from tests.simulation.sqs.test_fifo import QUEUE
@@ -10,7 +10,7 @@ from tests.simulation.sqs.test_fifo import QUEUE
 
 def test_a_late_change_succeeds_and_the_message_stays_visible():
     def prepare(cluster):
-        cluster.nodes[3].machine_version_max = RECLAIM_VERSION - 1
+        cluster.nodes[3].machine_version_max = features.RECLAIM - 1
 
     async def scenario(cluster):
         sqs = Sqs(cluster)

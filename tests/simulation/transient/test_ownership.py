@@ -5,11 +5,11 @@ from random import Random
 
 import pytest
 
+from cluster import features
 from node.api.named_queues import QueueLocked
 from node.api.queues import QueueSpec
 from node.metadata.objects.commands import PutObject
 from node.queues.transient import service
-from node.queues.transient.directory import TRANSIENT_QUEUES_VERSION
 from node.rpc.errors import RequestRefused
 from node.v1.transient_pb2 import TransientQueueDefinition
 from quorumq.v1.queues_pb2 import DeleteQueueRequest, PurgeQueueRequest
@@ -159,7 +159,7 @@ def test_simultaneous_declarations_stay_within_the_limit_of_a_node(monkeypatch):
 
 def test_exclusive_queues_wait_for_the_upgrade():
     def prepare(cluster):
-        cluster.nodes[3].machine_version_max = TRANSIENT_QUEUES_VERSION - 1
+        cluster.nodes[3].machine_version_max = features.TRANSIENT_QUEUES - 1
 
     async def scenario(cluster):
         with refused("FEATURE_NOT_ENABLED"):

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from cluster import features
 from node.consume.queue.leader.consumer_table import ConsumerTable
 from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.scheduling.attached import AttachedConsumer
@@ -16,7 +17,7 @@ from node.consume.queue.scheduling.budget import WorkBudget
 from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.consume.queue.scheduling.scheduler import LeaseScheduler
 from node.metadata.topics.subscription_settings import queue_settings
-from node.partition.commands import MACHINE_VERSION, Appended, Deliver, OpenQueue, Stamp
+from node.partition.commands import Appended, Deliver, OpenQueue, Stamp
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of
 from node.partition.queue_turn import QueueTurn, SessionOpening
@@ -29,7 +30,9 @@ from tests.unit.replica.test_partition_store import Node
 class ScheduledQueue:
     """A queue with the sessions 1 and 2. Tests advance `now_ms` themselves."""
 
-    def __init__(self, folder: Path, version: int = MACHINE_VERSION, **settings: Any) -> None:
+    def __init__(
+        self, folder: Path, version: int = features.MACHINE_VERSION, **settings: Any
+    ) -> None:
         self.now_ms = 1_000_000_000
         self.settings = replace(queue_settings(b""), **settings)
         self.node = Node(folder)

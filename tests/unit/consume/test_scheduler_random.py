@@ -7,8 +7,9 @@ from random import Random
 
 import pytest
 
+from cluster import features
 from node.consume.queue.scheduling import batch_reader, budget, classification, delay
-from node.partition.commands import MACHINE_VERSION, SetMachineVersion
+from node.partition.commands import SetMachineVersion
 from quorumq.v1.records_pb2 import Header, Record
 from tests.unit.consume.scheduler_harness import ScheduledQueue
 
@@ -112,7 +113,7 @@ async def test_exactly_the_deliverable_records_are_leased(
     monkeypatch.setattr(batch_reader, "CACHE_BYTES_MAX", random.choice((0, 1 << 20)))
     q = ScheduledQueue(
         tmp_path,
-        version=random.choice((4, MACHINE_VERSION)),
+        version=random.choice((4, features.MACHINE_VERSION)),
         ordered_by_key=bool(seed % 2),
         subject_filter=random.choice(("", "", "x.*")),
         filter=random.choice(("", "", 'headers.t != "0"')),
@@ -128,7 +129,7 @@ async def test_exactly_the_deliverable_records_are_leased(
             action()
         await (model.drain() if random.random() < 0.15 else model.turn())
         if step == 120:
-            q.node.write(SetMachineVersion(q.stamp(), MACHINE_VERSION))
+            q.node.write(SetMachineVersion(q.stamp(), features.MACHINE_VERSION))
     q.now_ms += 60_000
     await model.drain()
     while model.leased:

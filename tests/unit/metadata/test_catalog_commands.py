@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from cluster import features
 from cluster.controller import commands as c
 from cluster.controller import model as m
 from cluster.controller.catalog import Catalog
@@ -13,7 +14,6 @@ from cluster.controller.codec import CODEC
 from cluster.controller.machine import CatalogMachine
 from node.metadata.topics import commands as t
 from node.metadata.topics import model as tm
-from node.partition import commands
 from tests.unit.catalog_harness import Cluster, node
 
 # ---------------------------------------------------------------------------------------- founding
@@ -184,12 +184,12 @@ def test_versions_rise_when_every_member_can() -> None:
         refused = cluster.refused(c.RegisterMember(member=lacking))
         assert refused == c.CatalogReason.MACHINE_VERSION
     assert cluster.refused(c.SetFeatureLevel(level=1)) == c.CatalogReason.BAD_REQUEST
-    newer = c.SetCatalogMachineVersion(version=m.MACHINE_VERSION + 1)
+    newer = c.SetCatalogMachineVersion(version=features.MACHINE_VERSION + 1)
     assert cluster.refused(newer) == c.CatalogReason.OPERATION_CONFLICT
-    cluster.ok(c.SetCatalogMachineVersion(version=m.MACHINE_VERSION), c.Done)
-    older = c.SetCatalogMachineVersion(version=m.MACHINE_VERSION_MIN)
+    cluster.ok(c.SetCatalogMachineVersion(version=features.MACHINE_VERSION), c.Done)
+    older = c.SetCatalogMachineVersion(version=features.MACHINE_VERSION_MIN)
     assert cluster.refused(older) == c.CatalogReason.BAD_REQUEST
-    old = replace(node(3), machine_version_max=m.MACHINE_VERSION - 1, feature_level_max=2)
+    old = replace(node(3), machine_version_max=features.MACHINE_VERSION - 1, feature_level_max=2)
     assert cluster.refused(c.RegisterMember(member=old)) == c.CatalogReason.MACHINE_VERSION
 
 
@@ -197,7 +197,7 @@ def test_old_code_stops_at_a_version_that_all_members_can_run() -> None:
     """They are of newer software and have agreed: this replica must not answer "refused" to itself
     and go on by older rules."""
     cluster = Cluster(1, 2)
-    newer = m.MACHINE_VERSION + 1
+    newer = features.MACHINE_VERSION + 1
     for n in (1, 2):
         announced = replace(node(n), machine_version_max=newer)
         cluster.ok(c.RegisterMember(member=announced), c.MemberRegistered)
@@ -206,21 +206,13 @@ def test_old_code_stops_at_a_version_that_all_members_can_run() -> None:
 
 
 def test_old_code_restores_no_checkpoint_of_newer_rules() -> None:
-    counters = m.Counters(cluster_id="c", machine_version=m.MACHINE_VERSION + 1)
+    counters = m.Counters(cluster_id="c", machine_version=features.MACHINE_VERSION + 1)
     segments = [
         (b"rules/0", b"of a table that came later"),
         (b"counters/0", CODEC.encode_segment([counters])),
     ]
     with pytest.raises(m.UnknownMachineVersion):
         CatalogMachine(Catalog(), CODEC).restore(None, segments)
-
-
-def test_catalog_and_partitions_know_the_same_versions() -> None:
-    """One number counts for both: a node announces what it can apply of either."""
-    assert (m.MACHINE_VERSION_MIN, m.MACHINE_VERSION) == (
-        commands.MACHINE_VERSION_MIN,
-        commands.MACHINE_VERSION,
-    )
 
 
 # ------------------------------------------------------------------------------------------ topics

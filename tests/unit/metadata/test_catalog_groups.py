@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from cluster import features
 from cluster.controller import commands as c
 from cluster.controller import model as m
 from cluster.controller.losses import leaves_controller_able, lost_with, names_of
@@ -85,7 +86,7 @@ def test_a_replica_is_dropped_only_by_a_report_that_knows_the_desired_state() ->
     assert [g.group_id for g in cluster.catalog.groups_on(3)] == [1]
 
 
-@pytest.mark.parametrize("version", [2, m.MACHINE_VERSION])
+@pytest.mark.parametrize("version", [2, features.MACHINE_VERSION])
 def test_a_replica_is_dropped_when_the_leader_knows_the_desired_state_only_later(
     version: int,
 ) -> None:

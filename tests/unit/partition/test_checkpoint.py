@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import pytest
 
+from cluster import features
 from node.partition.commands import (
-    MACHINE_VERSION,
     Append,
     Command,
     CommitPositions,
@@ -165,7 +165,9 @@ def test_a_checkpoint_of_a_newer_version_stops_the_node() -> None:
     """Its state may be longer than this code knows."""
     stored = {n: d for n, d in segments_of(golden_machine()).items() if d is not None}
     core = stored[b"core"]
-    stored[b"core"] = core[:1] + (MACHINE_VERSION + 1).to_bytes(4, "little") + core[5:] + b"more"
+    stored[b"core"] = (
+        core[:1] + (features.MACHINE_VERSION + 1).to_bytes(4, "little") + core[5:] + b"more"
+    )
     with pytest.raises(NewerMachineVersion):
         PartitionMachine.restored(7, stored.items())
 

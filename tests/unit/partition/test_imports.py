@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
+from cluster import features
 from node.partition.commands import (
-    MACHINE_VERSION,
     UNSTAMPED,
     Append,
     CommandRefused,
@@ -34,7 +34,7 @@ def whole_state(machine):
 
 def import_commands():
     """The original has the offsets 3 and 6 to 8, and its first batch began at 2."""
-    original = PartitionMachine(MACHINE_VERSION)
+    original = PartitionMachine(features.MACHINE_VERSION)
     for _ in range(4):
         apply(original, Append(Stamp(900, 50), b"batch", 2))
     apply(original, Append(Stamp(900, 50), b"last", 1, dedup_id=b"id"))
@@ -56,7 +56,11 @@ def import_commands():
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_checkpoints_and_late_repeats_change_nothing(restarts):
-    steady, other, stored = PartitionMachine(MACHINE_VERSION), PartitionMachine(MACHINE_VERSION), {}
+    steady, other, stored = (
+        PartitionMachine(features.MACHINE_VERSION),
+        PartitionMachine(features.MACHINE_VERSION),
+        {},
+    )
     commands = import_commands()
     for count in range(1, len(commands) + 1):
         for command in (commands[count - 1], *commands[:count]):
@@ -81,6 +85,6 @@ def test_a_state_that_is_damaged_or_lacks_its_records_is_refused():
         [*records, replace(first, data=b"garbage"), garbage],
         [*records[:-1], first, second, finish],
     ):
-        machine = PartitionMachine(MACHINE_VERSION)
+        machine = PartitionMachine(features.MACHINE_VERSION)
         assert isinstance([apply(machine, command) for command in commands][-1], CommandRefused)
         assert not machine.imports.is_complete

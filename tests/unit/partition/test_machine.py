@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from cluster import features
 from node.partition.commands import (
-    MACHINE_VERSION,
     POSITIONS_MAX,
     Append,
     Appended,
@@ -207,12 +207,14 @@ def test_settings_hold_from_the_newest_version_whatever_the_order() -> None:
 
 def test_machine_version_never_falls_and_an_unknown_one_stops_the_node() -> None:
     machine = PartitionMachine()
-    assert apply(machine, SetMachineVersion(NOW, MACHINE_VERSION)) == MachineVersionSet(
-        MACHINE_VERSION
+    assert apply(machine, SetMachineVersion(NOW, features.MACHINE_VERSION)) == MachineVersionSet(
+        features.MACHINE_VERSION
     )
-    assert apply(machine, SetMachineVersion(NOW, 0)) == MachineVersionSet(MACHINE_VERSION)
-    with pytest.raises(NewerMachineVersion, match=f"machine version {MACHINE_VERSION + 1}"):
-        apply(machine, SetMachineVersion(NOW, MACHINE_VERSION + 1))
+    assert apply(machine, SetMachineVersion(NOW, 0)) == MachineVersionSet(features.MACHINE_VERSION)
+    with pytest.raises(
+        NewerMachineVersion, match=f"machine version {features.MACHINE_VERSION + 1}"
+    ):
+        apply(machine, SetMachineVersion(NOW, features.MACHINE_VERSION + 1))
 
 
 def test_r15_an_entry_is_never_applied_twice() -> None:

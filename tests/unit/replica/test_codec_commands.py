@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cluster import features
 from cluster.raft.messages import Entry, EntryKind
 from node.partition.commands import (
-    MACHINE_VERSION,
     Append,
     Command,
     CommitPositions,
@@ -182,7 +182,7 @@ def test_a_turn_needs_the_version_that_knows_all_of_it() -> None:
 
 def test_a_command_of_a_newer_version_stops_the_node() -> None:
     newer = codec.encode(Trim(STAMP, 5))
-    version = MACHINE_VERSION + 1
+    version = features.MACHINE_VERSION + 1
     with pytest.raises(NewerMachineVersion, match=f"machine version {version}"):
         codec.decode(with_fields(newer, pb.Command(machine_version=version)))
     no_kind = pb.Command(log_time_ms=1).SerializeToString()

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster import features
 from cluster.api import NotLeader
 from cluster.interfaces import CheckpointMeta
 from cluster.raft.configuration import Configuration
@@ -16,7 +17,6 @@ from cluster.raft.messages import Entry, EntryKind
 from node.observability.counters import NodeCounters
 from node.partition.commands import (
     DAY_MS,
-    MACHINE_VERSION,
     Append,
     Appended,
     Command,
@@ -75,7 +75,7 @@ class Node:
             clock_offset_ms=lambda: self.clock_offset_ms,
             clock_skew_ms_max=500,
             counters=self.counters,
-            machine_version=MACHINE_VERSION,
+            machine_version=features.MACHINE_VERSION,
             consumed={},
         )
         meta = self.checkpoints.meta()

@@ -15,6 +15,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any
 
+from cluster import features
 from cluster.api import RandomSource
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.consume.queue.leader.ack_batching import AckBatcher
@@ -34,7 +35,7 @@ from node.consume.queue.scheduling.deadlines import Deadlines
 from node.consume.queue.scheduling.scheduler import LeaseScheduler, TurnPlan
 from node.growth.order import QueueHold
 from node.metadata.topics.subscription_settings import QueueSettings
-from node.partition.commands import DECLARED_QUEUES_VERSION, RECLAIM_VERSION, Append, Stamp
+from node.partition.commands import Append, Stamp
 from node.partition.presence import SessionPresence
 from node.partition.queue import Queue
 from node.partition.queue_rows import Lease
@@ -47,7 +48,6 @@ EXPIRED = "expired"  # the reason that such a dead letter tells
 MAXLEN = "maxlen"  # and one that exceeded the queue's length
 _ONE_CONSUMER = SessionPresence(1, is_exclusive=False)
 _SETTLING_TURNS_MAX = 8
-_ATTEMPTS_VERSION = 3  # the machine version from which failed attempts are kept
 _RETRY_ROWS_MAX = 10_000  # see QueueTurn
 _LEASES_MEASURED = 100  # of a consumer that comes back
 
@@ -213,7 +213,7 @@ class QueueLeader:
 
     def confirm_presence(self, session_id: str, confirm: Callable[[], None]) -> None:
         """Confirms exclusive use only once a new leader would know of it, and all else at once."""
-        is_recorded = self._store.machine.machine_version >= DECLARED_QUEUES_VERSION
+        is_recorded = self._store.machine.machine_version >= features.DECLARED_QUEUES
         if is_recorded and session_id == self.census.exclusive_session_id:
             self.census.when_recorded(session_id, confirm)
         else:
@@ -546,7 +546,7 @@ class QueueLeader:
             turn.reclaimed = self._reclaims.column(reclaims, self.backlog.key_order)
         if requeues:
             self._add_retry_rules(turn, settings, said)
-        if self._store.machine.machine_version >= DECLARED_QUEUES_VERSION:
+        if self._store.machine.machine_version >= features.DECLARED_QUEUES:
             self._add_declared_rules(turn, settings, plan)
         if turn != QueueTurn(self.queue.number, settings.failed_attempts_max):
             return turn
@@ -554,7 +554,7 @@ class QueueLeader:
         return None
 
     def _find_reclaims(self, said: SettlementBatch) -> list[Reclaim]:
-        if self._store.machine.machine_version < RECLAIM_VERSION or self.is_reserved:
+        if self._store.machine.machine_version < features.RECLAIM or self.is_reserved:
             return []
         return self._reclaims.find(said)
 
@@ -598,7 +598,7 @@ class QueueLeader:
     ) -> None:
         """Completes a turn in which records may return to the queue."""
         turn.counts_every_delivery = settings.count_every_delivery
-        if self._store.machine.machine_version >= _ATTEMPTS_VERSION:
+        if self._store.machine.machine_version >= features.FAILED_ATTEMPTS:
             turn.keeps_attempts, turn.reasons = True, tuple(said.reasons)
             # With key order or late acknowledgements, the leader has to know each record's row.
             if not (settings.ordered_by_key or settings.accept_late_acks):

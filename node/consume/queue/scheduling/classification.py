@@ -6,9 +6,10 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from cluster import features
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import RECORD_US, ROW_US
-from node.consume.queue.scheduling.delay import PROMOTION_VERSION, shared_due_ms, wall_times_ms
+from node.consume.queue.scheduling.delay import shared_due_ms, wall_times_ms
 from node.consume.queue.scheduling.expiry import declared_expiries_ms
 from node.consume.queue.scheduling.tenant_fairness import tenants_of
 from node.filters.cel import record_filter
@@ -59,10 +60,10 @@ class Classification:
         self.groups[key] = self.groups.get(key, 0) | bits
 
 
-def needs_classification(features: int, settings: QueueSettings) -> bool:
+def needs_classification(batch_features: int, settings: QueueSettings) -> bool:
     """Returns whether a batch with these features must pass through waiting rows."""
     return bool(
-        features & (SCHEDULED | ADDRESSED)
+        batch_features & (SCHEDULED | ADDRESSED)
         or settings.subject_filter
         or settings.filter
         or settings.tenant_header
@@ -78,7 +79,7 @@ class Classifier:
         self._queue = queue
         self._reader = reader
         self._settings = settings
-        self._defers = reader.store.machine.machine_version >= PROMOTION_VERSION
+        self._defers = reader.store.machine.machine_version >= features.PROMOTION
         self._scanned_to = 0
         self._promised = 0
         self._scheduled_end = 0  # the end of the last batch seen with priorities, delays or TTLs

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 
+from cluster import features
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import RECORD_US, ROW_US
 from node.consume.queue.scheduling.policy import Invalidate
@@ -24,7 +25,6 @@ from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting
 from node.storage.record_index import RecordRow
 
-PROMOTION_VERSION = 5
 TICK_MS = 250
 TIMETABLES_MAX = 1_024  # of up to 32 KiB each; further ones are read again when they are needed
 _PLACE_BITS = 17  # enough for the largest batch
@@ -87,7 +87,7 @@ class DelayPolicy:
         self._queue = queue
         self._reader = reader
         self._invalidate = invalidate
-        self._promotes = reader.store.machine.machine_version >= PROMOTION_VERSION
+        self._promotes = reader.store.machine.machine_version >= features.PROMOTION
         self._now_ms = 0
         self._timers: list[tuple[int, int]] = []  # heap of wall time and row
         self._timer_of: dict[int, int] = {}  # each row's valid timer; 0 while it is overdue

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from itertools import groupby, islice, starmap
 from operator import itemgetter
 
+from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.backlog import BacklogIndex
@@ -25,13 +26,8 @@ from node.consume.queue.scheduling.lease_builder import LeaseBuilder
 from node.consume.queue.scheduling.length_limit import LengthLimit
 from node.consume.queue.scheduling.pending_appends import PendingAppends, ProposedAppend
 from node.consume.queue.scheduling.suspects import IsolatedConsumers, SuspectPolicy
-from node.metadata.topics.subscription_settings import EXPIRY_VERSION, QueueRules, QueueSettings
-from node.partition.commands import (
-    DEAD_LETTERS_MAX,
-    DECLARED_QUEUES_VERSION,
-    QUEUE_ROWS_MAX,
-    Append,
-)
+from node.metadata.topics.subscription_settings import QueueRules, QueueSettings
+from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
 from node.partition.offset_bits import first_bit, lowest
 from node.partition.queue import Queue
 from node.partition.queue_turn import Eviction, GrantsAhead, RecordGroup, Selection, Sorting
@@ -305,7 +301,7 @@ class LeaseScheduler:
         queue, backlog, plan = self._queue, self._backlog, self._plan
         if rules.priority_max and self._awaits_classification(leases.is_open or rules.drops_head):
             return False
-        if not rules.drops_head or self._store.machine.machine_version < DECLARED_QUEUES_VERSION:
+        if not rules.drops_head or self._store.machine.machine_version < features.DECLARED_QUEUES:
             return True
         if not (
             backlog.is_current(backlog.now_ms) and self._length.sync_from_state(backlog, rules)
@@ -345,7 +341,7 @@ class LeaseScheduler:
     def _droppable_records(self, settings: QueueSettings) -> int:
         if not settings.gives_up_expired:
             return sys.maxsize
-        if self._store.machine.machine_version < EXPIRY_VERSION:
+        if self._store.machine.machine_version < features.EXPIRY:
             return 0
         return DEAD_LETTERS_MAX - self._queue.dead_letter_records
 

@@ -15,6 +15,7 @@ import zlib
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
+from cluster import features
 from cluster.api import ProposalOutcomeUnknown
 from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.consume.consumer_stream import check_session_timeout
@@ -29,7 +30,6 @@ from node.consume.queue.session.supply_feed import DemandPools
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Subscription, Topic
 from node.metadata.topics.subscription_settings import QueueSettings, check_lease, queue_settings
-from node.partition.commands import LEASE_OPTIONS_VERSION
 from node.partition.lease_deadlines import overdue
 from node.partition.offset_bits import runs
 from node.partition.queue_turn import EXPIRE_NOW
@@ -179,7 +179,7 @@ class PullService:
         request.is_direct = (
             search.is_passive
             and len(search.partitions) == 1
-            and self._router.catalog.counters.machine_version >= LEASE_OPTIONS_VERSION
+            and self._router.catalog.counters.machine_version >= features.LEASE_OPTIONS
         )
         loop, subscription_id = asyncio.get_running_loop(), search.look.subscription_id
         # A report on a record that was just stored must have time to arrive.

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from cluster.controller.model import MACHINE_VERSION
+from cluster import features
 
 _RELEASED_VERSION = 9
 
@@ -17,12 +17,14 @@ def prepare(world, random):
         await world.some_time(random, latest=0.5)
         for node in world.cluster.nodes.values():
             await (node.crash() if random.random() < 0.3 else node.stop())
-            node.machine_version_max = MACHINE_VERSION
+            node.machine_version_max = features.MACHINE_VERSION
             node.start()
             await asyncio.sleep(random.uniform(0.2, 0.6))
         async with asyncio.timeout(30):
             while True:
-                if (await world.client.admin.get_cluster()).machine_version == MACHINE_VERSION:
+                if (
+                    await world.client.admin.get_cluster()
+                ).machine_version == features.MACHINE_VERSION:
                     break
                 await asyncio.sleep(0.2)
         world.facts["rolling upgrade"] += 1

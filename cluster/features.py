@@ -1,0 +1,54 @@
+"""Lists the machine version from which each feature is available.
+
+The machine version fixes the meaning of every logged command. The catalog and the partitions share
+one numbering, and a cluster activates a version once all its members support it. Until then, older
+nodes may be unable to decode a feature's commands, or may apply them differently. Old logs are
+replayed under the version that wrote them, so no entry of this table ever changes.
+"""
+
+from typing import Final
+
+# The oldest and the newest version that this software can apply.
+MACHINE_VERSION_MIN: Final = 1
+MACHINE_VERSION: Final = 10
+
+QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
+STREAM_OWNERS: Final = 2
+
+EXPIRY: Final = 3  # Dead letters for expired records, and subscriptions that expire when idle.
+FAILED_ATTEMPTS: Final = 3  # Rows keep the reasons for failed attempts.
+LETTERS_ACROSS_BATCHES: Final = 3  # One row of dead letters can span several batches.
+RECOVERED_REPORTS: Final = 3  # The catalog accepts a group's reports after a forced recovery.
+
+RECOVERY_FENCING: Final = 4  # A forced recovery invalidates leases and generations.
+
+SECURITY: Final = 5  # Users, tokens, ACL entries and quotas.
+PROMOTION: Final = 5  # Delayed records share rows until they are due.
+SUSPECTS: Final = 5  # Records of a lost consumer are isolated before they count as failed.
+RECORD_DEADLINES: Final = 5  # A lease can be extended for some of its records.
+FINAL_DEAD_LETTERS: Final = 5  # A dead letter is never delivered again for lack of space.
+DROP_COUNTS: Final = 5
+
+RESTORE: Final = 6  # Hidden topics, and the commands that restore a backup into them.
+
+PROTOCOLS: Final = 7  # Catalog objects, and `protocol_data` in records.
+ACCESS_KEYS: Final = 7
+LEASE_OPTIONS: Final = 7  # Delivery times, late acknowledgements, immediate expiry and purges.
+
+COMPACTION: Final = 8
+GROWTH: Final = 8  # Partitions can be added to a topic.
+GROUPS: Final = 8  # Consumer groups and their commits.
+SELF_FENCING: Final = 8  # The sequence rules of Kafka producers.
+
+ROUTING: Final = 9  # Exchanges and bindings.
+DECLARED_QUEUES: Final = 9  # Evictions, consumer counts, and purges that spare leases.
+TRANSIENT_QUEUES: Final = 9
+
+ROUTED_LETTERS: Final = 10  # Dead letters carry their origin on every path.
+SHARED_DEDUP: Final = 10  # Records with dedup ids share one entry.
+RECLAIM: Final = 10  # An extension can take back a record whose lease has expired.
+PULL_SESSIONS: Final = 10
+INHERITED_USE: Final = 10  # A new partition inherits the exclusive consumer of its queue.
+CLAIMS: Final = 10  # Partition leaders serve `claim` and `release`.
+REMOTE_DISCARD: Final = 10  # Any node can purge or delete a transient queue.
+MANY_CAPTURES: Final = 10  # A node keeps hundreds of backup captures open.
