@@ -377,25 +377,27 @@ class NodeConfig:
     write_buffer_bytes: int = _bytes(16 << 20, "Size of the RocksDB write buffer.", least=1 << 20)
     block_cache_bytes: int = _bytes(32 << 20, "Size of the RocksDB block cache.", least=1 << 20)
 
-    # --- limits: what is above them is refused with the reason named. Those of topics and of the
-    # catalog are not here: every node must decide alike, so they are the topic's or constants.
+    # --- limits. Those of topics and of the catalog are topic settings or constants instead,
+    # because all nodes must apply the same values.
     inflight_bytes_max: int = _bytes(
         128 << 20,
-        "Maximum unacknowledged produce bytes per node. Excess requests fail with THROTTLED.",
+        "Maximum unacknowledged produce bytes per node. At the limit, streams are paused and unary"
+        " calls fail with THROTTLED.",
         least=32 << 20,
     )
     connection_inflight_bytes_max: int = _bytes(
         32 << 20,
-        "Maximum unacknowledged produce bytes per stream. Excess requests fail with THROTTLED.",
+        "Maximum unacknowledged produce bytes per stream. At the limit, the stream is paused.",
         least=16 << 20,
     )
     connection_inflight_requests_max: int = _number(
         1_024,
-        "Maximum unacknowledged produce requests per stream. Excess requests fail with THROTTLED.",
+        "Maximum unacknowledged produce requests per stream. At the limit, the stream is paused.",
     )
     uncommitted_bytes_max: int = _bytes(
         32 << 20,
-        "Maximum uncommitted bytes per partition. Excess requests fail with THROTTLED.",
+        "Maximum uncommitted bytes per partition. At the limit, streams are paused and unary calls"
+        " fail with THROTTLED.",
         least=16 << 20,
     )
     connections_max: int = _number(
