@@ -1,10 +1,9 @@
-"""One group's durable checkpoint: a meta row, which lists the segments, and the segments of machine
-state it names.
+"""Stores the checkpoint of one group: segments of machine state, and a meta row that lists them.
 
-Segments lie under the generation of the checkpoint that wrote them. A checkpoint in the making
-writes under the next generation, where nothing reads it, over as many batches as its owner likes
-(`stage`), so that no turn has to write a big one. The meta row of the finishing batch (`put`) makes
-them count; a segment that did not change keeps its older generation.
+Each segment is stored under the generation of the checkpoint that wrote it. `stage` writes changed
+segments under the next generation, which readers ignore, and can be spread over many batches so
+that no turn writes a large one. `put` then activates them by writing the meta row. Unchanged
+segments keep their older generation.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ _SEGMENT = struct.Struct("<IH")  # generation, bytes of the name
 
 
 class CorruptCheckpoint(CorruptRow):
-    """A checkpoint does not hold what was written: the replica has lost durable state."""
+    """A checkpoint differs from what was written, so the replica has lost durable state."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Listing:
-    """The meta row: `segments` maps each name to its generation, in rising order of names."""
+class _Manifest:
+    """Holds the meta row. `segments` maps each name to its generation, sorted by name."""
 
     generation: int
     meta: CheckpointMeta | None
@@ -45,41 +44,41 @@ class _Listing:
 
 
 class CheckpointStore:
-    """cluster.interfaces.SnapshotStore. Used from one thread."""
+    """Implements `SnapshotStore`. It is not thread-safe."""
 
     def __init__(self, engine: Engine, group_id: int) -> None:
-        """Raises CorruptCheckpoint."""
+        """Loads the meta row. Raises CorruptCheckpoint."""
         self._engine = engine
         self._group_id = group_id
         self._meta_key = keys.group_key(group_id, keys.CHECKPOINT_META)
         self._prefix = keys.group_key(group_id, keys.CHECKPOINT_SEGMENT)
         self._end = keys.prefix_end(self._prefix)
-        self._listing = self._read_listing(engine)
-        self._staged: dict[bytes, bool] = {}  # name -> is it a deletion?
-        # A crash may have left segments of a checkpoint that was never finished. They are deleted
-        # without a look: they may be damaged, and nobody needs them.
+        self._manifest = self._read_manifest(engine)
+        self._staged: dict[bytes, bool] = {}  # whether the segment is being deleted
+        # A crash may have left the segments of an unfinished checkpoint. They are not needed and
+        # may be corrupt, so they are deleted without being verified.
         self._has_leftovers = True
 
     def meta(self, reader: EngineReader | None = None) -> CheckpointMeta | None:
-        return self._listing.meta if reader is None else self._read_listing(reader).meta
+        return self._manifest.meta if reader is None else self._read_manifest(reader).meta
 
     def segments(self, reader: EngineReader | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """Raises CorruptCheckpoint, also midway. From the engine itself it must be read to its end
-        before the next `put`; from a snapshot at leisure."""
+        """Yields each segment's name and data, and may raise CorruptCheckpoint at any step. Unless
+        `reader` is a snapshot, the iteration must finish before the next `put`."""
         reader = self._engine if reader is None else reader
-        for name, generation in self._read_listing(reader).segments.items():
+        for name, generation in self._read_manifest(reader).segments.items():
             yield name, self._read(reader, keys.segment_key(self._prefix, generation, name))
 
     def named_segments(
         self, reader: EngineReader, names: Iterable[bytes]
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yields some of the segments that `segments` would. Raises CorruptCheckpoint."""
-        generations = self._read_listing(reader).segments
+        generations = self._read_manifest(reader).segments
         for name in names:
             yield name, self._read(reader, keys.segment_key(self._prefix, generations[name], name))
 
     def stage(self, batch: WriteBatch, changed: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """Write segments (None: delete one) of the checkpoint that the next `put` finishes."""
+        """Writes segments of the checkpoint that the next `put` completes. None deletes one."""
         if self._has_leftovers:
             self.abandon(batch)
         for name, data in changed:
@@ -90,24 +89,24 @@ class CheckpointStore:
             self._staged[name] = data is None
 
     def staged(self) -> Iterator[tuple[bytes, bytes]]:
-        """Raises CorruptCheckpoint."""
+        """Yields the staged segments, sorted by name. Raises CorruptCheckpoint."""
         for name, is_deletion in sorted(self._staged.items()):
             if not is_deletion:
                 yield name, self._read(self._engine, self._staged_key(name))
 
     def put(self, batch: WriteBatch, meta: CheckpointMeta) -> None:
-        segments, generation = dict(self._listing.segments), self._listing.generation + 1
+        segments, generation = dict(self._manifest.segments), self._manifest.generation + 1
         for name, is_deletion in self._staged.items():
             if (before := segments.pop(name, None)) is not None:
                 batch.delete(keys.segment_key(self._prefix, before, name))
             if not is_deletion:
                 segments[name] = generation
         self._staged = {}
-        self._listing = _Listing(generation, meta, dict(sorted(segments.items())))
-        batch.put(self._meta_key, _encode(self._listing))
+        self._manifest = _Manifest(generation, meta, dict(sorted(segments.items())))
+        batch.put(self._meta_key, _encode(self._manifest))
 
     def replace(self, batch: WriteBatch, meta: CheckpointMeta) -> None:
-        for name in self._listing.segments:
+        for name in self._manifest.segments:
             self._staged.setdefault(name, True)
         self.put(batch, meta)
 
@@ -119,16 +118,16 @@ class CheckpointStore:
     def drop(self, batch: WriteBatch) -> None:
         delete_all(self._engine, batch, self._prefix, self._end)
         batch.delete(self._meta_key)
-        self._listing = _Listing(0, None, {})
+        self._manifest = _Manifest(0, None, {})
         self._staged, self._has_leftovers = {}, False
 
     def _staged_key(self, name: bytes) -> bytes:
-        return keys.segment_key(self._prefix, self._listing.generation + 1, name)
+        return keys.segment_key(self._prefix, self._manifest.generation + 1, name)
 
-    def _read_listing(self, reader: EngineReader) -> _Listing:
+    def _read_manifest(self, reader: EngineReader) -> _Manifest:
         row = self._row(reader, self._meta_key)
         if row is None:
-            return _Listing(0, None, {})
+            return _Manifest(0, None, {})
         try:
             return _decode(unseal(row))
         except ValueError as error:
@@ -152,25 +151,25 @@ class CheckpointStore:
             raise CorruptCheckpoint(f"checkpoint of group {self._group_id}: {error}") from error
 
 
-def _encode(listing: _Listing) -> bytes:
-    meta = listing.meta
+def _encode(manifest: _Manifest) -> bytes:
+    meta = manifest.meta
     assert meta is not None
     configuration = meta.configuration.encode()
     header = _META.pack(
         _VERSION,
-        listing.generation,
+        manifest.generation,
         meta.index,
         meta.term,
         meta.live_index,
         len(configuration),
-        len(listing.segments),
+        len(manifest.segments),
     )
-    segments = [_SEGMENT.pack(g, len(name)) + name for name, g in listing.segments.items()]
+    segments = [_SEGMENT.pack(g, len(name)) + name for name, g in manifest.segments.items()]
     return seal(header + configuration + b"".join(segments))
 
 
-def _decode(content: bytes) -> _Listing:
-    """Raises ValueError."""
+def _decode(content: bytes) -> _Manifest:
+    """Raises ValueError if the row is malformed or has an unknown version."""
     try:
         version, generation, index, term, live_index, size, count = _META.unpack_from(content)
         if version != _VERSION:
@@ -184,4 +183,4 @@ def _decode(content: bytes) -> _Listing:
             segments[content[at - length : at]] = segment_generation
     except struct.error as error:
         raise ValueError(f"not a meta row: {error}") from error
-    return _Listing(generation, CheckpointMeta(index, term, configuration, live_index), segments)
+    return _Manifest(generation, CheckpointMeta(index, term, configuration, live_index), segments)

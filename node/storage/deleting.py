@@ -1,8 +1,8 @@
-"""Deleting all that lies between two keys.
+"""Deletes a range of keys, with point deletions if there are few.
 
-RocksDB looks at the ranges that were deleted lately with every read, and sorts them anew after each
-one that is added. With one for each of 4,000 new groups a read took 0.2 ms instead of 1 us. So a
-range is deleted only where it spares many single keys.
+Every read consults the recent range tombstones, which RocksDB sorts again after each new one. With
+one tombstone for each of 4,000 new groups, a read took 0.2 ms instead of 1 us. A range deletion is
+therefore used only in place of many point deletions.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from __future__ import annotations
 from cluster.interfaces import CorruptRow, EngineReader, WriteBatch
 
 POINT_DELETES_MAX = 64
-_READ_BYTES_MAX = 64 << 10  # to find these keys: their values are read along
+_READ_BYTES_MAX = 64 << 10  # bounds the scan for the keys, which also reads their values
 
 
 def delete_all(reader: EngineReader, batch: WriteBatch, begin: bytes, end: bytes) -> None:
-    """What the reader shows with begin <= key < end, damaged rows included."""
+    """Deletes the rows that `reader` has in begin <= key < end, including corrupt ones."""
     found = _few_keys(reader, begin, end)
     if found is None:
         batch.delete_range(begin, end)
@@ -24,7 +24,7 @@ def delete_all(reader: EngineReader, batch: WriteBatch, begin: bytes, end: bytes
 
 
 def _few_keys(reader: EngineReader, begin: bytes, end: bytes) -> list[bytes] | None:
-    """None if there are many, or not all can be read."""
+    """Returns the keys in the range, or None if there are too many or a row is corrupt."""
     found, read_bytes = list[bytes](), 0
     try:
         for key, value in reader.scan(begin, end):

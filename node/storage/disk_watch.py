@@ -1,10 +1,12 @@
-"""Watches the disk's room and speed for the node (house §4.15).
+"""Monitors the free space and the flush latency of the node's disk.
 
-Below `disk_free_bytes_min` the node takes no appends and hands its leaderships over, once; it goes
-on reading and following, so that it leaves no group without a quorum. When there is room again it
-takes appends. A disk whose flushes are slow for long makes the node hand over too: it can follow
-well enough, but everyone would wait for it as a leader. As long as either is so, the others are
-told to give it no leaderships; and of a full disk, to count less on this node.
+A failed write stops the node, so it acts before the disk is full. Below `disk_free_bytes_min` it
+rejects appends and transfers its leaderships once. It still serves reads and follows, so that no
+group loses its quorum, and it accepts appends again when space returns.
+
+A node whose flushes stay slow also transfers its leaderships: it is adequate as a follower, but as
+a leader it would delay every request. While either condition lasts, the node asks its peers to give
+it no leaderships. It also reports a full disk, so that they rely on it less.
 """
 
 from __future__ import annotations
@@ -18,15 +20,15 @@ from cluster.tasks import TaskGroup
 
 logger = logging.getLogger(__name__)
 
-_INTERVAL_S = 0.1  # in a second a fast disk takes more than there may be left
-_SLOW_AGAIN_S = 60.0  # from the last slow flush on, until the node may lead again
-_HYSTERESIS = 1.1  # room must exceed the minimum by this much to count as enough again
-_HANGS_S = 5.0
-_SLOW_FLUSHES_MIN = 5  # with a slow mean each: one that hung for long says nothing of the next
+_INTERVAL_S = 0.1  # Within a second, a fast disk could fill the remaining space.
+_SLOW_COOLDOWN_S = 60.0  # Leadership is avoided for this long after the last slow flush.
+_HYSTERESIS = 1.1  # A full disk recovers at this multiple of the minimum free space.
+_STALL_S = 5.0
+_SLOW_FLUSHES_MIN = 5  # in a row with a slow mean; one long stall does not predict the next
 
 
 class DiskRoom(Protocol):
-    """Of the data folder's disk, as it is now. `full`: this node refuses appends."""
+    """Reports the current space on the data disk. While it is `full`, the node rejects appends."""
 
     @property
     def free_bytes(self) -> int: ...
@@ -37,22 +39,22 @@ class DiskRoom(Protocol):
 
 
 class Disk(Protocol):
-    """What is asked of the data folder."""
+    """Lists what `DiskWatch` needs from the data folder."""
 
     def disk_free_bytes(self) -> int: ...
     def disk_total_bytes(self) -> int: ...
     def flush_mean_ms(self) -> tuple[int, float]:
-        """(flushes so far, moving average of the last ones)."""
+        """Returns the number of flushes so far, and the moving average of their duration."""
 
     def flush_running_s(self) -> float:
-        """Age of the one under way, 0 without."""
+        """Returns the age of the running flush, or 0 if there is none."""
 
     def restore_ballast(self) -> bool:
-        """There is room again for what a full node needs to start."""
+        """Reserves again the space that a node needs to start on a full disk."""
 
 
 class DiskWatch:
-    """node.admin.cluster.DiskRoom, for the services to look at."""
+    """Polls the disk, and implements `DiskRoom` for the services."""
 
     def __init__(
         self,
@@ -70,9 +72,9 @@ class DiskWatch:
         self._hand_over = hand_over
         self._set_avoids_leadership = set_avoids_leadership
         self._set_disk_full = set_disk_full
-        self._fast_until = 0  # how many flushes there were when none had to be counted as slow
+        self._flushes_before_slow = 0  # the flush count before the current run of slow ones
         self._slow_until = 0.0
-        self._hangs = False
+        self._is_stalled = False
         self.full = False
         self.free_bytes = disk.disk_free_bytes()
 
@@ -81,16 +83,16 @@ class DiskWatch:
         return self._disk.disk_total_bytes()
 
     async def run(self) -> None:
-        """Room and speed apart: to hand over may take seconds, and the disk may fill meanwhile."""
+        """Polls in two tasks, because the disk can fill during a handover, which takes seconds."""
         async with TaskGroup("disk watch") as tasks:
-            tasks.start(_again_and_again(self._look_at_room), name="room")
-            tasks.start(_again_and_again(self._look_at_speed), name="speed")
+            tasks.start(_poll(self._check_space), name="room")
+            tasks.start(_poll(self._check_latency), name="speed")
 
     async def look(self) -> None:
-        await self._look_at_room()
-        await self._look_at_speed()
+        await self._check_space()
+        await self._check_latency()
 
-    async def _look_at_room(self) -> None:
+    async def _check_space(self) -> None:
         self.free_bytes = self._disk.disk_free_bytes()
         if not self.full and self.free_bytes < self._free_min:
             self.full = True
@@ -110,39 +112,43 @@ class DiskWatch:
             )
             self._disk.restore_ballast()
 
-    async def _look_at_speed(self) -> None:
-        self._tell_of_hanging()
+    async def _check_latency(self) -> None:
+        self._log_stall()
         flushes, mean_ms = self._disk.flush_mean_ms()
         now = asyncio.get_running_loop().time()
-        if self._is_slow() and mean_ms >= self._flush_slow_ms and flushes > self._fast_until:
-            self._slow_until = now + _SLOW_AGAIN_S
+        if (
+            self._is_slow()
+            and mean_ms >= self._flush_slow_ms
+            and flushes > self._flushes_before_slow
+        ):
+            self._slow_until = now + _SLOW_COOLDOWN_S
         self._set_avoids_leadership(self.full or self._is_slow())
         if mean_ms < self._flush_slow_ms or self._is_slow():
-            self._fast_until = flushes
-        if flushes - self._fast_until < _SLOW_FLUSHES_MIN:
+            self._flushes_before_slow = flushes
+        if flushes - self._flushes_before_slow < _SLOW_FLUSHES_MIN:
             return
-        self._slow_until = now + _SLOW_AGAIN_S
+        self._slow_until = now + _SLOW_COOLDOWN_S
         self._set_avoids_leadership(True)
         logger.warning("the disk takes %.0f ms to flush: leaderships are handed over", mean_ms)
         await self._hand_over()
 
-    def _tell_of_hanging(self) -> None:
+    def _log_stall(self) -> None:
         running_s = self._disk.flush_running_s()
-        before, self._hangs = self._hangs, running_s > _HANGS_S
-        if self._hangs and not before:
+        before, self._is_stalled = self._is_stalled, running_s > _STALL_S
+        if self._is_stalled and not before:
             text = (
                 "the disk has not finished a flush for %.0f s: this node stores nothing until then"
             )
             logger.error(text, running_s)
-        elif before and not self._hangs:
+        elif before and not self._is_stalled:
             logger.warning("the disk flushes again")
 
     def _is_slow(self) -> bool:
-        """It was found slow lately."""
+        """Returns whether the disk was found slow within the cooldown period."""
         return asyncio.get_running_loop().time() < self._slow_until
 
 
-async def _again_and_again(look: Callable[[], Awaitable[None]]) -> None:
+async def _poll(check: Callable[[], Awaitable[None]]) -> None:
     while True:
-        await look()
+        await check()
         await asyncio.sleep(_INTERVAL_S)

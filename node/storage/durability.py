@@ -1,17 +1,16 @@
-"""What of an engine is durable: the thread that flushes its batches, one flush at a time, and the
-file that remembers how far that came, outside of the engine.
+"""Syncs the engine's write-ahead log in a thread, and records the progress in the durable mark.
 
-RocksDB opens without an error when a bit of its log has flipped, and drops what came after: from
-inside, a disk that forgot looks like one that never knew. So after each flush, before anybody is
-answered, the number of the last durable batch is written to the mark (house §4.13).
+After a bit flip in its log, RocksDB opens without an error and drops all later writes. A node that
+did not notice would vote with a shortened Raft log. The number of the last durable batch is
+therefore stored in a separate file, the mark, after each flush and before any acknowledgement.
 
-The file of the mark is mapped: setting it is a store into a shared page, which outlives the process
-without a system call, so the writer thread does not give up the interpreter lock once more per
-flush. It reaches the disk once a second at most. After a power cut it may therefore lag, and can
-never lead: the flush came first.
+The mark is memory-mapped. A store into the shared page survives the process and needs no system
+call, so the writer thread does not release the GIL a second time per flush. The file is synced at
+most once a second. After a power failure the mark may lag, but it is never ahead, because the flush
+precedes it.
 
-Two slots are written in turn, each with a CRC and in a sector of its own, so that a torn write
-costs one of them.
+Two slots are written alternately. Each has its own sector and CRC, so a torn write damages only
+one.
 """
 
 from __future__ import annotations
@@ -38,20 +37,21 @@ _MARK_SYNC_INTERVAL_S = 1.0
 _FLUSH_EMA_WEIGHT = 0.1
 _CLOSE_TIMEOUT_S = 30.0
 
-# Does it, or says why not: never again after the first error (rule R13).
+# Runs a named I/O operation and returns its error, if any. After the first error it runs nothing,
+# because a retried fsync can report success for pages that the kernel has dropped.
 Attempt = Callable[[Callable[[], None], str], StorageError | None]
 
 _SLOT = struct.Struct("<4sQI")  # magic, number, crc of both
 _MAGIC = b"QQDM"
-_SECTOR_BYTES = 4096  # the largest that disks write at once
+_SECTOR_BYTES = 4096  # the largest sector size of disks
 _SLOT_OFFSETS = (0, _SECTOR_BYTES)
 _FILE_BYTES = 2 * _SECTOR_BYTES
-_FORMER_OFFSET = 2048  # of the second slot, in files that were one sector long
+_LEGACY_SLOT_OFFSET = 2048  # of the second slot in the legacy layout, which is one sector long
 
 
 @dataclass(slots=True)
 class FlushStatistics:
-    """Of the flushes that `sync` waited for. `mean_ms` is a moving average over about ten."""
+    """Measures the flushes that `sync` waited for. `mean_ms` averages about the last ten."""
 
     count: int = 0
     mean_ms: float = 0.0
@@ -72,8 +72,8 @@ class _SyncRequest:
 
 
 class Flusher:
-    """`flush` makes durable what was written before it. `durable_number`: of the last batch known
-    to be durable."""
+    """Calls `flush`, which makes all earlier writes durable, in the writer thread. `durable_number`
+    is the number of the last batch that is known to be durable."""
 
     def __init__(self, flush: Callable[[], None], mark: DurableMark, attempt: Attempt) -> None:
         self.durable_number = mark.number
@@ -81,14 +81,14 @@ class Flusher:
         self._flush = flush
         self._mark = mark
         self._attempt = attempt
-        self._began: float | None = None  # the flush under way
+        self._flush_started_at: float | None = None  # None unless a flush is running
         self._waiter: asyncio.Future[None] | None = None
         self._requests: queue.SimpleQueue[_SyncRequest | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="storage-writer", daemon=True)
         self._thread.start()
 
     async def sync(self, number: int) -> None:
-        """Returns when the batch is durable. One at a time. Raises StorageError."""
+        """Waits until batch `number` is durable. Calls must not overlap. Raises StorageError."""
         assert self._waiter is None, "a sync is under way"
         if self.durable_number == number:
             return
@@ -101,23 +101,22 @@ class Flusher:
             self._waiter = None
 
     def running_s(self) -> float:
-        """How long the flush under way has taken so far; 0 when there is none."""
-        began = self._began
+        """Returns the age of the running flush, or 0 if there is none."""
+        began = self._flush_started_at
         return 0.0 if began is None else time.monotonic() - began
 
     def close(self) -> None:
         self._requests.put(None)
         self._thread.join(_CLOSE_TIMEOUT_S)
 
-    # In the thread
-
     def _run(self) -> None:
+        """Serves sync requests. Runs in the writer thread."""
         mark_synced = 0.0
         while (request := self._requests.get()) is not None:
-            self._began = began = time.monotonic()
+            self._flush_started_at = began = time.monotonic()
             failure = self._attempt(self._flush, "flush")
             now = time.monotonic()
-            self._began = None
+            self._flush_started_at = None
             if failure is None:
                 self._mark.set(request.number)
                 self.durable_number = request.number
@@ -145,21 +144,21 @@ def _resolve(waiter: asyncio.Future[None], failure: StorageError | None) -> None
 
 
 class DurableMark:
-    """Used by one thread at a time. `number` is the highest one set."""
+    """Stores `number`, which never decreases, in the mark file. It is not thread-safe."""
 
     def __init__(self, file: int, number: int) -> None:
         self.number = number
         self._file = file
         self._map = mmap.mmap(file, _FILE_BYTES)
-        self._turn = 0
+        self._slot_index = 0
 
     @classmethod
     def create(cls, path: Path) -> DurableMark:
-        """A new file with mark 0, durable with its directory entry. Raises OSError."""
+        """Creates the file with mark 0, and syncs it and its directory. Raises OSError."""
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
         try:
-            # Real blocks, not a hole: a store into a mapped hole of a full disk kills the process.
-            os.pwrite(file, _slot(0).ljust(_FILE_BYTES, b"\0"), 0)
+            # Allocate real blocks: on a full disk, a store into a mapped hole kills the process.
+            os.pwrite(file, _encode_slot(0).ljust(_FILE_BYTES, b"\0"), 0)
             os.fsync(file)
             sync_directory(path.parent)
             return cls(file, 0)
@@ -169,12 +168,12 @@ class DurableMark:
 
     @classmethod
     def open(cls, path: Path) -> DurableMark:
-        """Raises OSError, and ValueError when no slot is intact."""
+        """Raises OSError, or ValueError if no slot is intact."""
         file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             content = os.pread(file, _FILE_BYTES, 0)
-            slots = (*_SLOT_OFFSETS, _FORMER_OFFSET)
-            numbers = [n for at in slots if (n := _number(content, at)) is not None]
+            slots = (*_SLOT_OFFSETS, _LEGACY_SLOT_OFFSET)
+            numbers = [n for at in slots if (n := _decode_slot(content, at)) is not None]
             if not numbers or len(content) not in (_FILE_BYTES, _SECTOR_BYTES):
                 raise ValueError(f"{path} is damaged: it holds no intact mark")
             if len(content) == _SECTOR_BYTES:
@@ -185,11 +184,11 @@ class DurableMark:
             raise
 
     def set(self, number: int) -> None:
-        """Visible to whoever opens the file after this process is gone."""
+        """Stores the number so that it survives a crash of the process."""
         assert number >= self.number, f"mark {number} after {self.number}"
-        self._turn ^= 1
-        at = _SLOT_OFFSETS[self._turn]
-        self._map[at : at + _SLOT.size] = _slot(number)
+        self._slot_index ^= 1
+        at = _SLOT_OFFSETS[self._slot_index]
+        self._map[at : at + _SLOT.size] = _encode_slot(number)
         self.number = number
 
     def sync(self) -> None:
@@ -204,25 +203,25 @@ class DurableMark:
 def has_legacy_layout(path: Path) -> bool:
     """Returns whether the mark was created one sector long, even if it was extended since."""
     content = path.read_bytes()
-    return len(content) == _SECTOR_BYTES or _number(content, _FORMER_OFFSET) is not None
+    return len(content) == _SECTOR_BYTES or _decode_slot(content, _LEGACY_SLOT_OFFSET) is not None
 
 
-def _slot(number: int) -> bytes:
+def _encode_slot(number: int) -> bytes:
     crc = zlib.crc32(_MAGIC + number.to_bytes(8, "little"))
     return _SLOT.pack(_MAGIC, number, crc)
 
 
-def _number(content: bytes, at: int) -> int | None:
-    """The number of an intact slot."""
+def _decode_slot(content: bytes, at: int) -> int | None:
+    """Returns the number in the slot at offset `at`, or None if the slot is damaged."""
     slot = content[at : at + _SLOT.size]
     if len(slot) < _SLOT.size:
         return None
     number: int = _SLOT.unpack(slot)[1]
-    return number if slot == _slot(number) else None
+    return number if slot == _encode_slot(number) else None
 
 
 def sync_directory(path: Path) -> None:
-    """What was created, renamed or deleted in it is durable then. Raises OSError."""
+    """Makes creations, renames and deletions in the directory durable. Raises OSError."""
     directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(directory)

@@ -1,18 +1,18 @@
-"""The engine: RocksDB, one column family, one ordered key space for all groups of a node. Only
-this module, engine_options.py and engine_compaction.py import rocksdict.
+"""Implements the storage engine: one RocksDB column family, shared by all groups of a node.
 
-What rocksdict 0.3.29 does and does not do, measured, and what follows from it here:
+Only this module, engine_options.py and engine_compaction.py import rocksdict. The design follows
+from the measured behaviour of rocksdict 0.3.29:
 
-  * `write` holds the interpreter lock, its fsync included, so a batch is written unsynced on the
-    loop, and `flush_wal(True)`, which releases the lock, runs in one writer thread. A write is not
-    held up by a flush in flight.
-  * Iterators have faults of their own: see node/storage/iteration.py.
-  * A write that meets a stall blocks with the interpreter lock held. So the limits at which RocksDB
-    would slow writes down are set out of reach, except the number of memtables, and `pressure`
-    tells the node to stop taking appends long before that one.
-  * The first read after a range deletion sorts all range tombstones of the memtable again, and a
-    memtable lasts for days under light traffic. The engine therefore flushes it after a fixed
-    number of them. (rocksdict has no setter for RocksDB's `memtable_max_range_deletions`.)
+- `write` holds the GIL, even during its fsync. Batches are therefore written unsynced on the event
+  loop, and a writer thread calls `flush_wal(True)`, which releases the GIL. A running flush does
+  not delay writes.
+- Iterators have several defects, which iteration.py works around.
+- A stalled write blocks while it holds the GIL. RocksDB's stall limits are therefore set out of
+  reach, except for the number of memtables, and `pressure` makes the node stop accepting appends
+  long before that limit.
+- The first read after a range deletion sorts all range tombstones of the memtable again, and a
+  memtable lasts for days under light traffic. The engine therefore flushes it after a fixed number
+  of them. (rocksdict has no setter for RocksDB's `memtable_max_range_deletions`.)
 """
 
 from __future__ import annotations
@@ -32,21 +32,22 @@ from node.storage.durability import DurableMark, Flusher, FlushStatistics
 from node.storage.engine_compaction import Compactor
 from node.storage.engine_options import LEVEL_ZERO_FILES_MAX, WRITE_BUFFERS_MAX, open_rocksdb
 from node.storage.engine_options import EngineSettings as EngineSettings
-from node.storage.iteration import PinnedIterator, falling, read_error, rising
+from node.storage.iteration import PinnedIterator, read_error, scan_backward, scan_forward
 from node.storage.keys import COMMIT_NUMBER
 
 _log = logging.getLogger(__name__)
 
-# A thread that gave up the interpreter lock waits this long to get it back from a busy loop. With
-# Python's 5 ms a busy loop cut syncs to 161/s.
+# A thread that released the GIL waits this long to regain it from a busy event loop. With Python's
+# default of 5 ms, a busy loop limited syncs to 161 per second.
 _SWITCH_INTERVAL_S = 0.0005
-_PRESSURE_INTERVAL_S = 0.05
+_SAMPLE_INTERVAL_S = 0.05
 
 RANGE_TOMBSTONES_MAX = 1_000  # in one memtable
-# Level 0 and the next one are compacted as a whole: so many write buffers, however much is stored.
-_TABLES_AT_ONCE = 10
+# Levels 0 and 1 are compacted as a whole. That takes the space of this many write buffers,
+# regardless of how much is stored.
+_COMPACTION_WRITE_BUFFERS = 10
 
-# Reasons of the machine, not of the data, for RocksDB not to open: another start may well succeed.
+# These failures to open are caused by the environment and not by the data, so a retry may succeed.
 _ENVIRONMENT_ERRORS = (
     "no space left",
     "permission denied",
@@ -62,7 +63,7 @@ _ENVIRONMENT_ERRORS = (
 
 
 class _Batch:
-    """A write batch that counts its range deletions."""
+    """Wraps a write batch and counts its range deletions."""
 
     __slots__ = ("delete", "put", "range_tombstones", "raw")
 
@@ -79,25 +80,26 @@ class _Batch:
 
 
 class RocksEngine:
-    """cluster.interfaces.Engine on a directory. Create with `create` or `open`.
+    """Implements `Engine` in a directory. Use `create` or `open` to obtain one.
 
-    Everything but the flush runs on the loop's thread. After the first error of a write, a flush or
-    the mark the engine is poisoned: every later call raises StorageError (rule R13).
+    Everything but the flush runs on the event loop's thread. The first failure of a write, a flush
+    or the mark poisons the engine, and every later call raises StorageError. Retrying would be
+    unsafe: a second fsync can succeed after the kernel has dropped the unwritten pages.
     """
 
     def __init__(
         self, database: rocksdict.Rdict, mark: DurableMark, path: Path, settings: EngineSettings
     ) -> None:
         self._database = database
-        self._tables_at_once_bytes = _TABLES_AT_ONCE * settings.write_buffer_bytes
+        self._compaction_bytes_max = _COMPACTION_WRITE_BUFFERS * settings.write_buffer_bytes
         self._mark = mark
         self._path = path
         self._commit_number = mark.number
         self._poison: StorageError | None = None
         self._closed = False
         self._range_tombstones = 0  # written since the last flush that they caused
-        self._pressure = self._pressure_read = 0.0
-        self._room_bytes, self._room_read = 0, 0.0
+        self._pressure = self._pressure_sampled_at = 0.0
+        self._available_bytes, self._space_sampled_at = 0, 0.0
         self.recovered_number = mark.number
         self._compactor = Compactor(database, path)
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
@@ -107,7 +109,7 @@ class RocksEngine:
     def create(
         cls, path: Path, *, mark_path: Path, settings: EngineSettings | None = None
     ) -> RocksEngine:
-        """A new, empty engine. Neither path may exist. Raises StorageError."""
+        """Creates an empty engine. Neither path may exist. Raises StorageError."""
         assert not path.exists(), f"{path} exists"
         settings = settings or EngineSettings()
         try:
@@ -120,18 +122,19 @@ class RocksEngine:
     def open(
         cls, path: Path, *, mark_path: Path, settings: EngineSettings | None = None
     ) -> RocksEngine:
-        """What was durable, and at most some of the batches written after that; all of it is
-        durable again on return. Raises LostDurableData, and StorageError when the machine (disk
-        room, rights) is in the way."""
+        """Recovers all durable batches and possibly some later ones, and makes them all durable.
+
+        Raises LostDurableData, or StorageError for a cause such as disk space or permissions.
+        """
         if not path.is_dir() or not mark_path.is_file():
             missing = mark_path if path.is_dir() else path
             raise LostDurableData(f"{missing} is missing")
         settings = settings or EngineSettings()
-        kept = _keep_logs(path)
+        kept = _preserve_wal_files(path)
         mark = _open_mark(mark_path)
         try:
             database = _open_database(path, settings)
-            recovered = _last_number(database)
+            recovered = _last_batch_number(database)
         except StorageError:
             mark.close()
             raise
@@ -143,8 +146,8 @@ class RocksEngine:
                 " can be read: its log is damaged"
             )
         shutil.rmtree(kept)
-        # RocksDB flushes what it recovers to a table file, synced, before it opens: what can be
-        # read now survives a power cut even if it had only been in the page cache before a crash.
+        # RocksDB writes what it recovers to a synced table file before it opens. Everything that is
+        # readable now survives a power failure, even if it was only in the page cache.
         mark.set(recovered)
         return cls(database, mark, path, settings)
 
@@ -161,15 +164,15 @@ class RocksEngine:
     def scan(
         self, begin: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """A view of the moment of the call."""
+        """Iterates over the range as it is at the time of the call."""
         self._check()
         options = rocksdict.ReadOptions()
         options.set_iterate_upper_bound(end)
         iterator = self._database.iter(options)
-        return (falling if reverse else rising)(iterator, begin, options)
+        return (scan_backward if reverse else scan_forward)(iterator, begin, options)
 
     def snapshot(self) -> PinnedIterator:
-        """Holds memtables and files of this moment until it is closed: not for keeping."""
+        """Returns a snapshot. Close it soon, because it pins the current memtables and files."""
         self._check()
         return PinnedIterator(self._database.iter())
 
@@ -177,12 +180,12 @@ class RocksEngine:
 
     @property
     def commit_number(self) -> int:
-        """Of the last batch written."""
+        """The number of the last batch written."""
         return self._commit_number
 
     @property
     def durable_number(self) -> int:
-        """Of the last batch known to be durable."""
+        """The number of the last batch that is known to be durable."""
         return self._flusher.durable_number
 
     @property
@@ -210,7 +213,7 @@ class RocksEngine:
         """Starts a background flush, unless that could stall the caller or fill the disk."""
         if self.figure("num-immutable-mem-table") or self.pressure >= 1:
             return
-        if self.room_bytes < self._tables_at_once_bytes:
+        if self.room_bytes < self._compaction_bytes_max:
             return
         self._range_tombstones = 0
         try:
@@ -219,17 +222,16 @@ class RocksEngine:
             raise self._poisoned(f"cannot flush the memtable: {error}") from error
 
     async def sync(self) -> None:
-        """Returns at once when everything is durable already."""
+        """Makes all written batches durable. Returns at once if they already are."""
         self._check()
         await self._flusher.sync(self._commit_number)
 
     @property
     def pressure(self) -> float:
-        """Half of what RocksDB lets wait is as far as we let it come. Read from RocksDB at most
-        every 50 ms."""
+        """Reaches 1.0 at half the backlog at which RocksDB stalls. It is cached for 50 ms."""
         now = time.monotonic()
-        if now - self._pressure_read >= _PRESSURE_INTERVAL_S and not self._closed:
-            self._pressure_read = now
+        if now - self._pressure_sampled_at >= _SAMPLE_INTERVAL_S and not self._closed:
+            self._pressure_sampled_at = now
             self._pressure = max(
                 self.figure("num-immutable-mem-table") * 2 / WRITE_BUFFERS_MAX,
                 self.figure("num-files-at-level0") * 2 / LEVEL_ZERO_FILES_MAX,
@@ -239,43 +241,44 @@ class RocksEngine:
 
     @property
     def room_bytes(self) -> int:
-        """Asked for each append: so the disk is, at most every 50 ms."""
+        """The free space less the memtables. Every append reads it, so it is cached for 50 ms."""
         now = time.monotonic()
-        if now - self._room_read >= _PRESSURE_INTERVAL_S and not self._closed:
-            self._room_read = now
+        if now - self._space_sampled_at >= _SAMPLE_INTERVAL_S and not self._closed:
+            self._space_sampled_at = now
             in_memory = self.figure("cur-size-all-mem-tables")
-            self._room_bytes = max(0, self.disk_free_bytes() - in_memory)
-        return self._room_bytes
+            self._available_bytes = max(0, self.disk_free_bytes() - in_memory)
+        return self._available_bytes
 
-    # Care
+    # Maintenance
 
     async def compact_range(
         self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
     ) -> None:
-        """Give the room of what was deleted in begin <= key < end back to the disk, values in blob
-        files included. Runs in a thread of its own, one at a time; may take minutes. Raises
-        StorageError if the compaction failed."""
+        """Frees the space of deleted data in begin <= key < end, including values in blob files.
+
+        Compactions run one at a time in a thread, and may take minutes. Raises StorageError.
+        """
         self._check()
         await self._compactor.compact(begin, end, rewritten_bytes_max)
 
     async def collect_garbage(self, is_due: bool) -> None:
-        """Whether compactions that new data causes are to free room besides."""
+        """Turns blob garbage collection in automatic compactions on or off."""
         await self._compactor.collect_garbage(is_due)
 
     def stored_bytes(self) -> int:
-        """Of the files that are in use, the write-ahead log aside."""
+        """Returns the size of the live files, excluding the write-ahead log."""
         return self.figure("live-sst-files-size") + self.figure("live-blob-file-size")
 
     def garbage_bytes(self) -> int:
-        """As far as compactions have found it."""
+        """Returns the size of the blob garbage that compactions have found so far."""
         return self.figure("live-blob-file-garbage-size")
 
     def compaction_bytes(self) -> int:
-        """Room that a compaction takes for tables until it may delete those that it read."""
-        return min(self.figure("live-sst-files-size"), self._tables_at_once_bytes)
+        """Returns the space that a compaction needs for tables before it can delete its inputs."""
+        return min(self.figure("live-sst-files-size"), self._compaction_bytes_max)
 
     def disk_free_bytes(self) -> int:
-        """Room left for us on the file system. Raises StorageError."""
+        """Returns the file system space available to this process. Raises StorageError."""
         try:
             status = os.statvfs(self._path)
         except OSError as error:
@@ -283,16 +286,18 @@ class RocksEngine:
         return status.f_bavail * status.f_frsize
 
     def flush_running_s(self) -> float:
-        """How long the flush in flight has taken so far; 0 when there is none."""
+        """Returns the age of the running flush, or 0 if there is none."""
         return self._flusher.running_s()
 
     def figure(self, name: str) -> int:
-        """What RocksDB tells of itself under this name, 0 if nothing."""
+        """Returns an integer property of RocksDB, or 0 if it has no value."""
         return self._database.property_int_value(f"rocksdb.{name}") or 0
 
     def close(self) -> None:
-        """Idempotent. What was not synced may be lost, as in a crash. Close snapshots and end scans
-        first: the files stay open, and locked, as long as one of them lives."""
+        """Closes the engine, if it is open. Unsynced writes may be lost, as in a crash.
+
+        Close all snapshots and scans first, because they keep the files open and locked.
+        """
         if self._closed:
             return
         self._closed = True
@@ -301,9 +306,9 @@ class RocksEngine:
         try:
             self._database.close()
         except Exception as error:
-            # Nothing that was promised depends on it; after an IO error it always fails.
+            # No acknowledged write depends on a clean close, which always fails after an I/O error.
             _log.info("closing the engine in %s: %s", self._path, error)
-        del self._database  # the last reference closes what `close` could not
+        del self._database  # Dropping the last reference releases what `close` could not.
         self._mark.close()
 
     def _check(self) -> None:
@@ -313,28 +318,30 @@ class RocksEngine:
             raise StorageError("the engine is closed")
 
     def _poisoned(self, message: str) -> StorageError:
-        # A compaction that met a damaged file ends all writing, and would again after a restart.
+        # A compaction that reads a corrupt file stops all writes, and would do so after a restart.
         error = (LostDurableData if "Corruption: " in message else StorageError)(message)
         if self._poison is None:
             self._poison = error
             _log.critical("storage has failed and will not be used again: %s", message)
         return error
 
-    # In the flusher's thread
-
-    def _attempt(self, act: Callable[[], None], what: str) -> StorageError | None:
+    def _attempt(self, operation: Callable[[], None], what: str) -> StorageError | None:
+        """Implements `Attempt` for the writer thread. A failed flush is never retried."""
         if self._poison is not None:
-            return self._poison  # never a second flush after one that failed (rule R13)
+            return self._poison
         try:
-            act()
+            operation()
         except Exception as error:
             return self._poisoned(f"{what} failed: {error}")
         return None
 
 
-def _keep_logs(path: Path) -> Path:
-    """Opening may drop what follows a damaged place in the write-ahead log, for good. A second link
-    to each log file stays beside the engine until the open is known to have lost nothing."""
+def _preserve_wal_files(path: Path) -> Path:
+    """Hard-links the write-ahead log files into a directory beside the engine, and returns it.
+
+    Opening may permanently drop everything after a corrupt record. The links stay until the open is
+    known to have lost nothing.
+    """
     kept = path.parent / "logs-before-open"
     try:
         kept.mkdir(exist_ok=True)
@@ -366,8 +373,8 @@ def _open_database(path: Path, settings: EngineSettings) -> rocksdict.Rdict:
         raise LostDurableData(f"the engine in {path} will not open: {error}") from error
 
 
-def _last_number(database: rocksdict.Rdict) -> int:
-    """Of the last batch that is there; 0 if that can not be read. Raises StorageError."""
+def _last_batch_number(database: rocksdict.Rdict) -> int:
+    """Returns the last batch number, or 0 if it is missing or corrupt. Raises StorageError."""
     try:
         return int.from_bytes(database.get(COMMIT_NUMBER) or b"", "big")
     except Exception as error:

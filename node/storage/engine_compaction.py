@@ -1,4 +1,4 @@
-"""Manual compaction and blob garbage collection. reclaim.py decides when they are needed."""
+"""Runs manual compaction and blob garbage collection when reclaim.py requests them."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ class Compactor:
         self._thread.shutdown()
         del self._database
 
-    async def _run(self, what: str, act: Callable[..., None], *arguments: object) -> None:
+    async def _run(self, what: str, operation: Callable[..., None], *arguments: object) -> None:
         try:
-            await asyncio.get_running_loop().run_in_executor(self._thread, act, *arguments)
+            await asyncio.get_running_loop().run_in_executor(self._thread, operation, *arguments)
         except Exception as error:
             raise StorageError(f"{what} failed: {error}") from error
 
@@ -65,7 +65,7 @@ class Compactor:
         try:
             # Live values are moved out of as many blob files as there is disk space for. A file
             # without live values is deleted regardless of the cutoff.
-            self._set_blob_age_cutoff(self._oldest_blobs(rewritten_bytes_max))
+            self._set_blob_age_cutoff(self._blob_share_within(rewritten_bytes_max))
             self._database.compact_range(begin, end, options)
             self._check_outcome(errors_before)
         finally:
@@ -84,7 +84,7 @@ class Compactor:
     def _background_errors(self) -> int:
         return self._database.property_int_value("rocksdb.background-errors") or 0
 
-    def _oldest_blobs(self, bytes_max: int | None) -> float:
+    def _blob_share_within(self, bytes_max: int | None) -> float:
         """Returns the share of the blob files, oldest first, that fit into `bytes_max`."""
         if bytes_max is None:
             return 1.0

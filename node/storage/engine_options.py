@@ -1,4 +1,4 @@
-"""The options that RocksDB is opened with."""
+"""Opens RocksDB with the options of the engine."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _BYTES_PER_SYNC = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class EngineSettings:
-    """Memory is about write_buffer_bytes x 2 (8 when the disk falls behind) + block_cache_bytes."""
+    """Sizes the engine's memory: the block cache plus 2 write buffers, or 8 if the disk lags."""
 
     write_buffer_bytes: int = default_of("write_buffer_bytes")
     block_cache_bytes: int = default_of("block_cache_bytes")
@@ -36,9 +36,9 @@ def open_rocksdb(path: Path, settings: EngineSettings) -> rocksdict.Rdict:
 def _options(settings: EngineSettings) -> rocksdict.Options:
     options = rocksdict.Options(raw_mode=True)
     options.create_if_missing(True)
-    # The default mode of the C++ library may change; ours is what `recovered_number` is built on.
+    # `recovered_number` depends on this mode, and RocksDB's default may change.
     options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.point_in_time())
-    # A log written over an old one keeps its size and blocks: a flush has no metadata to write.
+    # A recycled WAL file keeps its size and blocks, so a sync writes no file metadata.
     options.set_recycle_log_file_num(2)
     options.set_wal_bytes_per_sync(_BYTES_PER_SYNC)
     options.set_bytes_per_sync(_BYTES_PER_SYNC)
@@ -51,7 +51,8 @@ def _options(settings: EngineSettings) -> rocksdict.Options:
     options.set_max_manifest_file_size(32 << 20)  # grows with each flush, by default to 1 GiB
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
-    # A stalled write would hold the interpreter lock: out of reach, see RocksEngine.pressure.
+    # A stalled write would hold the GIL, so the stall limits are set high. `RocksEngine.pressure`
+    # throttles appends before they are reached.
     options.set_write_buffer_size(settings.write_buffer_bytes)
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX)
     options.set_level_zero_file_num_compaction_trigger(4)
@@ -62,7 +63,7 @@ def _options(settings: EngineSettings) -> rocksdict.Options:
     options.set_max_bytes_for_level_base(4 * settings.write_buffer_bytes)
     options.set_target_file_size_base(settings.write_buffer_bytes)
     options.set_compression_type(rocksdict.DBCompressionType.lz4())
-    # Producers compress; a blob that is compressed again costs time on the way in and out.
+    # Producers compress their batches. Compressing blobs again would slow writes and reads.
     options.set_enable_blob_files(True)
     options.set_min_blob_size(4 << 10)
     options.set_blob_file_size(64 << 20)

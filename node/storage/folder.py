@@ -1,16 +1,17 @@
-"""The data folder of a node: who it belongs to, and what is done when it can not be trusted.
+"""Manages the data folder of a node: its identity, its lock, and the quarantine of damaged data.
 
     lock               held while a process uses the folder
     identity.json      format, node id, incarnation, cluster id
     engine/            the engine's files
     durable.mark       see durability.py
-    logs-before-open/  see engine.py; empty but for an open that went wrong
-    ballast            room to give up so that a node with a full disk can start
+    logs-before-open/  see engine.py; remains only after a failed open
+    ballast            reserved space, released so that a node with a full disk can start
     spill/             see spill_files.py; emptied at every open
-    set-aside-<n>/     what was here when durable data was found to be gone, with reason.txt
+    set-aside-<n>/     quarantined data, with the cause in reason.txt
 
-A folder whose durable data is gone is never used again and never deleted: it is set aside, and the
-node goes on as a new incarnation, which the cluster does not take for the old one (house §4.13).
+If durable data was lost, the rest is set aside, and is never used again or deleted. The node
+continues as a new incarnation, which the cluster treats as a different node, so that it cannot vote
+with a shortened log.
 """
 
 from __future__ import annotations
@@ -46,27 +47,27 @@ _log = logging.getLogger(__name__)
 # to 5c4ed57, which opens as it is. Format 2 is the latter, plus the command AdvanceVersion.
 FORMAT_VERSION = 2
 _LOCK, _IDENTITY, ENGINE, MARK = "lock", "identity.json", "engine", "durable.mark"
-_LOGS, _BALLAST, _SET_ASIDE = "logs-before-open", "ballast", "set-aside-"
+_PRESERVED_LOGS, _BALLAST, _SET_ASIDE = "logs-before-open", "ballast", "set-aside-"
 SPILL, _TEMPORARY = "spill", ".new"
-_OURS = (
+_OWN_FILES = (
     _LOCK,
     _IDENTITY,
     _IDENTITY + _TEMPORARY,
     ENGINE,
     MARK,
-    _LOGS,
+    _PRESERVED_LOGS,
     _BALLAST,
     _BALLAST + _TEMPORARY,
     "lost+found",
 )
-# The engine cannot open without writing: it flushes what it recovers.
+# Opening the engine needs space, because it flushes what it recovers.
 ROOM_TO_OPEN_BYTES = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class FolderLimits:
-    """`disk_free_bytes_min`: a new folder is refused below it; a running node takes no appends
-    below it. `ballast_bytes`: 0 for none."""
+    """Below `disk_free_bytes_min`, a new folder is refused and a running node rejects appends. A
+    `ballast_bytes` of 0 disables the ballast."""
 
     disk_free_bytes_min: int = default_of("disk_free_bytes_min")
     ballast_bytes: int = default_of("disk_ballast_bytes")
@@ -74,23 +75,21 @@ class FolderLimits:
 
 @dataclass(frozen=True, slots=True)
 class FolderIdentity:
-    """`incarnation` is drawn whenever the folder is initialised. `former_cluster_id`: the cluster
-    that data set aside belonged to; such a node may join that one and found none. `ready`: the
-    engine was created; before that nothing was promised by this incarnation. `migrating`: `quorumq
-    migrate` has begun and not finished. `format_version`: that of the file when it was read."""
+    """Holds the content of identity.json."""
 
     node_id: int
-    incarnation: str
+    incarnation: str  # chosen at random whenever the folder is initialised
     cluster_id: str | None = None
+    # The cluster of data that was set aside. The node may rejoin it, but may not found another.
     former_cluster_id: str | None = None
-    ready: bool = False
-    migrating: bool = False
-    format_version: int = FORMAT_VERSION
+    ready: bool = False  # The engine exists. Until then, this incarnation acknowledged nothing.
+    migrating: bool = False  # `quorumq migrate` has begun and not finished.
+    format_version: int = FORMAT_VERSION  # of the file when it was read
 
 
 class DataFolder:
-    """An open folder. `lost_durable_data` says why the folder's data was set aside at this open, in
-    one line; None in any normal case."""
+    """Represents an open data folder. `lost_durable_data` is normally None. If the data was set
+    aside since the folder was opened, it gives the reason in one line."""
 
     def __init__(
         self, path: Path, lock: int, limits: FolderLimits, settings: EngineSettings | None
@@ -112,10 +111,10 @@ class DataFolder:
         limits: FolderLimits | None = None,
         settings: EngineSettings | None = None,
     ) -> DataFolder:
-        """Initialises a folder that is empty or does not exist. Raises StartupError."""
+        """Opens a folder, and initialises it if it is empty or missing. Raises StartupError."""
         limits = FolderLimits() if limits is None else limits
         try:
-            _make(path)
+            _create_directory(path)
             _refuse_foreign(path)
             _refuse_unmigrated(path)
             lock = take_lock(path)
@@ -146,8 +145,8 @@ class DataFolder:
         return self._identity.former_cluster_id
 
     def bind_cluster(self, cluster_id: str) -> None:
-        """From now on the folder belongs to this cluster; durable on return. Raises
-        WrongDataFolder, also for data set aside that belonged to another one."""
+        """Durably assigns the folder to a cluster. Raises WrongDataFolder if the folder, or data
+        that was set aside in it, belongs to another cluster."""
         bound = self._identity.cluster_id or self._identity.former_cluster_id
         if bound is not None and bound != cluster_id:
             raise WrongDataFolder(
@@ -158,9 +157,8 @@ class DataFolder:
             self._write_identity(replace(self._identity, cluster_id=cluster_id))
 
     def set_aside(self, reason: str) -> None:
-        """Durable data turned out to be gone (a damaged log, a damaged checkpoint): move everything
-        aside and begin again, empty, with a new incarnation and a new `engine`. Raises
-        StartupError."""
+        """Quarantines all data after a loss, such as a corrupt log or checkpoint, and continues
+        with a new incarnation and a new, empty `engine`. Raises StartupError."""
         self.engine.close()
         self._set_aside(reason)
         self._initialise(self._identity)
@@ -180,7 +178,7 @@ class DataFolder:
         return self.engine.flush_running_s()
 
     def release_ballast(self) -> int:
-        """Give its room back to the disk; the bytes that were freed."""
+        """Deletes the ballast file, and returns the number of bytes freed."""
         ballast = self.path / _BALLAST
         try:
             size = ballast.stat().st_size
@@ -191,7 +189,7 @@ class DataFolder:
         return size
 
     def restore_ballast(self) -> bool:
-        """Put the ballast back when there is room for it; whether it is there."""
+        """Recreates the ballast file if there is enough space, and returns whether it exists."""
         ballast, size = self.path / _BALLAST, self._limits.ballast_bytes
         if ballast.exists():
             return True
@@ -218,9 +216,9 @@ class DataFolder:
         try:
             identity = self._read_identity(node_id)
             shutil.rmtree(self.path / SPILL, ignore_errors=True)
-            self._make_room(is_new=identity is None)
+            self._ensure_free_space(is_new=identity is None)
             if identity is None or not identity.ready:
-                self._begin(node_id, identity)
+                self._start_empty(node_id, identity)
             else:
                 self._identity = identity
                 self._open_engine()
@@ -228,9 +226,9 @@ class DataFolder:
         except OSError as error:
             raise DataFolderUnusable(f"cannot use {self.path}: {error}") from error
 
-    def _begin(self, node_id: int, identity: FolderIdentity | None) -> None:
-        """A new folder, or one whose initialisation was cut short: it promised nothing. Engine
-        files without an identity are somebody's data all the same."""
+    def _start_empty(self, node_id: int, identity: FolderIdentity | None) -> None:
+        """Initialises a new folder, or one whose initialisation was interrupted and which therefore
+        acknowledged nothing. Engine files without an identity may hold data, and are set aside."""
         fresh = FolderIdentity(node_id, "") if identity is None else identity
         if identity is None and (self.path / MARK).exists():
             self._identity = fresh
@@ -241,7 +239,7 @@ class DataFolder:
         self._initialise(fresh)
 
     def _initialise(self, identity: FolderIdentity) -> None:
-        """`identity` with a new incarnation, and an empty engine."""
+        """Writes `identity` with a new incarnation, and creates an empty engine."""
         identity = replace(identity, incarnation=secrets.token_hex(16), ready=False)
         self._write_identity(identity)
         try:
@@ -264,13 +262,13 @@ class DataFolder:
             raise DataFolderUnusable(str(error)) from error
 
     def _set_aside(self, reason: str) -> None:
-        """The identity goes last: until it is gone the rest counts as damaged, whatever is left."""
+        """Moves the identity last, so that after an interruption the rest still counts as lost."""
         number = 1
         while (aside := self.path / f"{_SET_ASIDE}{number}").exists():
             number += 1
         aside.mkdir()
         (aside / "reason.txt").write_text(reason + "\n")
-        for name in (ENGINE, MARK, _LOGS, _IDENTITY):
+        for name in (ENGINE, MARK, _PRESERVED_LOGS, _IDENTITY):
             if (self.path / name).exists():
                 (self.path / name).rename(aside / name)
         sync_directory(aside)
@@ -286,7 +284,7 @@ class DataFolder:
             aside,
         )
 
-    def _make_room(self, *, is_new: bool) -> None:
+    def _ensure_free_space(self, *, is_new: bool) -> None:
         free, least = self.disk_free_bytes(), self._limits.disk_free_bytes_min
         if is_new:
             if free < least:
@@ -332,7 +330,7 @@ def read_identity(folder: Path) -> FolderIdentity | None:
                 f"{folder} has format {version}, and this version of quorumq knows"
                 f" {FORMAT_VERSION}: use the newer one"
             )
-        return replace(_identity(content), format_version=version)
+        return replace(_parse_identity(content), format_version=version)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise DataFolderUnusable(
             f"{path} is damaged ({error}): restore it, or move the folder away to let the node"
@@ -375,23 +373,23 @@ def _refuse_unmigrated(path: Path) -> None:
         )
 
 
-def _identity(content: dict[str, Any]) -> FolderIdentity:
-    """Raises TypeError at unknown or missing fields and ValueError at wrong ones."""
+def _parse_identity(content: dict[str, Any]) -> FolderIdentity:
+    """Raises TypeError for unknown or missing fields, and ValueError for invalid values."""
     identity = FolderIdentity(**content)
     if type(identity.node_id) is not int or not identity.incarnation:
         raise ValueError("node_id or incarnation is not one")
     return identity
 
 
-def _make(path: Path) -> None:
-    """Durable before anything is in it: else a power cut could take the whole folder, and with it
-    what the node promised, though all in it was synced."""
+def _create_directory(path: Path) -> None:
+    """Creates the folder and syncs its parents before anything is stored in it. Otherwise a power
+    failure could lose the whole folder, even though every file in it was synced."""
     if (path / _IDENTITY).exists():
         return
     made = [folder for folder in (path, *path.parents) if not folder.exists()]
     path.mkdir(parents=True, exist_ok=True)
-    for folder in made or [path]:  # of an earlier start that was cut short
-        with contextlib.suppress(PermissionError):  # it was made for us where we may not read
+    for folder in made or [path]:  # An interrupted start may have created it without a sync.
+        with contextlib.suppress(PermissionError):  # The parent may be unreadable.
             sync_directory(folder.parent)
 
 
@@ -399,8 +397,8 @@ def _refuse_foreign(path: Path) -> None:
     names = sorted(entry.name for entry in path.iterdir())
     if _IDENTITY in names:
         return
-    ours = (*_OURS, SPILL) if _LOCK in names else _OURS
-    foreign = [n for n in names if n not in ours and not n.startswith(_SET_ASIDE)]
+    own_files = (*_OWN_FILES, SPILL) if _LOCK in names else _OWN_FILES
+    foreign = [n for n in names if n not in own_files and not n.startswith(_SET_ASIDE)]
     if foreign:
         raise DataFolderUnusable(
             f"{path} is not a data folder of quorumq: it holds {foreign[0]}; name an empty folder"
@@ -408,7 +406,7 @@ def _refuse_foreign(path: Path) -> None:
 
 
 def take_lock(path: Path) -> int:
-    """An open file that holds the lock as long as it, or the process, lives."""
+    """Locks the folder, and returns a descriptor that holds the lock until it is closed."""
     lock = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,14 +1,13 @@
-"""Scans of the engine and of its snapshots, on the iterators of RocksDB's binding.
+"""Implements scans of the engine and of its snapshots with rocksdict's iterators.
 
-Three of the binding's faults (rocksdict 0.3.29) are dealt with here:
+The code works around four defects of rocksdict 0.3.29:
 
-  * An iterator keeps a pointer into its read options, which own the upper bound, but does not keep
-    the options: once they are freed, the bound is whatever lies there next. So each scan does.
-  * An iterator that meets a bad block just ends. So its status is asked after each scan.
-  * A snapshot's own iterators do not see the snapshot. So a snapshot is one iterator, which RocksDB
-    keeps at the moment of its creation.
-
-Lower bounds of read options have no effect at all, and are checked by hand.
+- An iterator points into its read options, which own the upper bound, but holds no reference to
+  them. Each scan keeps the options alive, or the bound would be read from freed memory.
+- An iterator ends silently at a corrupt block, so each scan checks its status afterwards.
+- The iterators of a snapshot ignore the snapshot. A snapshot is therefore a single iterator, which
+  RocksDB pins to the state at its creation.
+- Lower bounds in read options have no effect, so they are checked here.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ Row = tuple[bytes, bytes]
 
 
 class RawIterator(Protocol):
-    """rocksdict.RdictIter; here as a Protocol because only the engine may know that package."""
+    """Describes `rocksdict.RdictIter`, because only the engine modules may import rocksdict."""
 
     def valid(self) -> bool: ...
     def status(self) -> None: ...
@@ -35,9 +34,8 @@ class RawIterator(Protocol):
     def value(self) -> bytes: ...
 
 
-def rising(iterator: RawIterator, begin: bytes, options: object) -> Iterator[Row]:
-    """From `begin` to the upper bound that `options`, those of the iterator, hold: it does not
-    touch what lies beyond."""
+def scan_forward(iterator: RawIterator, begin: bytes, options: object) -> Iterator[Row]:
+    """Yields the rows from `begin` up to the bound in `options`, without reading beyond it."""
     valid, key, value, step = iterator.valid, iterator.key, iterator.value, iterator.next
     iterator.seek(begin)
     while valid():
@@ -46,8 +44,8 @@ def rising(iterator: RawIterator, begin: bytes, options: object) -> Iterator[Row
     _check_status(iterator)
 
 
-def falling(iterator: RawIterator, begin: bytes, options: object) -> Iterator[Row]:
-    """From the upper bound in `options`, exclusive, down to `begin`."""
+def scan_backward(iterator: RawIterator, begin: bytes, options: object) -> Iterator[Row]:
+    """Yields the rows from the exclusive upper bound in `options` down to `begin`."""
     valid, key, value, step = iterator.valid, iterator.key, iterator.value, iterator.prev
     iterator.seek_to_last()
     while valid():
@@ -60,8 +58,8 @@ def falling(iterator: RawIterator, begin: bytes, options: object) -> Iterator[Ro
 
 
 class PinnedIterator:
-    """cluster.interfaces.EngineSnapshot. Several scans may be under way at once: they share the one
-    iterator, and each finds its place again when another read moved it."""
+    """Implements `EngineSnapshot` with one iterator, which concurrent scans share. A scan seeks
+    back to its position if another read has moved the iterator."""
 
     def __init__(self, iterator: RawIterator) -> None:
         self._iterator: RawIterator | None = iterator
@@ -83,7 +81,7 @@ class PinnedIterator:
             iterator = self._open()
             if self._moved_by is not scan:
                 self._moved_by = scan
-                _place(iterator, begin, excluded, reverse=reverse)
+                _seek_after(iterator, begin, excluded, reverse=reverse)
             elif reverse:
                 iterator.prev()
             else:
@@ -96,7 +94,7 @@ class PinnedIterator:
                 return
             excluded = key
             row = key, iterator.value()
-            del iterator  # so that `close` lets go of it though this scan has not ended
+            del iterator  # `close` must release it even while this scan is suspended.
             yield row
 
     def close(self) -> None:
@@ -108,8 +106,10 @@ class PinnedIterator:
         return self._iterator
 
 
-def _place(iterator: RawIterator, begin: bytes, excluded: bytes | None, *, reverse: bool) -> None:
-    """At the row after `excluded` in the scan's direction, at `begin` when there is none."""
+def _seek_after(
+    iterator: RawIterator, begin: bytes, excluded: bytes | None, *, reverse: bool
+) -> None:
+    """Seeks to the row after `excluded` in the scan's direction, or to `begin` if it is None."""
     if reverse:
         assert excluded is not None
         iterator.seek_for_prev(excluded)
@@ -122,8 +122,7 @@ def _place(iterator: RawIterator, begin: bytes, excluded: bytes | None, *, rever
 
 
 def read_error(error: Exception, what: str) -> StorageError:
-    """What a failed read means. A process that may open no more files says nothing of the disk: it
-    must not have its data taken for damaged."""
+    """Classifies a failed read. Running out of file descriptors does not indicate corruption."""
     message = f"{what}: {error}"
     return (StorageError if "Too many open files" in message else CorruptRow)(message)
 

@@ -1,23 +1,23 @@
-"""Where everything lies in the one ordered key space of a node's engine.
+"""Defines the layout of the single ordered key space in a node's engine.
 
     group id, 8 bytes big-endian | kind, 1 byte | ...
 
     h                                     hard state
     m                                     log meta: first index, base, segments
     l                                     last index
-    b                                     sizes of the history, block by block
-    s                                     how many bytes a catch-up has staged
+    b                                     sizes of the history, per block
+    s                                     bytes staged by a catch-up
     k  index u64                          a configuration in the log
     e  generation u32, index u64          an entry
     d                                     checkpoint meta
     c  generation u32, name               a segment of a checkpoint
     r  base offset u64                    a row of the record index
     x                                     how far the space of compacted records is reclaimed
-    i                                     which replica this is, or was: outlives all the others
+    i                                     replica identity, which outlives all other rows
 
-    ff ff ff ff ff ff ff ff | n           the number of the last batch written (node/storage/engine)
+    ff ff ff ff ff ff ff ff | n           the number of the last batch written
 
-Numbers in keys are big-endian, so that byte order is number order. No group has the id 2^64-1.
+Numbers in keys are big-endian, so that keys sort numerically. No group has the id 2^64-1.
 """
 
 from __future__ import annotations
@@ -41,26 +41,26 @@ _GROUP_ID_MAX = 2**64 - 2
 
 
 def group_key(group_id: int, kind: bytes) -> bytes:
-    """The key of a single row of the group, or the prefix of many."""
+    """Returns the key of a group's single row of this kind, or the prefix of its rows."""
     assert 0 <= group_id <= _GROUP_ID_MAX, f"group id {group_id}"
     assert len(kind) == 1, f"kind {kind!r}"
     return group_id.to_bytes(8, "big") + kind
 
 
 def group_bounds(group_id: int) -> tuple[bytes, bytes]:
-    """begin <= key < end for everything of the group."""
+    """Returns the range begin <= key < end that contains all keys of the group."""
     return group_id.to_bytes(8, "big"), (group_id + 1).to_bytes(8, "big")
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The first key after all that start with `prefix`."""
+    """Returns the lowest key above all keys that start with `prefix`."""
     stem = prefix.rstrip(b"\xff")
     assert stem, f"nothing comes after {prefix!r}"
     return stem[:-1] + bytes((stem[-1] + 1,))
 
 
 def entry_prefix(group_id: int, generation: int) -> bytes:
-    """Add the index, 8 bytes big-endian."""
+    """Returns the prefix of a generation's entries, which `index_key` completes."""
     return group_key(group_id, ENTRY) + generation.to_bytes(4, "big")
 
 

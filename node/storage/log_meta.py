@@ -1,5 +1,5 @@
-"""The small rows of a log: where it begins, what its hard state is, which generation of stored
-entries serves which indexes. Each row carries a CRC of its own."""
+"""Encodes the metadata rows of a log, each with its own CRC: the start of the log, the generations
+that store its entries, the hard state and the last index."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ _LAST_INDEX = struct.Struct("<BQ")
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """Entries from first_index on, up to where the next segment begins, are stored under
-    `generation`."""
+    """Assigns the entries from `first_index` up to the next segment to `generation`."""
 
     generation: int
     first_index: int
@@ -28,9 +27,12 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class LogMeta:
-    """`base_term` is the term of entry first_index - 1, and `base` the configuration in force
-    there, with the index of its entry (0: given when the group was founded). `segments` rise in
-    generation and in first_index; the first begins at 1; the last holds the whole tail."""
+    """Describes where a log begins and under which generations its entries are stored.
+
+    `base_term` is the term of entry `first_index - 1`. `base` is the configuration in force there,
+    with the index of its entry, or 0 for the founding configuration. `segments` ascend in
+    generation and in index. The first segment begins at 1, and the last contains the whole tail.
+    """
 
     first_index: int = 1
     base_term: int = 0
@@ -39,7 +41,7 @@ class LogMeta:
 
     @property
     def generation(self) -> int:
-        """Where the tail is stored, and what is appended. The next one is for staging."""
+        """The generation of the tail and of new entries. The next one is used for staging."""
         return self.segments[-1].generation
 
     def generation_of(self, index: int) -> int:
@@ -57,7 +59,7 @@ class LogMeta:
 
     @classmethod
     def decode(cls, data: bytes) -> LogMeta:
-        """Raises ValueError."""
+        """Raises ValueError if the row is corrupt or has an unknown version."""
         data = unseal(data)
         try:
             version, first_index, base_term, index, count = _META.unpack_from(data)
@@ -75,7 +77,7 @@ def encode_hard_state(hard_state: HardState) -> bytes:
 
 
 def decode_hard_state(data: bytes) -> HardState:
-    """Raises ValueError."""
+    """Raises ValueError if the row is corrupt or has an unknown version."""
     try:
         version, term, voted_for, commit_index = _HARD_STATE.unpack(unseal(data))
     except struct.error as error:
@@ -89,7 +91,7 @@ def encode_last_index(index: int) -> bytes:
 
 
 def decode_last_index(data: bytes) -> int:
-    """Raises ValueError."""
+    """Raises ValueError if the row is corrupt or has an unknown version."""
     try:
         version, index = _LAST_INDEX.unpack(unseal(data))
     except struct.error as error:
@@ -100,12 +102,12 @@ def decode_last_index(data: bytes) -> int:
 
 
 def seal(data: bytes) -> bytes:
-    """`data` with its CRC-32 before it."""
+    """Prefixes `data` with its CRC-32."""
     return _CRC.pack(zlib.crc32(data)) + data
 
 
 def unseal(data: bytes) -> bytes:
-    """What `seal` was given. Raises ValueError when it is not that any more."""
+    """Reverses `seal`. Raises ValueError if the CRC does not match."""
     content = data[_CRC.size :]
     if len(data) < _CRC.size or _CRC.unpack_from(data)[0] != zlib.crc32(content):
         raise ValueError("the CRC is wrong")

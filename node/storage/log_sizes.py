@@ -1,7 +1,7 @@
-"""How many bytes a log holds, history and tail, without reading it again.
+"""Tracks the size of a log, both history and tail, without reading it again.
 
-Sizes are kept by blocks of neighbouring entries, so that deleting a part of the history takes off
-what that part held: exactly for whole blocks, in proportion within one.
+Sizes are kept per block of adjacent entries. A deletion is accounted exactly for whole blocks, and
+proportionally within a block.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _BLOCK = struct.Struct("<QQ")  # last index, bytes
 
 
 class LogSizes:
-    """Blocks are contiguous from `low` on: the lowest index that may still be stored."""
+    """Holds contiguous blocks from `low` on, which is the lowest index that may still be stored."""
 
     def __init__(self, low: int) -> None:
         self.low = low
@@ -27,11 +27,11 @@ class LogSizes:
         self._blocks: list[list[int]] = []  # [last index, bytes]
 
     def add(self, last_index: int, size: int) -> None:
-        """Entries up to last_index, all that are not counted yet, have `size` bytes together."""
+        """Counts the new entries up to `last_index`, which total `size` bytes."""
         self.bytes += size
         if self._blocks:
             block = self._blocks[-1]
-            first = self._first(len(self._blocks) - 1)
+            first = self._first_index(len(self._blocks) - 1)
             if 0 < block[1] < _BLOCK_BYTES and last_index - first < _BLOCK_ENTRIES:
                 block[0] = last_index
                 block[1] += size
@@ -39,35 +39,35 @@ class LogSizes:
         self._blocks.append([last_index, size])
 
     def skip(self, last_index: int) -> None:
-        """Of the entries up to last_index that are not counted yet none is stored."""
+        """Records that the uncounted entries up to `last_index` are not stored."""
         self._blocks.append([last_index, 0])
 
     def below(self, index: int) -> int:
-        """Bytes of the entries below `index`."""
+        """Returns the size of the entries below `index`."""
         size = 0
         for at, (last, block_size) in enumerate(self._blocks):
             if last >= index:
-                return size + (self._share(at, index) if self._first(at) < index else 0)
+                return size + (self._bytes_below(at, index) if self._first_index(at) < index else 0)
             size += block_size
         return size
 
     def start_of_last(self, bytes_max: int) -> int:
-        """The lowest index from which all entries together have at most bytes_max."""
-        room = bytes_max
+        """Returns the first index of the longest suffix that fits in `bytes_max`."""
+        left_bytes = bytes_max
         for at in range(len(self._blocks) - 1, -1, -1):
             last, size = self._blocks[at]
-            if size > room:
-                return last + 1 - (last + 1 - self._first(at)) * room // size
-            room -= size
+            if size > left_bytes:
+                return last + 1 - (last + 1 - self._first_index(at)) * left_bytes // size
+            left_bytes -= size
         return self.low
 
     def truncate(self, index: int) -> None:
-        """Nothing from `index` on is stored any more."""
-        while self._blocks and self._first(len(self._blocks) - 1) >= index:
+        """Removes the entries from `index` on."""
+        while self._blocks and self._first_index(len(self._blocks) - 1) >= index:
             self.bytes -= self._blocks.pop()[1]
         if self._blocks and self._blocks[-1][0] >= index:
             at = len(self._blocks) - 1
-            kept = self._share(at, index)
+            kept = self._bytes_below(at, index)
             self.bytes -= self._blocks[at][1] - kept
             self._blocks[at] = [index - 1, kept]
 
@@ -80,9 +80,9 @@ class LogSizes:
         self.low = index
 
     def delete(self, first: int, last: int, size: int) -> int:
-        """Entries from `first` to `last` are not stored any more, about `size` bytes together.
-        Returns how many were counted. Nothing else is in the blocks between the ends."""
-        begin, end = self._at(first), self._at(last)
+        """Removes the entries from `first` to `last`, of about `size` bytes, and returns the bytes
+        subtracted. The blocks between the two end blocks become empty."""
+        begin, end = self._block_of(first), self._block_of(last)
         if end == len(self._blocks):
             return 0
         between = self._blocks[begin + 1 : end]
@@ -97,36 +97,36 @@ class LogSizes:
         return deleted
 
     def between(self, first: int, last: int) -> int:
-        """Bytes of the entries from `first` to `last`."""
-        begin, end = self._at(max(first, self.low)), self._at(last + 1)
+        """Returns the size of the entries from `first` to `last`."""
+        begin, end = self._block_of(max(first, self.low)), self._block_of(last + 1)
         size = sum(size for _, size in self._blocks[begin:end])
         if begin < len(self._blocks):
-            size -= self._share(begin, max(first, self.low))
+            size -= self._bytes_below(begin, max(first, self.low))
         if end < len(self._blocks):
-            size += self._share(end, last + 1)
+            size += self._bytes_below(end, last + 1)
         return size
 
     def cut_out(self, first: int, last: int) -> int:
-        """Nothing from `first` to `last` is stored any more. Returns how much was counted."""
+        """Removes all bytes counted from `first` to `last`, and returns their number."""
         self._split(first)
         self._split(last + 1)
-        begin, end = self._at(first), self._at(last + 1)
+        begin, end = self._block_of(first), self._block_of(last + 1)
         size = sum(size for _, size in self._blocks[begin:end])
         if begin and not self._blocks[begin - 1][1]:
-            begin -= 1  # holes that touch are one
+            begin -= 1  # Adjacent holes are merged.
         self._blocks[begin:end] = [[last, 0]]
         self.bytes -= size
         return size
 
     def encode(self, below: int) -> bytes:
-        """What is known of the entries below `below`."""
+        """Encodes the sizes of the entries below `below`."""
         self._split(below)
         blocks = [_BLOCK.pack(last, size) for last, size in self._blocks if last < below]
         return _LOW.pack(min(self.low, below)) + b"".join(blocks)
 
     @classmethod
     def decode(cls, data: bytes) -> LogSizes:
-        """Raises ValueError."""
+        """Raises ValueError if the data is malformed."""
         try:
             sizes = cls(_LOW.unpack_from(data)[0])
             sizes._blocks = [[last, size] for last, size in _BLOCK.iter_unpack(data[_LOW.size :])]
@@ -135,22 +135,22 @@ class LogSizes:
         sizes.bytes = sum(size for _, size in sizes._blocks)
         return sizes
 
-    def _at(self, index: int) -> int:
-        """The block that has the entry."""
+    def _block_of(self, index: int) -> int:
+        """Returns the position of the block that contains the entry."""
         return bisect_left(self._blocks, index, key=itemgetter(0))
 
-    def _first(self, at: int) -> int:
+    def _first_index(self, at: int) -> int:
         return self._blocks[at - 1][0] + 1 if at else self.low
 
-    def _share(self, at: int, index: int) -> int:
-        """The bytes of block `at` below `index`, as if its entries had equal sizes."""
-        first = self._first(at)
+    def _bytes_below(self, at: int, index: int) -> int:
+        """Estimates the bytes of block `at` below `index`, assuming entries of equal size."""
+        first = self._first_index(at)
         last, size = self._blocks[at]
         return size * (index - first) // (last + 1 - first)
 
     def _split(self, index: int) -> None:
-        """Let a block begin at `index`."""
-        at = self._at(index)
-        if at < len(self._blocks) and self._first(at) < index:
-            (last, size), below = self._blocks[at], self._share(at, index)
+        """Splits a block, if necessary, so that one begins at `index`."""
+        at = self._block_of(index)
+        if at < len(self._blocks) and self._first_index(at) < index:
+            (last, size), below = self._blocks[at], self._bytes_below(at, index)
             self._blocks[at : at + 1] = [[index - 1, below], [last, size - below]]

@@ -1,17 +1,17 @@
-"""One group's Raft log in the node's engine, and with it the messages themselves: the log is the
-message log (house §4.1).
+"""Stores the Raft log of one group. For a partition, this log is also the only copy of the
+messages.
 
     history, with holes | tail: contiguous, served by index | staged entries of a catch-up
        generation g-1   |            generation g           |       generation g+1
                          ^first_index            last_index^
 
-A catch-up writes what it receives under the next generation, where nothing reads it, over as many
-batches as it takes. `switch` then makes it the log by writing one small row that says which
-generation serves which indexes: before that row the old log is whole, after it the new one is.
+A catch-up stages the entries it receives under the next generation, which readers ignore, in any
+number of batches. `switch` then installs them atomically, by writing the one row that maps indexes
+to generations.
 
-An entry is stored as it travels (cluster/raft/messages.py). Its CRC covers its place too. At open
-every entry of the tail is read and checked: a hole or a wrong CRC there means that durable data is
-gone (rule R14).
+Entries are stored in their wire format (cluster/raft/messages.py), whose CRC also covers the index.
+Opening a log verifies every entry of the tail. A gap or a bad CRC there means that durable data was
+lost, and the replica must not vote with the shortened log.
 """
 
 from __future__ import annotations
@@ -41,33 +41,33 @@ from node.storage.log_sizes import STORED_OVERHEAD_BYTES, LogSizes
 from node.storage.tail_cache import TailBudget, TailCache
 from node.storage.term_runs import TermRuns
 
-_LOAD_STEP_BYTES = 1 << 20  # checked at a time when a log is opened,
-_LOAD_ENTRY_BYTES = 4 << 10  # where an entry costs as much as so many bytes
+_LOAD_STEP_BYTES = 1 << 20  # verified between two yields to the event loop while a log opens
+_LOAD_ENTRY_BYTES = 4 << 10  # the fixed cost of reading an entry, expressed in bytes
 
 
 class RaftLog:
-    """cluster.interfaces.LogStore. Used from one thread.
+    """Implements `LogStore`. It is not thread-safe.
 
-    A batch given to `append` is written before any log that shares `budget` is given another one
-    (one batch per turn): that is when entries may leave the memory that it bounds.
+    A batch passed to `append` must be written before any log that shares `budget` receives another,
+    because a new batch allows the cache to evict the entries of earlier ones.
     """
 
     def __init__(self, engine: Engine, group_id: int, budget: TailBudget | None = None) -> None:
-        """Reads and checks what the engine holds of this log. Raises CorruptEntry."""
-        self._begin(engine, group_id, budget)
+        """Loads and verifies the stored log. Raises CorruptEntry."""
+        self._initialize(engine, group_id, budget)
         for _ in self._load():
             pass
 
     @classmethod
     async def open(cls, engine: Engine, group_id: int, budget: TailBudget) -> RaftLog:
-        """The same, while the loop goes on: a tail may have 100 MB."""
+        """Works like the constructor, but yields to the event loop, as a tail may have 100 MB."""
         log = cls.__new__(cls)
-        log._begin(engine, group_id, budget)
+        log._initialize(engine, group_id, budget)
         for _ in log._load():
             await asyncio.sleep(0)
         return log
 
-    def _begin(self, engine: Engine, group_id: int, budget: TailBudget | None) -> None:
+    def _initialize(self, engine: Engine, group_id: int, budget: TailBudget | None) -> None:
         self.group_id = group_id
         self._engine = engine
         self._meta_key = keys.group_key(group_id, keys.LOG_META)
@@ -76,8 +76,8 @@ class RaftLog:
         self._staged_key = keys.group_key(group_id, keys.STAGED_BYTES)
         self._hard_state_key = keys.group_key(group_id, keys.HARD_STATE)
         self._configuration_prefix = keys.group_key(group_id, keys.CONFIGURATION)
-        self._snapshot: EngineSnapshot | None = None  # the one read last,
-        self._snapshot_meta = LogMeta()  # and what the log was in it
+        self._snapshot: EngineSnapshot | None = None  # the snapshot that was read last
+        self._snapshot_meta = LogMeta()  # the log's metadata in that snapshot
         self._cache = TailCache(budget if budget is not None else TailBudget(), 1)
         self._meta = LogMeta()
         self._last_index = 0
@@ -87,7 +87,7 @@ class RaftLog:
         self._sizes = LogSizes(1)
         self._staged_from = self._staged_index = self._staged_bytes = 0
         self.read_bytes = 0
-        self.deleted_bytes = 0  # since it was opened, or since node/storage/reclaim.py set it
+        self.deleted_bytes = 0  # since the log was opened, or since `Reclaimer` reset the count
         self._set_prefixes()
 
     @property
@@ -112,12 +112,12 @@ class RaftLog:
 
     @property
     def log_bytes(self) -> int:
-        """What history and tail take, about; staged entries not counted."""
+        """The approximate size of the history and the tail, without staged entries."""
         return self._sizes.bytes
 
     @property
     def cache_bytes(self) -> int:
-        """Memory of the newest entries; see TailBudget."""
+        """The memory that this log's cached entries take from the `TailBudget`."""
         return self._cache.bytes
 
     # Reading
@@ -141,19 +141,19 @@ class RaftLog:
         if low >= cached_from:
             return self._cache.entries(low, high, bytes_max) or [self._cached(low)]
         stored_high = min(high, cached_from - 1)
-        found = self._read(low, stored_high, bytes_max)
+        found = self._read_tail(low, stored_high, bytes_max)
         if high > stored_high and found[-1].index == stored_high:
-            room = bytes_max - sum([entry.size for entry in found])
-            found += self._cache.entries(stored_high + 1, high, room)
+            left_bytes = bytes_max - sum([entry.size for entry in found])
+            found += self._cache.entries(stored_high + 1, high, left_bytes)
         return found
 
     def entry(self, index: int, snapshot: EngineSnapshot | None = None) -> Entry | None:
         if snapshot is not None:
-            return self._stored(snapshot, self._meta_in(snapshot), index)
+            return self._read_entry(snapshot, self._meta_in(snapshot), index)
         in_tail = self._meta.first_index <= index <= self._last_index
         if in_tail and (cached := self._cache.get(index)) is not None:
             return cached
-        found = self._stored(self._engine, self._meta, index)
+        found = self._read_entry(self._engine, self._meta, index)
         if found is None and in_tail:
             raise CorruptEntry(f"entry {index} of group {self.group_id} is missing", index=index)
         return found
@@ -196,7 +196,7 @@ class RaftLog:
             self._hard_state = hard_state
 
     def found(self, batch: WriteBatch, configuration: Configuration) -> None:
-        """The configuration that a founding replica starts with, as if it stood at index 0."""
+        """Stores the initial configuration of a founding replica, as if it were at index 0."""
         assert self._last_index == 0, f"group {self.group_id} has a log up to {self._last_index}"
         self._put_meta(batch, replace(self._meta, base=(0, configuration)))
         self._configurations = [(0, configuration)]
@@ -220,7 +220,7 @@ class RaftLog:
         )
         self._put_sizes(batch)
         if 0 < self._staged_index <= index:
-            self.unstage(batch)  # an abandoned catch-up: the log itself went past it
+            self.unstage(batch)  # The log has passed an abandoned catch-up.
 
     def delete_history(self, batch: WriteBatch, below: int) -> None:
         below = min(below, self._meta.first_index)
@@ -300,7 +300,7 @@ class RaftLog:
         self._hard_state = hard_state
         self._sizes = sizes
         if above < staged_from <= meta.index:
-            sizes.skip(staged_from - 1)  # trimmed elsewhere, and never sent
+            sizes.skip(staged_from - 1)  # The sender had trimmed these entries.
         sizes.add(meta.index, staged_bytes)
         self._put_meta(batch, self._meta)
         self._put_sizes(batch)
@@ -315,10 +315,8 @@ class RaftLog:
         batch.delete(self._staged_key)
         self._reset(LogMeta())
 
-    # Below: one job each
-
     def _reset(self, meta: LogMeta) -> None:
-        """An empty tail after the compaction point of `meta`."""
+        """Resets the state to an empty tail after the compaction point of `meta`."""
         self._meta = meta
         self._last_index = meta.first_index - 1
         self._hard_state = HardState()
@@ -335,7 +333,7 @@ class RaftLog:
         self._staged_prefix = keys.entry_prefix(self.group_id, generation + 1)
 
     def _load(self) -> Iterator[None]:
-        """In steps of a few milliseconds. Raises CorruptEntry."""
+        """Loads the log in steps of a few milliseconds. Raises CorruptEntry."""
         try:
             self._load_rows()
             yield from self._load_tail()
@@ -360,8 +358,10 @@ class RaftLog:
         self._cache.restart(self._last_index + 1)
 
     def _load_staged(self) -> None:
-        """How far a catch-up that broke had come. It may be most of a partition, and is not read:
-        a damaged entry is found by who reads it. Where the end is damaged all is fetched anew."""
+        """Finds how far an interrupted catch-up got. If either end is corrupt, it starts again.
+
+        The staged entries may be most of a partition, so they are verified only when they are read.
+        """
         begin, end = self._staged_prefix, keys.prefix_end(self._staged_prefix)
         try:
             for key, _ in self._engine.scan(begin, end):
@@ -375,7 +375,7 @@ class RaftLog:
             self._staged_from = self._staged_index = self._staged_bytes = 0
 
     def _load_tail(self) -> Iterator[None]:
-        """Check every entry from first_index on; ValueError at a hole or a wrong CRC."""
+        """Verifies every entry of the tail. Raises ValueError at a gap or a bad CRC."""
         expected = self._meta.first_index
         step_bytes = 0
         prefix = self._tail_prefix
@@ -395,19 +395,19 @@ class RaftLog:
         if expected != self._last_index + 1:
             raise ValueError(f"entries end at {expected - 1}, and {self._last_index} was the last")
 
-    def _read(self, low: int, high: int, bytes_max: int) -> list[Entry]:
-        """[low, high] of the tail from the engine, at least one entry."""
+    def _read_tail(self, low: int, high: int, bytes_max: int) -> list[Entry]:
+        """Reads the prefix of [low, high] that fits in `bytes_max`, but at least one entry."""
         found: list[Entry] = []
-        room, expected = bytes_max, low
+        left_bytes, expected = bytes_max, low
         try:
             for key, row in self._tail_rows(low, high):
                 index = int.from_bytes(key[-8:], "big")
-                entry = self._checked(index, row)
+                entry = self._decode(index, row)
                 if index != expected:
                     break
-                room -= entry.size
+                left_bytes -= entry.size
                 self.read_bytes += entry.size + _LOAD_ENTRY_BYTES
-                if room < 0 and found:
+                if left_bytes < 0 and found:
                     return found
                 found.append(entry)
                 expected += 1
@@ -425,7 +425,7 @@ class RaftLog:
         prefix = self._tail_prefix
         return self._engine.scan(keys.index_key(prefix, low), keys.index_key(prefix, high + 1))
 
-    def _stored(self, reader: EngineReader, meta: LogMeta, index: int) -> Entry | None:
+    def _read_entry(self, reader: EngineReader, meta: LogMeta, index: int) -> Entry | None:
         prefix = keys.entry_prefix(self.group_id, meta.generation_of(index))
         try:
             row = reader.get(keys.index_key(prefix, index))
@@ -433,9 +433,9 @@ class RaftLog:
             raise CorruptEntry(
                 f"entry {index} of group {self.group_id}: {error}", index=index
             ) from error
-        return None if row is None else self._checked(index, row)
+        return None if row is None else self._decode(index, row)
 
-    def _checked(self, index: int, row: bytes) -> Entry:
+    def _decode(self, index: int, row: bytes) -> Entry:
         try:
             return Entry.decode(index, row)
         except ValueError as error:
@@ -460,7 +460,7 @@ class RaftLog:
         self._configurations = [*self._configurations, (entry.index, configuration)]
 
     def _truncate(self, batch: WriteBatch, first: int, overwritten_to: int) -> None:
-        """Discard everything from `first` on; what is overwritten need not be deleted."""
+        """Discards the entries from `first` on. Those about to be overwritten are not deleted."""
         below = max(first, overwritten_to + 1)
         if below <= self._last_index:
             self._delete_entries(batch, below, self._last_index)
@@ -484,7 +484,7 @@ class RaftLog:
                 batch.delete(keys.index_key(prefix, index))
 
     def _delete_range(self, batch: WriteBatch, generation: int, low: int, end: int | None) -> None:
-        """low <= index < end; None: to the end of the generation."""
+        """Deletes low <= index < end, or up to the end of the generation if `end` is None."""
         prefix = keys.entry_prefix(self.group_id, generation)
         stop = keys.prefix_end(prefix) if end is None else keys.index_key(prefix, end)
         batch.delete_range(keys.index_key(prefix, low), stop)

@@ -1,4 +1,4 @@
-"""Remembers how far one replica has freed the space of compacted records. It is not replicated."""
+"""Records how far one replica has freed the space of compacted records. It is not replicated."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
-"""Where the records of a partition are: one row for each batch of records, written when its entry
-is applied, found by offset or by time. It can be rebuilt from the entries (house §4.1)."""
+"""Maps the offsets and append times of a partition's records to the log entries that hold them.
+
+Applying an entry writes one row per batch. The records themselves are stored only in the Raft log,
+from which the index can be rebuilt.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +17,18 @@ from node.storage.deleting import POINT_DELETES_MAX
 # Version, entry index, record count, append time, lowest and highest creation time.
 _ROW = struct.Struct("<BQIqqq")
 _VERSION = 1
-OFFSET_MAX = 2**64 - 1  # that a key has room for: no record gets so far
+OFFSET_MAX = 2**64 - 1  # the largest that fits in a key; no record reaches it
 _pack = _ROW.pack
 _unpack = _ROW.unpack_from
-_KEPT_BYTES_MAX = 4 << 10  # of columns: there are thousands of partitions
+_CACHED_BYTES_MAX = 4 << 10  # Larger columns are not cached, as there are thousands of partitions.
 
 
 class RecordRow(NamedTuple):
-    """The records base_offset <= offset < next_offset lie in entry `entry_index`. `columns` is what
-    the leader packed at ingest (house §4.11), opaque here."""
+    """Locates the records base_offset <= offset < next_offset in entry `entry_index`.
+
+    `columns` is opaque here. It holds the record attributes that the leader extracted at ingest, so
+    that later steps need not parse the batch.
+    """
 
     base_offset: int
     entry_index: int
@@ -38,19 +44,21 @@ class RecordRow(NamedTuple):
 
 
 class RecordIndex:
-    """Rows of one partition. Rising in base_offset, and append_time_ms never falls along them;
-    they do not overlap and may have gaps. A row that was put or deleted is seen once its batch has
-    been written, the latest that was put at once. Reads raise CorruptRow, also when a row is not of
-    a known version."""
+    """Reads and writes the rows of one partition.
+
+    Rows are ordered by `base_offset`, along which `append_time_ms` never decreases. They do not
+    overlap, but may have gaps. A change is visible once its batch is written, and the last row put
+    is visible at once. Reads raise CorruptRow if a row is damaged or has an unknown version.
+    """
 
     def __init__(self, reader: EngineReader, group_id: int) -> None:
         self._reader = reader
         self._prefix = keys.group_key(group_id, keys.RECORD)
         self._end = keys.prefix_end(self._prefix)
-        # To find a row costs two seeks. So the latest that was put is kept, for those who wait for
-        # it, and the latest that was found, of which queues give one part after the other.
-        self._latest: RecordRow | None = None
-        self._found: RecordRow | None = None
+        # A lookup costs two seeks, so two rows are cached: the last one put, for readers that wait
+        # at the end, and the last one read, because queues deliver a batch in several parts.
+        self._last_put: RecordRow | None = None
+        self._last_read: RecordRow | None = None
         # Where the next trim begins: no row that was put through this object lies below it. Rows
         # from before a restart or from another replica may, until the engine has been checked.
         self._floor = OFFSET_MAX
@@ -59,30 +67,29 @@ class RecordIndex:
     def put(self, batch: WriteBatch, row: RecordRow) -> None:
         if row[0] < self._floor:
             self._floor = row[0]
-        self._latest = row if len(row.columns) <= _KEPT_BYTES_MAX else None
+        self._last_put = row if len(row.columns) <= _CACHED_BYTES_MAX else None
         batch.put(
             self._prefix + row[0].to_bytes(8, "big"),
             _pack(_VERSION, row[1], row[2], row[3], row[4], row[5]) + row[6],
         )
 
     def find(self, offset: int, reader: EngineReader | None = None) -> RecordRow | None:
-        """The row that holds `offset`, else the next one after it."""
+        """Returns the row that holds `offset`, or else the next row."""
         for row in self.rows(offset, reader):
             return row
         return None
 
     def rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]:
-        """From the row that `find` gives on. Ends when the caller stops asking; a view of the
-        moment of the first step."""
-        for kept in (self._latest, self._found) if reader is None else ():
-            if kept is not None and kept.base_offset <= offset < kept.next_offset:
-                yield kept
-                offset = kept.next_offset
+        """Lazily yields the rows from `find(offset)` on, as they are when iteration starts."""
+        for cached in (self._last_put, self._last_read) if reader is None else ():
+            if cached is not None and cached.base_offset <= offset < cached.next_offset:
+                yield cached
+                offset = cached.next_offset
         scanned = self._reader if reader is None else reader
         for found in scanned.scan(self._start_key(scanned, offset), self._end):
             row = self._row(found)
-            if reader is None and len(row.columns) <= _KEPT_BYTES_MAX:
-                self._found = row
+            if reader is None and len(row.columns) <= _CACHED_BYTES_MAX:
+                self._last_read = row
             yield row
 
     def _start_key(self, reader: EngineReader, offset: int) -> bytes:
@@ -100,8 +107,7 @@ class RecordIndex:
         return None
 
     def find_by_time(self, append_time_ms: int) -> RecordRow | None:
-        """The first row appended at append_time_ms or later: a binary search over offsets, a seek
-        each step."""
+        """Returns the first row appended at or after the time, by a binary search over offsets."""
         last = self.last()
         if last is None or last.append_time_ms < append_time_ms:
             return None
@@ -135,8 +141,8 @@ class RecordIndex:
         self._is_floor_checked = False
 
     def delete(self, batch: WriteBatch, first: int, end: int) -> None:
-        """Delete the rows with first <= base_offset < end."""
-        self._forget(first, end)
+        """Deletes the rows with first <= base_offset < end."""
+        self._invalidate(first, end)
         batch.delete_range(self._key(first), self._key(end))
 
     def delete_rows(self, batch: WriteBatch, rows: Sequence[RecordRow]) -> None:
@@ -144,7 +150,7 @@ class RecordIndex:
         if len(rows) > POINT_DELETES_MAX:
             self.delete(batch, rows[0].base_offset, rows[-1].next_offset)
             return
-        self._forget(rows[0].base_offset, rows[-1].next_offset)
+        self._invalidate(rows[0].base_offset, rows[-1].next_offset)
         for row in rows:
             batch.delete(self._key(row.base_offset))
 
@@ -161,11 +167,11 @@ class RecordIndex:
             return 0
         return OFFSET_MAX
 
-    def _forget(self, first: int, end: int) -> None:
-        if self._latest is not None and first <= self._latest.base_offset < end:
-            self._latest = None
-        if self._found is not None and first <= self._found.base_offset < end:
-            self._found = None
+    def _invalidate(self, first: int, end: int) -> None:
+        if self._last_put is not None and first <= self._last_put.base_offset < end:
+            self._last_put = None
+        if self._last_read is not None and first <= self._last_read.base_offset < end:
+            self._last_read = None
 
     def _key(self, offset: int) -> bytes:
         return self._prefix + offset.to_bytes(8, "big")
@@ -180,7 +186,7 @@ class RecordIndex:
 
 
 def decode_row(key: bytes, value: bytes) -> RecordRow:
-    """A stored row. Raises CorruptRow."""
+    """Decodes a stored row. Raises CorruptRow."""
     offset = int.from_bytes(key[-8:], "big")
     try:
         version, index, count, appended, created_min, created_max = _unpack(value)

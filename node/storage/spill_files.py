@@ -69,7 +69,7 @@ class SpillFolder:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     def _write(self, file: Path, data: bytes) -> None:
-        # The disk watch's figure is older than the last writes.
+        # The free space that `DiskWatch` last sampled does not reflect the latest writes.
         status = os.statvfs(self._path.parent)
         if status.f_bavail * status.f_frsize - len(data) < self._reserved_bytes:
             raise OSError(errno.ENOSPC, "the remaining disk space is reserved for replicated data")

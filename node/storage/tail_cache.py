@@ -1,8 +1,7 @@
-"""The newest entries of a log, in memory: what a leader sends and a replica applies was appended a
-moment ago and is not read back from the disk.
+"""Caches the newest entries of each log, so that replication and apply need no disk read.
 
-Memory is bounded over all logs of a node by one TailBudget. An entry is let go only when it can be
-read from the engine: those of the batch being filled stay.
+One `TailBudget` bounds the memory of all logs on a node. An entry is evicted only once it can be
+read from the engine, so the entries of the unwritten batch always stay.
 """
 
 from __future__ import annotations
@@ -11,28 +10,28 @@ from collections.abc import Sequence
 
 from cluster.interfaces import Entry, WriteBatch
 
-# What an Entry and its four objects take beside its data.
+# The memory of an Entry and its four objects, excluding its data.
 ENTRY_OVERHEAD_BYTES = 200
 
 
 class TailBudget:
-    """`bytes_max` for all caches together, exceeded by the batch being filled at most. Each new
-    batch finds room made: the logs that have not grown for the longest time lose their cached
-    entries first, down to three quarters of the budget.
+    """Limits all caches together to `bytes_max`, plus at most the current write batch.
 
-    A batch is written before an entry of any log goes into another one: one batch per turn, and the
-    turn ends with its write."""
+    If the limit is exceeded when a new batch begins, entries are evicted down to three quarters of
+    it, starting with the log that grew least recently. This requires that a batch is written before
+    any log appends to the next, which holds because each turn ends by writing its single batch.
+    """
 
     def __init__(self, bytes_max: int = 32 << 20) -> None:
         assert bytes_max > 0, f"bytes_max {bytes_max}"
         self.bytes_max = bytes_max
         self.bytes = 0
-        self.batch_number = 0  # of the batch being filled
+        self.batch_number = 0  # counts the write batches
         self._batch: WriteBatch | None = None
         self._caches: dict[TailCache, None] = {}  # the least recently grown first
 
     def begin(self, batch: WriteBatch) -> None:
-        """Entries go into `batch` from now on: whatever is cached can be read from the engine."""
+        """Notes that entries go into `batch`. If it is new, all earlier ones are written."""
         if batch is self._batch:
             return
         self._batch = batch
@@ -52,7 +51,7 @@ class TailBudget:
         self._caches.pop(cache, None)
 
     def _shrink(self) -> None:
-        """Looks at no cache that keeps its entries, so that the work is that of letting them go."""
+        """Evicts entries. Caches that keep all of theirs are not visited, and so cost nothing."""
         goal = self.bytes_max * 3 // 4
         while self.bytes > goal:
             cache = next(iter(self._caches))
@@ -62,15 +61,14 @@ class TailBudget:
 
 
 class TailCache:
-    """Entries [first_index, next_index), the end of one log. first_index = next_index when
-    empty."""
+    """Holds the entries [first_index, next_index) at the end of one log. The range may be empty."""
 
     def __init__(self, budget: TailBudget, next_index: int) -> None:
         self.first_index = next_index
         self.bytes = 0
         self._entries: list[Entry] = []
         self._budget = budget
-        self._batch_number = 0  # of the batch that holds what is cached from _batch_from on
+        self._batch_number = 0  # the write batch that holds the entries from _batch_from on
         self._batch_from = next_index
 
     @property
@@ -78,7 +76,7 @@ class TailCache:
         return self.first_index + len(self._entries)
 
     def append(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:
-        """Discards everything from entries[0].index on first."""
+        """Appends the entries, replacing any from `entries[0].index` on."""
         first, budget = entries[0].index, self._budget
         budget.begin(batch)
         self.truncate(first)
@@ -97,18 +95,18 @@ class TailCache:
         return self._entries[at] if 0 <= at < len(self._entries) else None
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
-        """first_index <= low. As many of [low, high] as fit, maybe none."""
+        """Returns the prefix of [low, high] that fits in `bytes_max`, which may be empty."""
         assert low >= self.first_index, f"{low} is below the cache's {self.first_index}"
         found = self._entries[low - self.first_index : high + 1 - self.first_index]
-        room = bytes_max
+        left_bytes = bytes_max
         for at, entry in enumerate(found):
-            room -= entry.size
-            if room < 0:
+            left_bytes -= entry.size
+            if left_bytes < 0:
                 return found[:at]
         return found
 
     def truncate(self, index: int) -> None:
-        """The log now ends before `index`."""
+        """Discards the entries from `index` on."""
         if index < self.first_index:
             self.restart(index)
             return
@@ -117,14 +115,13 @@ class TailCache:
             self._drop(at, len(self._entries))
 
     def drop_below(self, index: int) -> None:
-        """Let go of entries below `index`, as far as they can be read back from the engine."""
+        """Evicts the entries below `index` that can be read from the engine."""
         if self._batch_number == self._budget.batch_number:
             index = min(index, self._batch_from)
         self._drop_first(min(max(0, index - self.first_index), len(self._entries)))
 
     def evict(self, size: int) -> None:
-        """Let go of about `size` bytes, the oldest entries first. All of them can be read back from
-        the engine."""
+        """Evicts about `size` bytes, oldest first. All entries must be in the engine."""
         count = freed = 0
         for entry in self._entries:
             if freed >= size:
@@ -134,7 +131,7 @@ class TailCache:
         self._drop_first(count)
 
     def restart(self, next_index: int) -> None:
-        """Forget everything; the log ends before `next_index`."""
+        """Empties the cache, for a log that ends before `next_index`."""
         self._drop(0, len(self._entries))
         self.first_index = self._batch_from = next_index
         self._budget.forget(self)

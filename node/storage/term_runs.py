@@ -1,5 +1,5 @@
-"""The term of every entry of a tail, kept as runs: terms never fall along a log and change only
-with its leaders, so that a tail of any length has a handful of runs."""
+"""Stores the terms of a log's tail with run-length encoding. Terms never decrease and change only
+with the leader, so a tail of any length has few runs."""
 
 from __future__ import annotations
 
@@ -8,32 +8,32 @@ from bisect import bisect_right
 
 class TermRuns:
     def __init__(self) -> None:
-        self._firsts: list[int] = []  # rising
+        self._starts: list[int] = []  # the first index of each run, ascending
         self._terms: list[int] = []
 
     def append(self, index: int, term: int) -> None:
-        """The entry after all others."""
+        """Records the term of a new last entry."""
         terms = self._terms
         if not terms or terms[-1] != term:
             assert not terms or terms[-1] < term, f"term {term} after {terms[-1]} at {index}"
-            self._firsts.append(index)
+            self._starts.append(index)
             terms.append(term)
 
     def at(self, index: int) -> int:
-        """`index` is one of those appended and not dropped."""
-        if index >= self._firsts[-1]:
+        """Returns the term of an entry that was appended and has not been dropped."""
+        if index >= self._starts[-1]:
             return self._terms[-1]
-        return self._terms[bisect_right(self._firsts, index) - 1]
+        return self._terms[bisect_right(self._starts, index) - 1]
 
     def truncate(self, index: int) -> None:
-        """Forget everything from `index` on."""
-        while self._firsts and self._firsts[-1] >= index:
-            self._firsts.pop()
+        """Discards the terms from `index` on."""
+        while self._starts and self._starts[-1] >= index:
+            self._starts.pop()
             self._terms.pop()
 
     def drop_below(self, index: int) -> None:
-        """Forget what lies below `index`."""
-        runs = bisect_right(self._firsts, index) - 1
+        """Discards the runs that end below `index`."""
+        runs = bisect_right(self._starts, index) - 1
         if runs > 0:
-            del self._firsts[:runs]
+            del self._starts[:runs]
             del self._terms[:runs]
