@@ -1,6 +1,6 @@
-"""The controller's catalog with what node/ keeps in it: topics, subscriptions and producers. Pure.
+"""Extends the controller's catalog with the broker's tables and commands, as a pure state machine.
 
-A command here may change the cluster's rows too: a topic and its groups appear in one.
+A command may also change the cluster's own rows. For example, one creates a topic and its groups.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class TopicCatalog(RoutingTables, Catalog):
     }
 
     def place_of(self, group_id: int) -> tuple[str, int] | None:
-        """The topic and partition that a group is. None: the controller, or deleted."""
+        """Returns a group's topic name and partition; None for the controller or a deleted one."""
         group = self.group(group_id)
         topic = self.topic(group.owner) if group is not None else None
         return (topic.name, topic.group_ids.index(group_id)) if topic is not None else None

@@ -1,6 +1,5 @@
-"""The catalog for the services: as fresh as a request needs it, changed by commands, its refusals
-in the words of the public contract.
-"""
+"""Gives services access to the catalog: reads with the freshness that a request needs, commands
+with retries, and refusals translated into public errors."""
 
 from __future__ import annotations
 
@@ -41,49 +40,49 @@ from node.rpc.errors import RequestRefused, refused_of
 R = TypeVar("R", bound=c.CatalogReply)
 T = TypeVar("T")
 
-# How long an answer from the catalog may wait for the controller's leader; then this node answers
-# from what it knows: metadata stays available without a controller.
+# A read waits this long for the controller, and then uses the local catalog. Metadata therefore
+# stays available while the controller has no leader.
 FRESH_S = 1.0
 
-# Of the reasons why the catalog refuses something, those that clients know by another name.
-_REASONS: dict[str, str] = {
-    c.CatalogReason.GROUP_NOT_FOUND: "TOPIC_NOT_FOUND",  # it has all of its partitions, or none
-    c.CatalogReason.NOT_FOUNDED: "NO_LEADER",  # its leader has not written the first entry yet
+# The catalog's refusal reasons that have a different name in the public API.
+_PUBLIC_REASONS: dict[str, str] = {
+    c.CatalogReason.GROUP_NOT_FOUND: "TOPIC_NOT_FOUND",  # A topic has all its groups or none.
+    c.CatalogReason.NOT_FOUNDED: "NO_LEADER",  # The first entry is not written yet.
     c.CatalogReason.MEMBER_GONE: "OPERATION_CONFLICT",
     c.CatalogReason.MACHINE_VERSION: "OPERATION_CONFLICT",
-    c.CatalogReason.STALE: "OPERATION_CONFLICT",  # still so after trying anew until the deadline
+    c.CatalogReason.STALE: "OPERATION_CONFLICT",  # after retries until the deadline
 }
 
 
 def public_reason(reason: str) -> str:
-    return _REASONS.get(reason, str(reason))
+    return _PUBLIC_REASONS.get(reason, str(reason))
 
 
 def shown(identity: str) -> str:
-    """A cluster's id, or a node's incarnation, for clients. With the real one anybody who reaches
-    the peers' port could speak as a member."""
+    """Hashes a cluster id or an incarnation for display to clients. With the real value, anyone who
+    can reach the peer port could impersonate a member."""
     return hashlib.sha256(identity.encode()).hexdigest()[:32] if identity else ""
 
 
 class CatalogAccess:
-    """One per node."""
+    """Reads this node's replica of the catalog, and changes it through the controller."""
 
     def __init__(self, controller: ControllerAccess, catalog: TopicCatalog) -> None:
         self.controller = controller
         self.catalog = catalog
 
-    # --- as fresh as needed ----------------------------------------------------------------------
+    # Reads
 
     async def current(self, deadline: Deadline) -> None:
-        """Returns when the catalog here shows all that was committed before. Raises RequestRefused
-        NO_LEADER at the deadline."""
+        """Waits until the local catalog includes everything that was committed before the call.
+        Raises RequestRefused NO_LEADER at the deadline."""
         try:
             await self.controller.refresh(timeout_ms=int(deadline.left_s() * 1000))
         except ControllerUnavailable as error:
             raise RequestRefused("NO_LEADER", str(error)) from error
 
     async def fresh(self, deadline: Deadline) -> bool:
-        """The same for at most FRESH_S; False if this node must answer from what it knows."""
+        """Tries `current` for at most FRESH_S. Returns False if the catalog may be stale."""
         try:
             await self.current(Deadline(min(FRESH_S, deadline.left_s())))
         except RequestRefused:
@@ -91,14 +90,15 @@ class CatalogAccess:
         return True
 
     async def topic(self, name: str, topic_id: str | None, deadline: Deadline) -> Topic:
-        """As fresh as can be had. Raises RequestRefused BAD_NAME, TOPIC_NOT_FOUND, TOPIC_REPLACED;
-        NO_LEADER if it is not known here and the controller does not answer."""
+        """Returns a topic after trying to catch up. Raises RequestRefused BAD_NAME, TOPIC_NOT_FOUND
+        or TOPIC_REPLACED, or NO_LEADER if the topic is unknown and the controller does not answer.
+        """
         full = full_name(name)
         is_fresh = await self.fresh(deadline)
         return found(lambda: self.topic_here(full, topic_id), is_fresh=is_fresh)
 
     def topic_here(self, full: str, topic_id: str | None) -> Topic:
-        """The same as the catalog is now, by the full name."""
+        """Works like `topic`, but takes a full name and reads only the local catalog."""
         topic = self.catalog.topic_by_name(full)
         if topic is None:
             raise RequestRefused("TOPIC_NOT_FOUND", f"there is no topic {full}")
@@ -111,7 +111,7 @@ class CatalogAccess:
     async def subscription(
         self, topic_name: str, name: str, subscription_id: str | None, deadline: Deadline
     ) -> tuple[Topic, Subscription]:
-        """The same of a subscription, its identity guarded by TOPIC_REPLACED too."""
+        """Works like `topic` for a subscription. A different id also raises TOPIC_REPLACED."""
         if not is_short_name(name):
             raise RequestRefused(
                 "BAD_NAME",
@@ -126,7 +126,7 @@ class CatalogAccess:
     async def known_subscription(
         self, topic: Topic, name: str, subscription_id: str | None, deadline: Deadline
     ) -> Subscription:
-        """The same, but from what this node knows if that is enough."""
+        """Returns a subscription, and catches up only if the local catalog has no match."""
         row = self.catalog.subscription_by_name(topic.number, name)
         if row is None or subscription_id not in (None, row.subscription_id):
             # It may have been created through another node a moment ago.
@@ -149,14 +149,17 @@ class CatalogAccess:
             )
         return topic, found
 
-    # --- commands --------------------------------------------------------------------------------
+    # Commands
 
     async def command(
         self, make: Callable[[], c.CatalogCommand], reply_type: type[R], deadline: Deadline
     ) -> R:
-        """Propose what `make` decides from the catalog as it is then, anew whenever that has become
-        stale. The catalog here shows the result. Raises RequestRefused: what `make` raises, what
-        the catalog refuses, NO_LEADER (nothing was done), OUTCOME_UNKNOWN (may be repeated)."""
+        """Proposes the command that `make` derives from the current catalog, and retries while it
+        is refused as stale. On return, the local catalog includes the result.
+
+        Raises RequestRefused: from `make`, with the catalog's refusal, with NO_LEADER if nothing
+        was done, or with OUTCOME_UNKNOWN, after which the call may be repeated.
+        """
         await self.current(deadline)
         while True:
             command = make()
@@ -170,7 +173,7 @@ class CatalogAccess:
             assert isinstance(reply, c.CatalogRefused), f"{command} was answered by {reply}"
             if reply.reason != c.CatalogReason.STALE or deadline.left_s() <= 0:
                 raise self._refused(command, reply)
-            # `propose` returned when this catalog shows what made it stale: `make` sees it.
+            # The local catalog now includes the conflicting change, so `make` will see it.
 
     def _refused(self, command: c.CatalogCommand, reply: c.CatalogRefused) -> RequestRefused:
         is_full = reply.reason == c.CatalogReason.QUOTA
@@ -182,10 +185,10 @@ class CatalogAccess:
         )
 
 
-def found(look: Callable[[], T], *, is_fresh: bool) -> T:
-    """What is not here may only not have come here yet."""
+def found(lookup: Callable[[], T], *, is_fresh: bool) -> T:
+    """Returns `lookup()`. If the catalog may be stale, a refusal becomes NO_LEADER."""
     try:
-        return look()
+        return lookup()
     except RequestRefused as refused:
         if is_fresh:
             raise
@@ -195,32 +198,32 @@ def found(look: Callable[[], T], *, is_fresh: bool) -> T:
 
 
 def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, int] | None:
-    """(name, value) of the limit that leaves no room for the command; None = there is room."""
-    rows: list[tuple[str, int, int]] = []  # name, value, what there would be
+    """Returns the name and value of the limit that the command would exceed, if any."""
+    limits: list[tuple[str, int, int]] = []  # usage after the command
     match command:
         case t.CreateTopic():
-            rows = [("topics", TOPICS_MAX, catalog.topic_count + 1)]
-            rows += _partition_rows(catalog, command, command.partitions)
+            limits = [("topics", TOPICS_MAX, catalog.topic_count + 1)]
+            limits += _partition_limits(catalog, command, command.partitions)
         case t.BeginGrowth() if (topic := catalog.topic_by_id(command.topic_id)) is not None:
-            rows = [("growths_per_topic", GROWTHS_MAX, len(topic.growths) + 1)]
-            rows += _partition_rows(catalog, topic, command.partitions - topic.partitions)
+            limits = [("growths_per_topic", GROWTHS_MAX, len(topic.growths) + 1)]
+            limits += _partition_limits(catalog, topic, command.partitions - topic.partitions)
         case t.AlterTopic():
             topic = catalog.topic_by_id(command.topic_id)
             if topic is not None and command.replication_factor:
                 more = (command.replication_factor - topic.replication_factor) * topic.partitions
-                rows = [("replicas", REPLICAS_MAX, catalog.replica_count + more)]
-            rows += _operation_rows(catalog)
+                limits = [("replicas", REPLICAS_MAX, catalog.replica_count + more)]
+            limits += _operation_limits(catalog)
         case t.CreateSubscription():
             topic = catalog.topic_by_id(command.topic_id)
             of_topic = len(catalog.subscriptions_of(topic.number)) if topic is not None else 0
-            rows = [
+            limits = [
                 ("subscriptions_per_topic", SUBSCRIPTIONS_PER_TOPIC_MAX, of_topic + 1),
                 ("subscriptions", SUBSCRIPTIONS_MAX, catalog.subscription_count + 1),
             ]
         case o.PutObject():
             old = catalog.objects.get((command.kind, command.name))
             size = catalog.object_bytes + len(command.value) - len(old.value if old else b"")
-            rows = [
+            limits = [
                 ("catalog_objects", OBJECTS_MAX, len(catalog.objects) + (old is None)),
                 ("catalog_object_bytes", ALL_OBJECTS_BYTES_MAX, size),
             ]
@@ -236,19 +239,19 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
         case x.AddBindings():
             return full_routing_limit(catalog, 0, command.bindings)
         case c.RegisterMember():
-            rows = [("nodes", MEMBERS_MAX, len(catalog.members()) + 1)]
+            limits = [("nodes", MEMBERS_MAX, len(catalog.members()) + 1)]
         case c.StartOperation():
-            rows = _operation_rows(catalog)
-    for name, value, wanted in rows:
+            limits = _operation_limits(catalog)
+    for name, value, wanted in limits:
         if wanted > value:
             return name, value
     return None
 
 
-def _partition_rows(
+def _partition_limits(
     catalog: TopicCatalog, topic: Topic | t.CreateTopic, added: int
 ) -> list[tuple[str, int, int]]:
-    rows = [
+    limits = [
         ("partitions", PARTITIONS_MAX, catalog.partition_count + added),
         ("replicas", REPLICAS_MAX, catalog.replica_count + added * topic.replication_factor),
     ]
@@ -256,11 +259,11 @@ def _partition_rows(
     quota = catalog.namespace_quota(namespace)
     if quota is not None and quota.partitions_max:
         wanted = catalog.partitions_in(namespace) + added
-        rows.append(("partitions_per_namespace", quota.partitions_max, wanted))
-    return rows
+        limits.append(("partitions_per_namespace", quota.partitions_max, wanted))
+    return limits
 
 
-def _operation_rows(catalog: TopicCatalog) -> list[tuple[str, int, int]]:
+def _operation_limits(catalog: TopicCatalog) -> list[tuple[str, int, int]]:
     return [
         ("running_operations", RUNNING_OPERATIONS_MAX, len(catalog.running_operations()) + 1),
         ("operations", OPERATIONS_MAX, len(catalog.operations()) + 1),

@@ -1,4 +1,4 @@
-"""The stored forms of what node/ keeps in the catalog (proto/node/v1/catalog.proto)."""
+"""Encodes the broker's catalog rows and commands with the messages in proto/node/v1/."""
 
 from __future__ import annotations
 

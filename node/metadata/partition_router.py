@@ -1,11 +1,11 @@
-"""Where topics and partitions are, and asking a partition's leader from any node.
+"""Locates topics and partition leaders, and sends operations to a leader from any node.
 
-Every node has the whole catalog, so looking up is local. A name that is not known here may have
-been created through another node a moment ago: then the controller's leader is asked before the
-answer is "not found". What only a leader can answer is an operation: a method with its codec and a
-function that runs where the partition is led. `PartitionRouter.ask` finds the leader, holds the
-request while there is none, and asks again when leadership moves; so every operation must be
-harmless when repeated.
+Every node has the whole catalog, so lookups are local. An unknown name may just have been created
+through another node, so the router catches up with the controller before it reports "not found".
+
+A request that only a leader can answer is a `PartitionOperation`. `PartitionRouter.ask` finds the
+leader, holds the request while there is none, and retries when leadership moves. Every operation
+must therefore be safe to repeat.
 """
 
 from __future__ import annotations
@@ -47,15 +47,18 @@ from quorumq.v1 import errors_pb2 as pb
 _RETRY_S = 0.02
 _ATTEMPT_S_MAX = 3.0
 _RELAY_RETRY_S = 0.25
-_LATEST_S = 1.0
+_REFRESH_TIMEOUT_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionOperation(Generic[Q, R]):
-    """`run(partition, request)` is called on the node that leads; it may raise what refused_of
-    knows. NotLeader, ProposalLost and ProposalOutcomeUnknown make it be asked again. `changes`:
-    whether it may have done something when its answer was lost. With `relays`, it goes through
-    another node while this one cannot reach the leader."""
+    """Pairs an RPC method with the function `run(partition, request)`, which runs on the leader.
+
+    `run` may raise any error that `refused_of` converts. NotLeader, ProposalLost and
+    ProposalOutcomeUnknown cause a retry. `changes` means that an attempt may have taken effect even
+    though its response was lost. With `relays`, the request goes through another node while this
+    one cannot reach the leader.
+    """
 
     method: Method[Q, R]
     run: Callable[[LocalReplica, Q], Awaitable[R]]
@@ -64,11 +67,11 @@ class PartitionOperation(Generic[Q, R]):
 
 
 class LeaderNotReady(Exception):
-    """An operation raises this if it has done nothing and should be asked for again shortly."""
+    """An operation raises this if it has done nothing and should be retried shortly."""
 
 
 class PartitionRouter:
-    """One per node."""
+    """Routes the requests of one node to the leaders of partitions."""
 
     def __init__(self, cluster: Cluster, catalog: TopicCatalog, replicas: LocalReplicas) -> None:
         self.catalog = catalog
@@ -78,10 +81,10 @@ class PartitionRouter:
         self._epoch_waits: dict[int, tuple[int, asyncio.Event]] = {}  # by topic number
         self.watch_catalog(self._end_epoch_waits)
 
-    # --- topics ----------------------------------------------------------------------------------
+    # Topics
 
     async def topic(self, name: str, topic_id: str | None, deadline: Deadline) -> Topic:
-        """Raises RequestRefused BAD_NAME, TOPIC_NOT_FOUND, TOPIC_REPLACED."""
+        """Returns a topic. Raises RequestRefused BAD_NAME, TOPIC_NOT_FOUND or TOPIC_REPLACED."""
         full = full_name(name)
         topic = self.catalog.topic_by_name(full)
         if topic is not None and topic_id in (None, topic.topic_id):
@@ -97,8 +100,8 @@ class PartitionRouter:
         return topic
 
     async def with_partition(self, topic: Topic, partition: int, deadline: Deadline) -> Topic:
-        """Returns the topic, caught up if the partition may have been added a moment ago. Raises
-        RequestRefused NO_LEADER if the controller cannot tell."""
+        """Returns the topic, refreshed if the partition may just have been added. Raises
+        RequestRefused NO_LEADER if the controller is unavailable."""
         is_possible = partition < PARTITIONS_PER_TOPIC_MAX
         if partition < topic.partitions or not is_possible:
             return topic
@@ -116,10 +119,9 @@ class PartitionRouter:
         return self._replicas.is_catalog_current
 
     async def latest(self, topic: Topic) -> Topic:
-        """Returns the topic with all its partitions, or as it is known if the controller does not
-        answer soon."""
+        """Returns the current topic, or the local version if the controller is slow to answer."""
         with suppress(RequestRefused):
-            await self._refresh(Deadline(_LATEST_S), topic.name)
+            await self._refresh(Deadline(_REFRESH_TIMEOUT_S), topic.name)
         return self.catalog.topic(topic.number) or topic
 
     async def next_epoch(self, topic: Topic, deadline: Deadline | None = None) -> Topic:
@@ -169,14 +171,14 @@ class PartitionRouter:
                 changed.set()
 
     async def is_producer_id(self, producer_id: int, deadline: Deadline) -> bool:
-        """Whether the controller has given the id out. Raises RequestRefused NO_LEADER."""
+        """Returns whether the controller has allocated the id. Raises RequestRefused NO_LEADER."""
         if producer_id < self.catalog.numbers.next_producer_id:
             return True
         await self._refresh(deadline, f"producer {producer_id}")
         return producer_id < self.catalog.numbers.next_producer_id
 
     async def _refresh(self, deadline: Deadline, unknown: str) -> None:
-        """What was created through another node a moment ago is in the catalog then."""
+        """Catches up with the controller. `unknown` names the missing item in the error."""
         try:
             await self._cluster.controller.refresh(timeout_ms=int(deadline.left_s() * 1000))
         except ControllerUnavailable as error:
@@ -185,28 +187,27 @@ class PartitionRouter:
             ) from error
 
     def group_id(self, topic: Topic, partition: int) -> int:
-        """Raises RequestRefused PARTITION_NOT_FOUND."""
+        """Returns the Raft group of a partition. Raises RequestRefused PARTITION_NOT_FOUND."""
         if not 0 <= partition < topic.partitions:
             raise no_partition(topic, partition)
         return topic.group_ids[partition]
 
-    # --- leaders ---------------------------------------------------------------------------------
+    # Leaders
 
     def led_here(self, group_id: int) -> LocalReplica | None:
-        """The partition if this node leads it and is ready to serve."""
+        """Returns the local replica if it is the leader and ready to serve."""
         local = self._replicas.get(group_id)
         if local is None or not (local.group.is_leader and local.store.leader_term):
             return None
         return local
 
     def consumed(self) -> list[LocalReplica]:
-        """The partitions that this node leads whose consumers or dead letters have to be looked
-        after as time passes."""
+        """Returns the partitions led here whose consumers or dead letters need periodic work."""
         is_hidden = self.catalog.is_hidden
         return [local for local in self._replicas.consumed() if not is_hidden(local.topic)]
 
     def elected_term(self, group_id: int) -> int:
-        """The term in which this node leads the partition, ready to serve or not; 0 = none."""
+        """Returns the term in which this node leads the partition, even if not ready, or 0."""
         local = self._replicas.get(group_id)
         return 0 if local is None else local.group.elected_term
 
@@ -217,12 +218,12 @@ class PartitionRouter:
         return self._cluster.leader_of(group_id)
 
     def keeps_up(self, local: LocalReplica) -> bool:
-        """Whether the replica here will have what is new, as far as can be told."""
+        """Returns whether the local replica appears to be receiving new entries."""
         return self._cluster.keeps_up(local.group)
 
     def other_node(self, group_id: int, failures: int) -> int:
-        """To read from: the leader's, after a failure the next one that has a voter; 0 = none is
-        known."""
+        """Chooses another node to read from: the leader first, and the next voter after each
+        failure. Returns 0 if none is known."""
         nodes: dict[int, None] = {}
         leadership = self.leadership(group_id)
         if leadership is not None:
@@ -235,7 +236,7 @@ class PartitionRouter:
         return list(nodes)[failures % len(nodes)] if nodes else 0
 
     def leader(self, group_id: int) -> pb.Leader | None:
-        """For clients: None while nobody is known to lead."""
+        """Describes the leader for clients. Returns None while no leader is known."""
         return self.as_told(self.leadership(group_id))
 
     def as_told(self, known: Leadership | None) -> pb.Leader | None:
@@ -246,15 +247,15 @@ class PartitionRouter:
         )
 
     def endpoint(self, node_id: int) -> str:
-        """Its client endpoint, empty if not known."""
+        """Returns the client endpoint of a node, or an empty string if it is unknown."""
         member = self.catalog.member(node_id)
         return "" if member is None else member.advertised
 
     async def hold(
         self, group_id: int, deadline: Deadline, *, not_this: Leadership | None = None
     ) -> Leadership:
-        """Returns when somebody leads the partition, other than `not_this`. Raises RequestRefused
-        NO_LEADER at the deadline, TOPIC_NOT_FOUND when its topic is deleted."""
+        """Waits until the partition has a leadership other than `not_this`. Raises RequestRefused
+        NO_LEADER at the deadline, and TOPIC_NOT_FOUND if the topic is deleted."""
         known = self._cluster.leader_of(group_id)
         if known is not None and known != not_this:
             return known
@@ -269,18 +270,18 @@ class PartitionRouter:
         return known
 
     def is_deleted(self, group_id: int) -> bool:
-        """The partition's topic was deleted."""
+        """Returns whether the partition's topic was deleted."""
         return self.catalog.is_group_deleted(group_id)
 
     def watch_leaders(self, changed: Callable[[int], None]) -> None:
-        """Call it with the group's id whenever `leadership` has changed."""
+        """Calls `changed` with a group's id whenever its `leadership` changes."""
         self._cluster.watch_leaders(changed)
 
     def lost(self, group_id: int, leadership: Leadership) -> None:
-        """Who was believed to lead said that it does not."""
+        """Forgets a leadership after its node has reported that it is not the leader."""
         self._cluster.forget_leader(group_id, leadership)
 
-    # --- operations ------------------------------------------------------------------------------
+    # Operations
 
     def offer(
         self,
@@ -292,7 +293,7 @@ class PartitionRouter:
         changes: bool = False,
         relays: bool = False,
     ) -> PartitionOperation[M, N]:
-        """An operation that every node may `ask` for by what this returns."""
+        """Registers an operation on this node, and returns the handle to pass to `ask`."""
         operation = PartitionOperation(
             method(path, Kind.UNARY, request, response), run, changes, relays
         )
@@ -303,7 +304,7 @@ class PartitionRouter:
                 node_id, _ = await self.hold(asked.group_id, deadline)
                 relayed = operation.method.decode_request(asked.request)
                 return await self._ask_once(node_id, asked.group_id, operation, relayed, deadline)
-            return await self._answer(asked.group_id, operation, asked.request)
+            return await self._serve_locally(asked.group_id, operation, asked.request)
 
         self._cluster.calls.serve(_peer_method(path), serve)
         return operation
@@ -311,8 +312,8 @@ class PartitionRouter:
     async def ask(
         self, group_id: int, operation: PartitionOperation[Q, R], request: Q, deadline: Deadline
     ) -> R:
-        """The leader's answer. Raises RequestRefused: what the leader refused, or NO_LEADER, or
-        OUTCOME_UNKNOWN of an operation that changes something."""
+        """Returns the leader's response. Raises RequestRefused with the leader's refusal, with
+        NO_LEADER, or with OUTCOME_UNKNOWN if an operation that `changes` may have taken effect."""
         trouble, in_doubt = "the partition has no leader", False
         attempts = 0
         while deadline.left_s() > 0:
@@ -384,7 +385,7 @@ class PartitionRouter:
         request: Q,
         deadline: Deadline,
     ) -> list[R | RequestRefused]:
-        """Every leader's answer, in the order of the groups. Those without a leader come last."""
+        """Returns each leader's result in the order of `group_ids`. Leaderless groups run last."""
 
         async def ask(group_id: int) -> R:
             return await self.ask(group_id, operation, request, deadline)
@@ -392,11 +393,11 @@ class PartitionRouter:
         return await ask_all(group_ids, ask, comes_last=self.is_leaderless)
 
     def is_leaderless(self, group_id: int) -> bool:
-        """As far as this node knows."""
+        """Returns whether this node knows no leader of the group."""
         return self.leadership(group_id) is None
 
     def lacks_leader(self, topic: Topic, partition: int) -> bool:
-        """The same of a partition of the topic. One that does not exist lacks nothing."""
+        """Returns whether the partition exists and has no known leader."""
         return any(map(self.is_leaderless, topic.group_ids[partition : partition + 1]))
 
     async def _ask_once(
@@ -414,9 +415,11 @@ class PartitionRouter:
         if node_id == self._cluster.node_id:
             try:
                 async with asyncio.timeout(timeout_s):
-                    return await self._answer(group_id, operation, body)
+                    return await self._serve_locally(group_id, operation, body)
             except TimeoutError:
-                return _retry(wire.RETRY_REASON_IN_DOUBT, "the leader did not answer in time")
+                return _retry_response(
+                    wire.RETRY_REASON_IN_DOUBT, "the leader did not answer in time"
+                )
         return await self._cluster.calls.ask(
             node_id,
             _peer_method(operation.method.path),
@@ -424,26 +427,26 @@ class PartitionRouter:
             timeout_s=timeout_s,
         )
 
-    async def _answer(
+    async def _serve_locally(
         self, group_id: int, operation: PartitionOperation[Any, Any], body: bytes
     ) -> wire.OperationResponse:
         local = self.led_here(group_id)
         if local is None:
             text = f"node {self.node_id} does not lead"
-            return _retry(wire.RETRY_REASON_NOT_LEADER, text)
+            return _retry_response(wire.RETRY_REASON_NOT_LEADER, text)
         try:
-            answer = await self._run(local, operation, body)
+            answer = await self._run_with_repair(local, operation, body)
         except NotLeader as error:
-            return _retry(wire.RETRY_REASON_NOT_LEADER, str(error))
+            return _retry_response(wire.RETRY_REASON_NOT_LEADER, str(error))
         except (Transferring, ProposalLost, LeaderNotReady) as error:
-            return _retry(wire.RETRY_REASON_BUSY, str(error))
+            return _retry_response(wire.RETRY_REASON_BUSY, str(error))
         except ProposalOutcomeUnknown as error:
-            return _retry(wire.RETRY_REASON_IN_DOUBT, str(error))
-        except Exception as error:  # becomes the answer; a bug is logged by refused_of
+            return _retry_response(wire.RETRY_REASON_IN_DOUBT, str(error))
+        except Exception as error:  # It becomes the response, and `refused_of` logs any bug.
             return wire.OperationResponse(error=refused_of(error).error)
         return wire.OperationResponse(response=operation.method.encode_response(answer))
 
-    async def _run(
+    async def _run_with_repair(
         self, local: LocalReplica, operation: PartitionOperation[Any, R], body: bytes
     ) -> R:
         while True:
@@ -454,15 +457,17 @@ class PartitionRouter:
                     raise
 
     async def ensure_cluster_version(self, version: int) -> None:
-        """Returns when all nodes apply commands that need `version`, and partitions soon will.
-        Raises RequestRefused FEATURE_NOT_ENABLED, NO_LEADER."""
+        """Waits until the catalog has activated `version`, which the partitions then soon do too.
+        Raises RequestRefused FEATURE_NOT_ENABLED or NO_LEADER."""
         if self.catalog.counters.machine_version < version:
-            await self._raise_cluster(version)
+            await self._raise_cluster_version(version)
 
     async def ensure_machine_version(self, local: LocalReplica, version: int) -> None:
-        """Returns when the partition, still led here, applies commands that need `version`. Raises
-        RequestRefused FEATURE_NOT_ENABLED while a node of the cluster can not, NO_LEADER without a
-        controller; else as `propose`."""
+        """Waits until a partition that is led here has activated `version`.
+
+        Raises RequestRefused FEATURE_NOT_ENABLED while a node lacks support for it, NO_LEADER
+        without a controller, and the errors of `propose`.
+        """
         if local.store.machine.machine_version >= version:
             return
         await self.ensure_cluster_version(version)
@@ -473,9 +478,9 @@ class PartitionRouter:
         if not local.store.leader_term:
             raise NotLeader("leadership was lost meanwhile")
 
-    async def _raise_cluster(self, version: int) -> None:
-        """The controller's leader does it by itself as soon as it can: this is for who comes first,
-        and for the reason why it can not."""
+    async def _raise_cluster_version(self, version: int) -> None:
+        """Proposes the version. The controller does so itself as soon as it can, but a request may
+        arrive earlier, and needs the reason if the version cannot be raised."""
         try:
             reply = await self._cluster.controller.propose(
                 c.SetCatalogMachineVersion(version=version), timeout_ms=int(_ATTEMPT_S_MAX * 1000)
@@ -493,8 +498,8 @@ class PartitionRouter:
             )
 
     def refuse_if_full(self, local: LocalReplica, *, disk_full: bool) -> None:
-        """Records for a partition that is led here. `disk_full`: this node's own is. Raises
-        RequestRefused while it has no disk room, or too few replicas have."""
+        """Raises RequestRefused DISK_FULL if a partition that is led here cannot accept records,
+        because this node's disk is full (`disk_full`) or too few replicas have space."""
         if disk_full:
             raise RequestRefused("DISK_FULL", f"node {self.node_id} has no disk room")
         if not self._cluster.takes_records(local.group):
@@ -502,7 +507,7 @@ class PartitionRouter:
             raise RequestRefused("DISK_FULL", text)
 
     async def repair(self, local: LocalReplica, error: StorageError) -> bool:
-        """Whether what was found damaged can be read now: another replica may have it."""
+        """Tries to repair corrupt data from another replica. Returns whether it is readable now."""
         return await self._cluster.repair(local.group, error)
 
 
@@ -525,13 +530,15 @@ def _peer_method(path: str) -> PeerMethod[wire.OperationRequest, wire.OperationR
     return peer_method(path, wire.OperationRequest, wire.OperationResponse)
 
 
-def _retry(reason: wire.RetryReason, message: str) -> wire.OperationResponse:
+def _retry_response(reason: wire.RetryReason, message: str) -> wire.OperationResponse:
     return wire.OperationResponse(retry=wire.Retry(reason=reason, message=message))
 
 
 async def propose(local: LocalReplica, command: commands.Command) -> commands.Reply:
-    """The machine's reply. Raises RequestRefused for what it refused, NotLeader, Transferring,
-    Throttled, ProposalLost, ProposalOutcomeUnknown."""
+    """Proposes a command and returns the state machine's reply. Raises RequestRefused if the
+    machine refuses it, or NotLeader, Transferring, Throttled, ProposalLost or
+    ProposalOutcomeUnknown.
+    """
     data = codec.encode(command)
     reply = await local.group.propose(data, expected_term=local.group.term)
     if isinstance(reply, commands.CommandRefused):
@@ -540,9 +547,9 @@ async def propose(local: LocalReplica, command: commands.Command) -> commands.Re
     return reply
 
 
-@lru_cache(maxsize=1024)  # asked for with every batch
+@lru_cache(maxsize=1024)  # Every batch calls this.
 def full_name(name: str) -> str:
-    """`namespace/name`. Raises RequestRefused BAD_NAME."""
+    """Returns the name in the form `namespace/name`. Raises RequestRefused BAD_NAME."""
     full = name if "/" in name else f"default/{name}"
     if not is_topic_name(full):
         raise RequestRefused(

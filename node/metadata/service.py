@@ -1,4 +1,4 @@
-"""AdminService.GetMetadata: what a client needs to go to leaders directly."""
+"""Implements AdminService.GetMetadata, with which clients connect directly to leaders."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ class MetadataService:
     async def get_metadata(
         self, request: pb.GetMetadataRequest, call: Call
     ) -> pb.GetMetadataResponse:
-        """Answers from what this node knows. It asks the controller for an unknown name, and
-        after a restart, when it may not know of added partitions."""
+        """Answers from the local catalog. It first catches up with the controller if a name is
+        unknown, or after a restart, when it may not know of added partitions."""
         if len(request.topics) > TOPICS_MAX:
             raise bad_request("topics", f"{len(request.topics)} names, {TOPICS_MAX} at most")
         if request.topics and not self._router.is_catalog_current:
             await self._access.fresh(Deadline.of(call))
         rows: dict[str, pb.TopicMetadata | None] = {}
-        for name in dict.fromkeys(request.topics):  # each once, however often it is asked for
+        for name in dict.fromkeys(request.topics):  # without duplicates
             if rows:
-                await asyncio.sleep(0)  # to look at 1,000 partitions takes 10 ms
-            rows[name] = self._row(name)
+                await asyncio.sleep(0)  # Describing 1,000 partitions takes 10 ms.
+            rows[name] = self._lookup(name)
         if any(row is None for row in rows.values()):
             is_fresh = await self._access.fresh(Deadline.of(call))
             for name, row in rows.items():
-                rows[name] = row or self._row(name) or _unknown(name, is_fresh=is_fresh)
+                rows[name] = row or self._lookup(name) or _describe_missing(name, is_fresh=is_fresh)
         catalog = self._access.catalog
         return pb.GetMetadataResponse(
             cluster_id=shown(catalog.cluster_id),
@@ -58,8 +58,8 @@ class MetadataService:
             controller=self._router.leader(CONTROLLER_GROUP_ID),
         )
 
-    def _row(self, name: str) -> pb.TopicMetadata | None:
-        """None for a topic that is not known here."""
+    def _lookup(self, name: str) -> pb.TopicMetadata | None:
+        """Describes a topic, or returns None if the local catalog lacks it."""
         try:
             topic = self._access.catalog.topic_by_name(full_name(name))
         except RequestRefused as refused:
@@ -103,7 +103,7 @@ def growth_messages(topic: Topic) -> list[PartitionGrowth]:
     ]
 
 
-def _unknown(name: str, *, is_fresh: bool) -> pb.TopicMetadata:
+def _describe_missing(name: str, *, is_fresh: bool) -> pb.TopicMetadata:
     full = full_name(name)
     if is_fresh:
         error = RequestRefused("TOPIC_NOT_FOUND", f"there is no topic {full}").error

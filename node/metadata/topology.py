@@ -1,4 +1,4 @@
-"""Answers from this node's own knowledge where nodes listen and where partitions are led."""
+"""Reports the listeners of nodes and the placement of partitions, from this node's local view."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ class Topology:
         return known[0] if known is not None and self._is_reachable(known[0]) else 0
 
     def _is_reachable(self, node_id: int) -> bool:
-        """A broken connection shows a killed node sooner than its missing heartbeats do."""
+        """Also checks the connection, which reveals a killed node sooner than heartbeats do."""
         cluster = self._cluster
         if node_id == cluster.node_id:
             return True

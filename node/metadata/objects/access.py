@@ -91,6 +91,7 @@ class ObjectStore:
 
 
 def not_known(what: str) -> RequestRefused:
+    """Returns the refusal for a name that is unknown here while the controller is unavailable."""
     return RequestRefused("NO_LEADER", f"{what} is not known here, and the controller is silent")
 
 

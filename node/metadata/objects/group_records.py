@@ -18,7 +18,7 @@ _PREFIX = "_groups/"
 
 
 def encode_group(record: GroupRecord) -> bytes:
-    """Leaves the members out if they do not fit, so that a new coordinator makes them rejoin."""
+    """Compresses a group. Members that do not fit are omitted, and rejoin at a new coordinator."""
     data, compressor, value = record.SerializeToString(), zlib.compressobj(), b""
     # Compressing all of a record that cannot fit would stall the event loop for nothing.
     for at in range(0, len(data), OBJECT_BYTES_MAX):
@@ -89,7 +89,7 @@ def group_owner(catalog: TopicTables, subscription_id: str, partition: int) -> s
     row = catalog.subscription_by_id(subscription_id)
     topic = row and catalog.topic(row.topic)
     members = group_members(catalog, topic, row) if row and topic else ()
-    return next((member.member_id for member, given in members if partition in given), "")
+    return next((member.member_id for member, assigned in members if partition in assigned), "")
 
 
 async def refuse_active_group(
@@ -108,10 +108,10 @@ async def refuse_active_group(
 
 
 def _partitions(member: GroupMemberRecord, topic: Topic) -> list[int]:
-    given = {
+    assigned = {
         n for one in member.assignment.topics if one.topic == topic.name for n in one.partitions
     }
-    return sorted(partition for partition in given if 0 <= partition < topic.partitions)
+    return sorted(partition for partition in assigned if 0 <= partition < topic.partitions)
 
 
 @lru_cache(maxsize=16)

@@ -31,7 +31,7 @@ class ObjectCounters:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredObject:
-    """Is identified by `kind` and `name`, which has the form of a full topic name.
+    """Holds an object, identified by `kind` and `name`. The name has the form of a full topic name.
 
     The object is deleted with its topic or subscription, if it has one. `request_id` identifies
     the command that wrote this revision.

@@ -75,7 +75,7 @@ def import_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogReply:
             tables.put(replace(user, number=_next_number(tables), request_id=mark))
 
     def is_restored(principal: str) -> bool:
-        """A user that existed before may be somebody else, and gains nothing from the backup."""
+        """Excludes a user that already existed, who may be a different person of the same name."""
         user = tables.users.get(principal)
         return not is_user_principal(principal) or (user is not None and user.request_id == mark)
 
@@ -92,7 +92,7 @@ def import_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogReply:
 
 
 def _import_producer(tables: SecurityTables, producer: NamedProducer) -> None:
-    """The name's next epoch must be above the one that the restored partitions know."""
+    """Ensures that the name's next epoch is above the one that the restored partitions know."""
     known = tables.producer(producer.name)
     if known is None:
         producer_id = tables.take_number("next_producer_id", of=TopicCounters)

@@ -92,7 +92,7 @@ def import_topology(tables: RoutingTables, command: r.ImportTopology) -> Catalog
 def full_routing_limit(
     tables: RoutingTables, exchanges: int, bindings: Collection[StoredBinding]
 ) -> tuple[str, int] | None:
-    """Returns the name and value of the limit that leaves no room for these additions."""
+    """Returns the name and value of the limit that these additions would exceed, if any."""
     size = tables.binding_bytes + sum(row.size_bytes for row in bindings)
     sources = Counter((row.namespace, row.source) for row in bindings)
     queues = Counter(row.queue_key for row in bindings if row.queue_key)

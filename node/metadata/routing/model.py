@@ -22,7 +22,7 @@ _WORD_BYTES = 128
 
 
 class ExchangeKind(IntEnum):
-    """Has the values of quorumq.v1.ExchangeType."""
+    """Selects how an exchange matches. The numbers are those of quorumq.v1.ExchangeType."""
 
     DIRECT = 1
     FANOUT = 2
@@ -82,7 +82,7 @@ class StoredExchange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredBinding:
-    """Leads from the exchange `source` to a queue or, if `queue_key` is empty, to an exchange.
+    """Binds the exchange `source` to a queue or, if `queue_key` is empty, to an exchange.
 
     `destination` is the name that clients use. A queue in a node's memory has no subscription.
     """

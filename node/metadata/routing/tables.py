@@ -21,7 +21,7 @@ _NONE: Mapping[int, StoredBinding] = {}
 
 
 class BindingIndex(Protocol):
-    """Is derived from the bindings of one exchange."""
+    """Indexes the bindings of one exchange. The catalog reports each change to it."""
 
     def add(self, binding: StoredBinding) -> None: ...
 
@@ -99,7 +99,7 @@ class RoutingTables(SecurityTables):
             pending += self._dependents(row)
 
     def _dependents(self, row: object) -> Iterable[object]:
-        """Their order does not affect the outcome."""
+        """Returns the rows to drop with `row`. Their order does not affect the outcome."""
         match row:
             case Subscription():
                 return self._by_subscription.get(row.subscription_id, _NONE).values()

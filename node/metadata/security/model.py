@@ -79,7 +79,7 @@ class AclRule:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredAcl:
-    """Gives an ACL rule its place in the table."""
+    """Pairs an ACL rule with its row number."""
 
     number: int
     rule: AclRule

@@ -1,4 +1,4 @@
-"""Topics, subscriptions, producer ids. Pure."""
+"""Applies the catalog commands on topics, subscriptions and producer ids, deterministically."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ def create_subscription(tables: TopicTables, command: CreateSubscription) -> Cat
 def refuse_subscription(
     tables: TopicTables, topic: int, command: CreateSubscription
 ) -> CatalogRefused | None:
-    """Returns why a new subscription cannot be added to the topic of this number, if so."""
+    """Returns a refusal if the subscription cannot be added to the topic with this number."""
     if not is_short_name(command.name):
         return _refused(TopicReason.BAD_NAME, f"not a subscription name: {command.name[:200]!r}")
     if max(len(command.settings), len(command.start)) > SETTINGS_BYTES_MAX:
@@ -253,7 +253,7 @@ def open_named_producer(tables: TopicTables, command: OpenNamedProducer) -> Cata
     else:
         return _refused(CatalogReason.QUOTA, "producer ids are used up")
     if known is not None:
-        tables.drop(known)  # its epochs may be used up: then another id has the name
+        tables.drop(known)  # The name gets a new id if its epochs are exhausted.
     tables.put(
         NamedProducer(
             producer_id=producer_id,
@@ -272,8 +272,8 @@ def advance_version(tables: TopicTables, command: AdvanceVersion) -> CatalogRepl
 
 
 def _existing_topic(topic: Topic, command: CreateTopic) -> CatalogReply:
-    mine = (topic.partitions, topic.replication_factor, topic.settings)
-    if mine == (command.partitions, command.replication_factor, command.settings):
+    stored = (topic.partitions, topic.replication_factor, topic.settings)
+    if stored == (command.partitions, command.replication_factor, command.settings):
         return TopicCreated(topic_id=topic.topic_id, already_existed=True)
     return _refused(CatalogReason.ALREADY_EXISTS, f"topic {topic.name} has other settings")
 
@@ -299,7 +299,7 @@ def _refuse_topic(tables: SecurityTables, command: CreateTopic) -> CatalogRefuse
 
 
 def refuse_over_quota(tables: SecurityTables, topic_name: str, added: int) -> CatalogRefused | None:
-    """Returns a refusal if the topic's namespace has no room for the added partitions."""
+    """Returns a refusal if the added partitions would exceed the quota of the topic's namespace."""
     namespace = namespace_of(topic_name)
     quota = tables.namespace_quota(namespace)
     if quota is not None and quota.partitions_max:

@@ -1,7 +1,7 @@
-"""What can be asked of the catalog about topics, subscriptions and producers, and what it answers.
+"""Defines the catalog commands on topics, subscriptions and producers, and their replies.
 
-As with the cluster's own commands (cluster/controller/commands.py), absent values are 0, "" or (),
-and one that may be sent again is either idempotent ("again: ...") or harmless when repeated.
+As in cluster/controller/commands.py, an absent value is 0, "" or (). A command that may be retried
+is either idempotent or harmless when repeated.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from node.metadata.topics.model import SubscriptionKind
 
 
 class TopicReason(StrEnum):
-    """Why a command was refused, beside CatalogReason. Reasons of the public errors."""
+    """Adds to `CatalogReason`. The values are also the reasons of the public errors."""
 
     BAD_NAME = "BAD_NAME"
     PERMISSION_DENIED = "PERMISSION_DENIED"
@@ -23,13 +23,16 @@ class TopicReason(StrEnum):
     SUBSCRIPTION_NOT_FOUND = "SUBSCRIPTION_NOT_FOUND"
 
 
-# ---------------------------------------------------------------------------------------- commands
+# Commands
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreateTopic(CatalogCommand):
-    """`assignment`: node ids, replication_factor a partition, partition 0 first; in each the first
-    is the preferred leader (placement.assign). Again with equal settings: the existing one."""
+    """Creates a topic. A repeat with equal settings returns the existing one.
+
+    `assignment` lists `replication_factor` node ids for each partition in order. The first node of
+    each partition is its preferred leader (see `placement.assign`).
+    """
 
     name: str
     partitions: int
@@ -40,8 +43,8 @@ class CreateTopic(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AlterTopic(CatalogCommand):
-    """Replace the settings, and unless 0 the replication factor, if `settings_version` is still the
-    topic's. Again: no change."""
+    """Replaces the settings, and the replication factor unless it is 0, provided that
+    `settings_version` is still current. A repeat changes nothing."""
 
     topic_id: str
     settings_version: int
@@ -74,14 +77,14 @@ class FinishGrowth(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteTopic(CatalogCommand):
-    """Its groups go with it. Again: OK."""
+    """Deletes a topic with its groups. A repeat succeeds."""
 
     topic_id: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CreateSubscription(CatalogCommand):
-    """Again with equal kind and settings: the existing one."""
+    """Creates a subscription. A repeat with equal kind and settings returns the existing one."""
 
     topic_id: str
     name: str
@@ -99,14 +102,14 @@ class AlterSubscription(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeleteSubscription(CatalogCommand):
-    """Refused when unknown: a repeat may see SUBSCRIPTION_NOT_FOUND."""
+    """Deletes a subscription. A repeat is refused with SUBSCRIPTION_NOT_FOUND."""
 
     subscription_id: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AllocateProducerIds(CatalogCommand):
-    """A block of ids for one node to hand out. Again: another block, the first is lost."""
+    """Allocates a block of ids to one node. A repeat allocates another, and wastes the first."""
 
     count: int
 
@@ -119,7 +122,7 @@ class AdvanceVersion(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenNamedProducer(CatalogCommand):
-    """The name's id, its epoch raised by one. Again: raised once more, harmless.
+    """Returns the name's producer id and increments its epoch. A repeat harmlessly does so again.
 
     `owner` claims the name for a principal, and is refused if another one has it, unless
     `takes_over` is set. Without an owner, the name opens in any case and keeps its owner.
@@ -130,7 +133,7 @@ class OpenNamedProducer(CatalogCommand):
     takes_over: bool = False
 
 
-# ----------------------------------------------------------------------------------------- replies
+# Replies
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,7 +144,7 @@ class TopicCreated(CatalogReply):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicAltered(CatalogReply):
-    """`operation_id`: "" unless replicas have to be moved."""
+    """`operation_id` is empty unless replicas have to be moved."""
 
     settings_version: int
     operation_id: str

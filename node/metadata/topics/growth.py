@@ -28,7 +28,7 @@ def begin_growth(tables: SecurityTables, command: BeginGrowth) -> CatalogReply:
 
 
 def finish_growth(tables: SecurityTables, command: FinishGrowth) -> CatalogReply:
-    """A growth that no longer fits is cancelled. The epoch rises anyway, to lift the fences."""
+    """Cancels a growth that now exceeds a limit. The epoch rises even then, to lift the fences."""
     topic = tables.topic_by_id(command.topic_id)
     if topic is None:
         return unknown_topic(tables, command.topic_id)
@@ -83,7 +83,7 @@ def is_growth_history(growths: tuple[TopicGrowth, ...], partitions: int) -> bool
 def refuse_growth(
     tables: SecurityTables, topic: Topic, partitions: int, assignment: tuple[int, ...]
 ) -> CatalogRefused | None:
-    """Returns why the topic cannot have this many partitions, if so."""
+    """Returns a refusal if the topic cannot grow to this many partitions."""
     if partitions > PARTITIONS_PER_TOPIC_MAX:
         message = f"partitions is not within 1 to {PARTITIONS_PER_TOPIC_MAX}"
         return CatalogRefused(reason=CatalogReason.BAD_CONFIG, message=message)

@@ -1,7 +1,7 @@
-"""What node/ keeps in the controller's catalog: topics, subscriptions, producers, and their limits.
+"""Defines the catalog rows for topics, subscriptions and producers, and their limits.
 
-As the cluster's own rows (cluster/controller/model.py) these are frozen, and numbers that identify
-come from counters and are never given twice.
+Like those in cluster/controller/model.py, the rows are frozen. Identifying numbers come from
+counters and are never reused.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ from enum import IntEnum
 
 from cluster.controller.model import GroupOwner
 
-REPLICATION_FACTOR = 3  # by default, if there are as many nodes
+REPLICATION_FACTOR = 3  # the default, if the cluster has that many nodes
 
-# Every replica must have the same limits: they are constants of the machine version, not settings
-# of a node. When full: refused with QUOTA.
+# All replicas must apply the same limits, so these belong to the machine version and are not node
+# settings. A command that exceeds one is refused with QUOTA.
 TOPICS_MAX = 10_000
 PARTITIONS_PER_TOPIC_MAX = 1000
 SUBSCRIPTIONS_MAX = 20_000
 SUBSCRIPTIONS_PER_TOPIC_MAX = 1000
 NAMED_PRODUCERS_MAX = 100_000
-DELETED_TOPICS_MAX = 1024  # beyond it the oldest is forgotten
+DELETED_TOPICS_MAX = 1024  # Beyond this, the oldest is forgotten.
 PRODUCER_IDS_MAX = 1_000_000  # in one block
 SETTINGS_BYTES_MAX = 16 * 1024
-NUMBER_MAX = 2**53 - 1  # what JavaScript can hold
+NUMBER_MAX = 2**53 - 1  # the largest safe integer in JavaScript
 EPOCH_MAX = 2**31 - 1
 SLOTS_PER_PARTITION = 64
 GROWTHS_MAX = 64  # of one topic
@@ -35,7 +35,7 @@ _SHORT_NAME = re.compile(_NAME_PART)
 
 
 def is_topic_name(name: str) -> bool:
-    """A full name of a topic or producer, `namespace/name`."""
+    """Returns whether this is a full topic or producer name, `namespace/name`."""
     return _TOPIC_NAME.fullmatch(name) is not None
 
 
@@ -45,7 +45,7 @@ def namespace_of(name: str) -> str:
 
 
 def is_short_name(name: str) -> bool:
-    """A subscription's name."""
+    """Returns whether this is a valid name without a namespace, such as a subscription's."""
     return _SHORT_NAME.fullmatch(name) is not None
 
 
@@ -56,7 +56,7 @@ class SubscriptionKind(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopicCounters:
-    """The single row of numbers to be given next."""
+    """Holds the next numbers to assign, in a single row."""
 
     next_topic: int = 1
     next_subscription: int = 1
@@ -78,8 +78,8 @@ class TopicGrowth:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Topic(GroupOwner):
-    """`slot_map`: little-endian u16 partition numbers, one per slot; empty = slot mod
-    partitions."""
+    """Describes a topic. `slot_map` has the partition of each hash slot as a little-endian u16. If
+    it is empty, a slot belongs to partition `slot % partitions`."""
 
     topic_id: str
     partitions: int
@@ -121,7 +121,7 @@ class Topic(GroupOwner):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeletedTopic:
-    """Makes a repeated delete harmless, and TOPIC_REPLACED differ from TOPIC_NOT_FOUND."""
+    """Makes a repeated deletion succeed, and distinguishes TOPIC_REPLACED from TOPIC_NOT_FOUND."""
 
     number: int
     topic_id: str
@@ -130,7 +130,8 @@ class DeletedTopic:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subscription:
-    """`start`: where it begins, opaque; not part of the settings that make two creates equal."""
+    """Describes a subscription. `start` is its opaque start position, which is ignored when a
+    repeated creation is compared with it."""
 
     number: int
     subscription_id: str

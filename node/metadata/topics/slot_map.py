@@ -20,11 +20,11 @@ def grown_slot_map(owners: list[int], before: int, after: int) -> bytes:
     while len(owners) < _SLOTS_PER_PARTITION_MIN * after:
         owners = owners * 2
     share, larger = divmod(len(owners), after)
-    room = [share + (partition < larger) for partition in range(before)]
+    capacity = [share + (partition < larger) for partition in range(before)]
     grown, moved = [], 0
     for owner in owners:
-        if room[owner]:
-            room[owner] -= 1
+        if capacity[owner]:
+            capacity[owner] -= 1
             grown.append(owner)
         else:
             grown.append(before + moved % (after - before))

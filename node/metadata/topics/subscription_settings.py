@@ -1,7 +1,6 @@
-"""A subscription's settings: SubscriptionConfig as the catalog stores it, checked and with its
-defaults.
+"""Validates, stores and interprets the settings of a subscription (`SubscriptionConfig`).
 
-What is not delivered yet is refused by name, so that nobody relies on what would be ignored.
+Unsupported settings are rejected by name, so that no client relies on one that would be ignored.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ from quorumq.v1.queues_pb2 import (
 )
 
 REVOKE_TIMEOUT_MS = 10_000
-LEASED_RECORDS_MAX = 1_000_000  # the most that leased_records_max can be
+LEASED_RECORDS_MAX = 1_000_000  # the upper bound of the setting `leased_records_max`
 _LEASE_MS_MIN, _LEASE_MS_MAX = 1_000, 43_200_000
 _YEAR_MS = 31_536_000_000
 IDLE_EXPIRY_MS_MIN, IDLE_EXPIRY_MS_MAX = 5_000, _YEAR_MS
 
-# Defaults that depend on nothing else, by kind; and the greatest value of each field.
+# The defaults that do not depend on other settings, by kind of subscription.
 _DEFAULTS: dict[int, dict[str, int]] = {
     pb.SUBSCRIPTION_KIND_STREAM: {"revoke_timeout_ms": REVOKE_TIMEOUT_MS, "idle_expiry_ms": 0},
     pb.SUBSCRIPTION_KIND_QUEUE: {
@@ -49,7 +48,7 @@ _MAXIMA = {
     "idle_expiry_ms": IDLE_EXPIRY_MS_MAX,
     "lease_total_ms_max": _LEASE_MS_MAX,
 }
-_FAILED_ATTEMPTS_MAX = 20  # with a dead-letter topic
+_FAILED_ATTEMPTS_MAX = 20  # the default if there is a dead-letter topic
 _OFF_WHEN_EMPTY = (
     "subject_filter",
     "ordered_by_key",
@@ -107,8 +106,7 @@ class QueueRules:
 
 @dataclass(frozen=True, slots=True)
 class QueueSettings:
-    """What the leaders of partitions need to know of a queue subscription, as SubscriptionConfig
-    has it."""
+    """Holds the fields of a queue's `SubscriptionConfig` that partition leaders need."""
 
     lease_ms: int
     failed_attempts_max: int
@@ -141,8 +139,7 @@ class QueueSettings:
         return self.rules.message_ttl_ms
 
     def retry_after_ms(self, failed_attempts: int) -> int:
-        """How long a record waits that failed so often before, without jitter: twice as long each
-        time."""
+        """Returns the retry delay without jitter, which doubles with each earlier failure."""
         return min(self.retry_delay_ms << min(failed_attempts, 40), self.retry_delay_ms_max)
 
 
@@ -154,7 +151,7 @@ _FIELDS = {
 
 
 def check(config: pb.SubscriptionConfig, *, topic: str) -> None:
-    """Of a subscription of `topic`. Raises RequestRefused BAD_CONFIG, FEATURE_NOT_ENABLED."""
+    """Raises RequestRefused BAD_CONFIG or FEATURE_NOT_ENABLED unless `config` suits `topic`."""
     refuse_unknown_fields(config, "config")
     if config.kind == pb.SUBSCRIPTION_KIND_UNSPECIFIED:
         raise bad_config("config.kind", "is required: STREAM or QUEUE")
@@ -195,7 +192,7 @@ def check(config: pb.SubscriptionConfig, *, topic: str) -> None:
 
 
 def uses_lease_options(config: pb.SubscriptionConfig) -> bool:
-    """Returns whether the settings need machine version 7."""
+    """Returns whether the settings need `features.LEASE_OPTIONS`."""
     return bool(config.accept_late_acks or config.count_every_delivery or config.lease_total_ms_max)
 
 
@@ -227,12 +224,12 @@ def with_stored_filter(config: pb.SubscriptionConfig, current: bytes) -> pb.Subs
 
 
 def check_lease(field: str, lease_ms: int) -> None:
-    """One that ends by time. Raises RequestRefused."""
+    """Raises RequestRefused if the duration of a timed lease is out of range."""
     check_within(field, lease_ms, _LEASE_MS_MIN, _LEASE_MS_MAX)
 
 
 def _check_dead_letter_topic(name: str, topic: str) -> None:
-    """It need not be there yet."""
+    """Validates the name only, because the topic need not exist yet."""
     field = "config.dead_letter_topic"
     try:
         full = full_name(name)
@@ -245,7 +242,7 @@ def _check_dead_letter_topic(name: str, topic: str) -> None:
 
 
 def stored(config: pb.SubscriptionConfig) -> bytes:
-    """What the catalog keeps: the fields that were given; the kind has its own place."""
+    """Serializes the explicit fields for the catalog, which stores the kind separately."""
     kept = pb.SubscriptionConfig()
     kept.CopyFrom(config)
     kept.ClearField("kind")
@@ -253,7 +250,7 @@ def stored(config: pb.SubscriptionConfig) -> bytes:
 
 
 def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
-    """The settings that hold; those of another kind are absent."""
+    """Returns the effective settings. Those of other kinds of subscription stay unset."""
     config = pb.SubscriptionConfig(kind=pb.SubscriptionKind.Name(kind))
     config.MergeFromString(settings)
     for name, value in _DEFAULTS[kind].items():
@@ -264,9 +261,9 @@ def with_defaults(kind: int, settings: bytes) -> pb.SubscriptionConfig:
     return config
 
 
-@lru_cache(maxsize=SUBSCRIPTIONS_MAX)  # Leaders ask on every tick.
+@lru_cache(maxsize=SUBSCRIPTIONS_MAX)  # Leaders call this on every tick.
 def queue_settings(settings: bytes) -> QueueSettings:
-    """Of a subscription of kind QUEUE, as the catalog stores them."""
+    """Parses the stored settings of a queue subscription."""
     config = with_defaults(pb.SUBSCRIPTION_KIND_QUEUE, settings)
     values = {name: getattr(config, name) for name in _QUEUE_FIELDS}
     rules = _rules_of(effective_config(config)) if config.HasField("declared") else None
@@ -305,13 +302,13 @@ def refuse_declared_fields(config: pb.SubscriptionConfig, current: pb.Subscripti
 
 
 def revoke_timeout_ms(settings: bytes) -> int:
-    """Of a subscription of kind STREAM, as the catalog stores them."""
+    """Returns the revoke timeout from the stored settings of a stream subscription."""
     return with_defaults(pb.SUBSCRIPTION_KIND_STREAM, settings).revoke_timeout_ms
 
 
 @lru_cache(maxsize=1_024)
 def idle_expiry_ms(settings: bytes) -> int:
-    """Of a subscription of either kind, as the catalog stores them; 0 = never."""
+    """Returns the idle expiry from the stored settings of any subscription, or 0 for never."""
     return pb.SubscriptionConfig.FromString(settings).idle_expiry_ms
 
 

@@ -1,4 +1,4 @@
-"""The catalog's rows of topics, subscriptions and producers, and how to look them up. Pure."""
+"""Stores and indexes the catalog rows for topics, subscriptions, producers and objects."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from node.metadata.topics.model import (
 
 
 class TopicTables(Tables):
-    """Beside the cluster's own rows. Topics are what groups belong to."""
+    """Adds the broker's tables to those of the cluster. Topics are the owners of Raft groups."""
 
     def _clear(self) -> None:
         super()._clear()
@@ -95,7 +95,7 @@ class TopicTables(Tables):
         return self._topic_by_id.get(topic_id)
 
     def topics(self) -> list[Topic]:
-        """By number, that is in order of creation. Hidden topics are left out."""
+        """Returns the visible topics by number, which is their order of creation."""
         return [topic for topic in self._topics.sorted_rows() if not topic.is_hidden]
 
     def topics_in(self, namespace: str) -> list[Topic]:
@@ -107,7 +107,7 @@ class TopicTables(Tables):
         return list(self._topics_by_growing.get(True, {}).values())
 
     def was_deleted(self, topic_id: str) -> bool:
-        """Remembers the last DELETED_TOPICS_MAX only."""
+        """Returns whether the topic is among the last DELETED_TOPICS_MAX that were deleted."""
         return topic_id in self._deleted_by_id
 
     def subscription(self, number: int) -> Subscription | None:
@@ -120,16 +120,16 @@ class TopicTables(Tables):
         return self._subscription_by_name.get((topic, name))
 
     def subscriptions(self) -> Iterable[Subscription]:
-        """Of all topics but hidden ones, in no order that means anything."""
+        """Returns the subscriptions of all visible topics, in no particular order."""
         return (row for row in self._subscriptions.rows.values() if not self.is_hidden(row.topic))
 
     def subscriptions_of(self, topic: int) -> list[Subscription]:
-        """By name."""
+        """Returns the subscriptions of a topic, sorted by name."""
         rows = self._subscriptions_by_topic.get(topic, {}).values()
         return sorted(rows, key=lambda row: row.name)
 
     def is_deleted(self, subscription_id: str) -> bool:
-        """Of a subscription that was there. What this node has not heard of yet is not deleted."""
+        """Returns whether a subscription was deleted. False if this node has not seen it yet."""
         number = number_of(subscription_id)
         return 0 < number < self.numbers.next_subscription and self.subscription(number) is None
 

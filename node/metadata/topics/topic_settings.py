@@ -1,7 +1,7 @@
-"""A topic's settings: TopicConfig as the catalog stores it, checked and with its defaults.
+"""Validates and interprets the settings of a topic (`TopicConfig`).
 
-The catalog holds the explicit fields of a TopicConfig, serialised; here they get their meaning for
-ingest, for the partitions' machines and for retention.
+The catalog stores only the explicit fields, serialized. This module adds the defaults, and derives
+the settings for ingest, for the partition state machines and for retention.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ FEATURE_LEVEL = len(FEATURE_LEVELS)  # the highest that this node supports
 
 _YEAR_MS = 31_536_000_000
 
-# Field: least and greatest value; 0 is allowed beside them where it means "no limit".
+# For each field: the minimum, the maximum, and whether 0 is also allowed, to mean "no limit".
 _RANGES: dict[str, tuple[int, int, bool]] = {
     "partitions": (1, PARTITIONS_PER_TOPIC_MAX, False),
     "replication_factor": (1, REPLICATION_FACTOR_MAX, False),
@@ -33,7 +33,7 @@ _RANGES: dict[str, tuple[int, int, bool]] = {
     "dedup_window_ms": (1_000, 604_800_000, True),
     "producer_expiry_ms": (3_600_000, _YEAR_MS, False),
     "retention_consumed": (0, 1, False),
-    "feature_level": (1, 1, False),  # and more, as far as all nodes support it
+    "feature_level": (1, 1, False),  # The maximum is the level that all nodes support.
     "compaction": (0, 1, False),
     "compaction_lag_ms": (0, 2**53 - 1, False),
     "tombstone_retention_ms": (0, 2**53 - 1, False),
@@ -59,7 +59,7 @@ FIELDS = tuple(_RANGES)
 
 @dataclass(frozen=True, slots=True)
 class TopicSettings:
-    """node.replica.maintenance.MaintenanceSettings. 0 = no limit."""
+    """Implements `MaintenanceSettings` of node/replica. A limit of 0 means no limit."""
 
     limits: BatchLimits
     machine: commands.Settings
@@ -72,12 +72,12 @@ class TopicSettings:
 
 
 def feature_level_of(catalog: TopicCatalog) -> int:
-    """The highest that all nodes support. Every node has the first, whatever it announces."""
+    """Returns the highest level that all nodes support. Every node supports level 1."""
     return max(1, catalog.counters.feature_level)
 
 
 def violations(config: pb.TopicConfig, *, feature_level_max: int) -> list[tuple[str, str]]:
-    """(field, what is wrong) of a TopicConfig; empty = good."""
+    """Returns the name and a description of each invalid field."""
     found = []
     for name, (least, most, or_zero) in _RANGES.items():
         if not config.HasField(name):
@@ -104,7 +104,7 @@ def violations(config: pb.TopicConfig, *, feature_level_max: int) -> list[tuple[
 
 
 def with_defaults(config: pb.TopicConfig) -> pb.TopicConfig:
-    """A copy with every field set, but replication_factor, which depends on the cluster."""
+    """Returns a copy with all fields set, except the cluster-dependent `replication_factor`."""
     full = pb.TopicConfig()
     full.CopyFrom(config)
     if not full.dedup_overflow:
@@ -119,7 +119,7 @@ def with_defaults(config: pb.TopicConfig) -> pb.TopicConfig:
 
 @lru_cache(maxsize=1024)
 def parse(settings: bytes, version: int) -> TopicSettings:
-    """What the catalog holds of a topic."""
+    """Parses the stored settings of a topic."""
     config = with_defaults(pb.TopicConfig.FromString(settings))
     return TopicSettings(
         limits=BatchLimits(
@@ -149,6 +149,6 @@ def settings_of(topic: Topic) -> TopicSettings:
 
 
 def settings_of_number(catalog: TopicCatalog, number: int) -> TopicSettings | None:
-    """None = the topic was deleted, or is being restored and needs no maintenance yet."""
+    """Returns None if the topic was deleted, or is being restored and needs no maintenance yet."""
     topic = catalog.topic(number)
     return None if topic is None or topic.is_hidden else settings_of(topic)
