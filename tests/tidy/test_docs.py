@@ -1,13 +1,17 @@
-"""The pages say what is so: links lead somewhere, commands and their options exist, tables and
-examples are the code's. RECORD=1 writes the configuration table anew."""
+"""Checks that the manual's links, paths, commands, tables and quoted messages match the code.
+
+RECORD=1 regenerates the configuration table.
+"""
 
 from __future__ import annotations
 
+import ast
 import inspect
 import os
 import pkgutil
 import re
 import shlex
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,12 +24,13 @@ from node.cli import failures
 from node.cli.root import COMMANDS, cli
 from node.config_values import parse_bytes
 from quorumq.v1 import admin_pb2
-from tests.tidy.source import ROOT, all_sources
+from tests.tidy.source import ROOT, all_sources, product_sources
 
 README = ROOT / "README.md"
 CONFIGURATION = ROOT / "docs/reference/configuration.md"
 CLI = ROOT / "docs/reference/cli.md"
 LIMITS = ROOT / "docs/reference/limits.md"
+LIMIT_CONSTANTS = tomllib.loads(Path(__file__).with_name("documented_limits.toml").read_text())
 BEGIN = "<!-- configuration: begin (RECORD=1 pytest tests/tidy/test_docs.py) -->\n"
 END = "<!-- configuration: end -->"
 PAGES = sorted(
@@ -48,7 +53,7 @@ def pages() -> Iterator[tuple[str, str, Path]]:
 
 
 def anchors(text: str) -> list[str]:
-    """Of the headings, as GitHub makes them."""
+    """Returns the anchors that GitHub derives from the headings."""
     headings = re.findall(r"^#+ (.+)$", _FENCE.sub("", text), re.MULTILINE)
     return [re.sub(r"[^\w\- ]", "", h.lower()).strip().replace(" ", "-") for h in headings]
 
@@ -74,11 +79,25 @@ def test_links_lead_to_files_and_headings() -> None:
     assert broken == []
 
 
+def test_the_source_paths_of_the_manual_exist() -> None:
+    source_path = re.compile(
+        r"`((?:bench|clients|cluster|deploy|jepsen|node|proto|tests)/[\w./-]*)`"
+    )
+    named = [
+        (name, path)
+        for name, text, _ in pages()
+        if name.startswith("docs/")
+        for path in source_path.findall(text)
+    ]
+    assert len(named) > 50
+    assert [found for found in named if not (ROOT / found[1]).exists()] == []
+
+
 # --- commands -------------------------------------------------------------------------------------
 
 
 def shell_code(text: str) -> str:
-    """Fenced shell, indented blocks, and spans."""
+    """Returns the fenced shell blocks, indented blocks and code spans of a page."""
     fenced = [code for _, language, code in _FENCE.findall(text) if language in ("sh", "")]
     rest = _FENCE.sub("", text)
     indented = re.findall(r"^ {4,}\S.*$", rest, re.MULTILINE)
@@ -86,7 +105,7 @@ def shell_code(text: str) -> str:
 
 
 def wrong_call(words: list[str]) -> str:
-    """What is wrong with these arguments of `quorumq`; "" = nothing."""
+    """Returns the problem with these arguments of `quorumq`, or "" if they are valid."""
     context, command = click.Context(cli), cli
     words = list(words)
     while words:
@@ -178,33 +197,49 @@ def test_the_tables_of_exit_codes_are_whole() -> None:
     assert sorted(int(code) for code, _ in row.findall(of_others)) == sorted(codes)
 
 
-def test_the_table_of_limits_has_the_codes_values() -> None:
-    text = LIMITS.read_text(encoding="utf-8")
-    rows = re.findall(r"^\|[^|]+\| ([^|]+) \|[^|]+\| `(\w+\.[\w.]+)` \|$", text, re.MULTILINE)
-    assert len(rows) > 50
-    for shown, name in rows:
-        owner, _, attribute = name.rpartition(".")
+@pytest.mark.parametrize("page", LIMIT_CONSTANTS)
+def test_the_tables_of_limits_have_the_codes_values(page: str) -> None:
+    text = re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", (ROOT / page).read_text(encoding="utf-8"))
+    tables = re.findall(r"\| Limit \| Value \| When exceeded \|\n.+\n((?:\|.+\n)+)", text)
+    rows = re.findall(r"^\| ([^|]+) \| ([^|]+) \|", "".join(tables), re.MULTILINE)
+    constants = LIMIT_CONSTANTS[page]
+    assert sorted(label for label, _ in rows) == sorted(constants)
+    for label, shown in rows:
+        owner, _, attribute = constants[label].rpartition(".")
         holder = pkgutil.resolve_name(owner)
         value = getattr(holder() if inspect.isclass(holder) else holder, attribute)
-        assert parse_bytes(0)(shown.replace(",", "")) == value, f"{name} is {value}"
+        assert parse_bytes(0)(shown.replace(",", "")) == value, f"{constants[label]} is {value}"
 
 
-def test_the_table_of_queue_limits_is_what_get_cluster_tells() -> None:
+def test_the_table_of_queue_limits_is_what_get_cluster_reports() -> None:
     rows = re.findall(r"^\| `(\w+_max)` \| ([\d,]+) \|", LIMITS.read_text(), re.MULTILINE)
     assert {name: int(value.replace(",", "")) for name, value in rows} == QUEUE_LIMITS
 
 
 def test_what_comments_refer_to_is_in_the_pages() -> None:
-    house = (ROOT / "docs/internals/invariants.md").read_text(encoding="utf-8")
+    invariants = (ROOT / "docs/internals/invariants.md").read_text(encoding="utf-8")
     classes = (
         (ROOT / "docs/internals/testing.md").read_text(encoding="utf-8").split("## Bug classes")[1]
     )
     scenarios = [path.read_text() for path in (ROOT / "tests/scenarios").glob("*.txt")]
     for text in [source.text for source in all_sources()] + scenarios:
-        for number in re.findall(r"house §(4\.\d+)", text):
-            assert f"| §{number} |" in house, f"house §{number}"
+        for number in re.findall(r"(?:house §4\.|invariant )(\d+)", text):
+            assert f"| {number} |" in invariants, f"invariant {number}"
         for number in re.findall(r"bug class (\d+)", text):
             assert f"| {number} |" in classes, f"bug class {number}"
+
+
+def test_the_messages_that_troubleshooting_quotes_are_in_the_code() -> None:
+    strings = "\n".join(
+        node.value
+        for source in product_sources()
+        for node in ast.walk(source.tree)
+        if isinstance(node, ast.Constant) and isinstance(node.value, str)
+    )
+    text = (ROOT / "docs/operate/troubleshooting.md").read_text(encoding="utf-8")
+    parts = [part.strip() for quote in re.findall(r'"(.+?)"', text) for part in quote.split("…")]
+    assert len(parts) > 20
+    assert [part for part in parts if part not in strings] == []
 
 
 # --- deploy/ --------------------------------------------------------------------------------------
@@ -235,7 +270,7 @@ def test_the_unit_knows_the_exit_codes_that_a_restart_does_not_repair() -> None:
 def test_calls_that_nodes_refuse_say_so_first() -> None:
     said, refused = [], []
     for path in (ROOT / "proto/quorumq/v1").glob("*.proto"):
-        # Of each comment the first line, then the call.
+        # Captures the first line of each call's comment, and the name of the call.
         calls = re.findall(r"(?:[{;)}]|^)\n+  // (.*)\n(?:  //.*\n)*  rpc (\w+)", path.read_text())
         said += [name for first, name in calls if first.startswith("Not supported yet")]
     for path in (ROOT / "node").rglob("*.py"):
