@@ -1,1 +1,1 @@
-"""Agrees on bytes: the project's own Raft, its host and the cluster's controller."""
+"""Replicates logs of opaque entries: Raft, the host that runs its groups, and the controller."""

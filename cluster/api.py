@@ -1,12 +1,11 @@
-"""The doorway of this room: the cluster as one of its nodes sees it. What node/ wants of leaders,
-members, replicas and other nodes, it asks here.
+"""The public interface of this package: the cluster as one node sees it.
 
-    leader_of, leader_change ...   who leads a group
-    catalog, controller            what the cluster has decided, and deciding more
-    calls                          asking other nodes, and answering them (calls.py)
-    create_replica ...             this node's replicas; a Group proposes and reads
+    leader_of, leader_change ...   the leaders of groups
+    catalog, controller            reading and changing the cluster's metadata
+    calls                          making and serving calls between nodes (calls.py)
+    create_replica ...             this node's replicas; a Group offers proposals and reads
 
-What it stands on is given by interfaces.py.
+interfaces.py defines the storage, transport and clocks that the caller must provide.
 """
 
 from __future__ import annotations
@@ -93,18 +92,21 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
-MEMBERSHIP_KEY = b"\xff" * 8 + b"m"  # outside of all groups, see node/storage/keys.py
+MEMBERSHIP_KEY = b"\xff" * 8 + b"m"  # outside every group's key range; see node/storage/keys.py
 
-# Of the controller's entries. A topic of 1,000 partitions has 4 KiB, and takes 10 ms.
-_APPLY_BYTES_MAX = 8 << 10
+# The controller's entries applied in one turn. Creating a topic of 1,000 partitions is a 4 KiB
+# entry that takes 10 ms to apply.
+_CONTROLLER_APPLY_BYTES_MAX = 8 << 10
 
 Leadership = tuple[int, int]  # node id, term
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Platform:
-    """What a node runs on: real parts in node/server.py, virtual ones in the simulator. `failed` is
-    told once of an error that must stop the process."""
+    """A node's environment, which is real in node/server.py and virtual in the simulator.
+
+    `failed` is called once when an error must stop the process.
+    """
 
     engine: Engine
     new_transport: Callable[[Receiver], Transport]
@@ -115,11 +117,14 @@ class Platform:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bootstrap:
-    """Who this node is, and how it finds its cluster (founding.py). `may_found`: False for a node
-    that lost its data. `bind_cluster` is told the cluster's id, at every start."""
+    """This node's identity and the means of finding its cluster (founding.py).
+
+    `may_found` is False for a node that has lost its data. `bind_cluster` receives the cluster id
+    on every start.
+    """
 
     me: c.Announcement
-    initial_peers: Mapping[int, str]  # node id -> peer endpoint, this node's too
+    initial_peers: Mapping[int, str]  # node id -> peer endpoint, including this node
     may_found: bool
     new_cluster_id: Callable[[], str]
     bind_cluster: Callable[[str], None]
@@ -127,8 +132,8 @@ class Bootstrap:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterOptions:
-    """Of the groups and their host; the controller's group differs from the partitions' only in
-    that it announces commits and never stops its clocks."""
+    """The options of the groups and their host. The controller group differs from partitions in
+    that it announces commits immediately and never quiesces."""
 
     raft: RaftOptions
     host: HostOptions
@@ -136,7 +141,7 @@ class ClusterOptions:
 
 
 class Cluster:
-    """One per node. Implements cluster.interfaces.Receiver."""
+    """One node's part in the cluster. It implements cluster.interfaces.Receiver."""
 
     def __init__(
         self,
@@ -147,8 +152,8 @@ class Cluster:
         machine: CatalogMachine,
         controller_storage: Callable[[], tuple[LogStore, SnapshotStore]],
     ) -> None:
-        """`machine`: the controller's, with all that this node keeps in the catalog.
-        `controller_storage` opens what its replica is stored in; it may raise StorageError."""
+        """`machine` is the controller's state machine, including this node's catalog extensions.
+        `controller_storage` opens the stores of its replica and may raise StorageError."""
         self.me = me = bootstrap.me
         self.node_id = me.node_id
         self.platform = platform
@@ -174,7 +179,7 @@ class Cluster:
             peers=bootstrap.initial_peers,
             calls=self.calls,
             membership=Membership.decode(stored) if stored else None,
-            keep=self._keep_membership,
+            keep=self._store_membership,
             new_cluster_id=bootstrap.new_cluster_id,
         )
         self.machine = machine
@@ -194,12 +199,14 @@ class Cluster:
         self.machine.on_change(self._catalog_changed)
         self.calls.serve(REGISTER, self._register)
 
-    # --- life ------------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Returns when this node has its place in a cluster; its groups find their leaders then.
-        Raises StorageError, UnknownMachineVersion, NotAMember."""
-        has_been_here = self._founding.membership is not None
+        """Returns once this node belongs to a cluster. Its groups find their leaders afterwards.
+
+        Raises StorageError, UnknownMachineVersion or NotAMember.
+        """
+        is_restart = self._founding.membership is not None
         membership = await self._founding.find_place()
         self._bootstrap.bind_cluster(membership.cluster_id)
         for node_id, endpoint in self._bootstrap.initial_peers.items():
@@ -221,11 +228,11 @@ class Cluster:
                 heartbeat_ticks=raft.heartbeat_ticks,
                 quiesce_ticks=0,
                 announce_commit=True,
-                apply_bytes_max=_APPLY_BYTES_MAX,
+                apply_bytes_max=_CONTROLLER_APPLY_BYTES_MAX,
             ),
         )
         self.host.start()
-        if has_been_here and not await self._initial_peers.check():
+        if is_restart and not await self._initial_peers.check():
             watch = self._initial_peers.watch(self.platform.failed)
             self._tasks.start(watch, name="initial-peers")
         self._tasks.start(self._registration.run(membership), name="registration")
@@ -236,16 +243,16 @@ class Cluster:
         self._tasks.start(self._balance.run(), name="leader-balance")
 
     def start_draining(self) -> None:
-        """This node is about to stop: the others give it no leaderships any more."""
+        """Tells the other nodes to give this one no more leaderships, because it is stopping."""
         self._draining = True
         self.host.set_avoids_leadership(True)
 
     async def stop(self) -> None:
-        """End all tasks and replicas. The engine stays open."""
+        """Stops all tasks and replicas. The engine stays open."""
         await self._tasks.cancel_and_wait()
         await self.host.close()
 
-    async def _keep_membership(self, membership: Membership) -> None:
+    async def _store_membership(self, membership: Membership) -> None:
         engine = self.platform.engine
         batch = engine.new_batch()
         batch.put(MEMBERSHIP_KEY, membership.encode())
@@ -253,7 +260,7 @@ class Cluster:
         await engine.sync()
 
     def task_failed(self, name: str, error: BaseException) -> None:
-        """For the owners of tasks without which a node must not go on."""
+        """Stops the node. It is the failure handler for task groups that the node depends on."""
         logger.critical("task %s failed: %r", name, error, exc_info=error)
         self.platform.failed(error)
 
@@ -261,17 +268,18 @@ class Cluster:
 
     @property
     def catalog(self) -> Catalog:
-        """What the cluster has decided, as far as this node has heard."""
+        """The local copy of the cluster's metadata, which may lag behind the controller."""
         return self.machine.catalog
 
     def on_change(self, listener: Callable[[Changes], None]) -> None:
-        """Call it after each change of the catalog, within a turn: it must be plain and quick."""
+        """Calls `listener` after each catalog change. It runs within a turn, so it must be
+        synchronous and fast."""
         self.machine.on_change(listener)
 
     @property
     def follows_controller(self) -> bool:
-        """Whether this node learns of what the cluster decides. A replica that stopped alone hears
-        of no new groups and members, whoever leads."""
+        """Whether this node receives catalog updates. If its controller replica has stopped, it
+        learns of no new groups or members, even though the controller has a leader."""
         return self.host.groups[CONTROLLER_GROUP_ID].failure is None
 
     def _catalog_changed(self, changes: Changes) -> None:
@@ -281,70 +289,73 @@ class Cluster:
     # --- leaders ---------------------------------------------------------------------------------
 
     def leader_of(self, group_id: int) -> Leadership | None:
-        """The group's leader as far as this node knows; ready to serve."""
+        """Returns the group's leader, if this node knows of one that is ready to serve."""
         return self.host.peers.leader_of(group_id)
 
     async def leader_change(self, group_id: int, seen: Leadership | None) -> None:
-        """Returns once leader_of(group_id) differs from `seen`, at once if it does already, or when
-        the group is deleted. It may be `seen` again by then: who was told NOT_LEADER asks again
-        when the leader is ready."""
+        """Waits until leader_of(group_id) differs from `seen` or the group is deleted.
+
+        It returns immediately if the leader already differs. The leader may equal `seen` again by
+        the time it returns, which lets a caller that got NOT_LEADER retry once that leader is
+        ready.
+        """
         await self.host.peers.leader_change(group_id, seen)
 
     def watch_leaders(self, changed: Callable[[int], None]) -> None:
-        """Call it with the group's id after each change of `leader_of`."""
+        """Calls `changed(group_id)` after each change of `leader_of`."""
         self.host.peers.watch_leaders(changed)
 
     def forget_leader(self, group_id: int, leadership: Leadership) -> None:
-        """Who was believed to lead said that it does not."""
+        """Discards a presumed leader that has replied that it does not lead."""
         node_id, term = leadership
         self.host.peers.forget_leader(group_id, node_id=node_id, term=term)
 
     async def transfer_leadership(self, group_id: int, *, from_node: int, to_node: int) -> None:
-        """Ask the node that leads the group to hand it over. Raises PeerError."""
+        """Asks the node that leads the group to transfer it to `to_node`. Raises PeerError."""
         await self.driver.ask_transfer(from_node, group_id, to_node)
 
     def may_lead(self, node_id: int) -> bool:
-        """Whether leaderships may be given to the node."""
+        """Returns whether leaderships may be transferred to the node."""
         return self.host.may_lead(node_id)
 
     def set_avoids_leadership(self, avoids_leadership: bool) -> None:
-        """Whether this node should not be made a leader; once it drains, it should not."""
+        """Sets whether this node should avoid leadership. A draining node always does."""
         self.host.set_avoids_leadership(avoids_leadership or self._draining)
 
     def set_disk_full(self, disk_full: bool) -> None:
-        """Whether this node has too little disk room to take records."""
+        """Sets whether this node has too little disk space to accept records."""
         self.host.set_disk_full(disk_full)
 
     async def hand_over_leaderships(self, *, within_s: float) -> int:
-        """Give away what is led here, as far as others can take it in this time. How many were
-        asked to."""
+        """Transfers this node's leaderships to others for up to `within_s`. Returns the number of
+        transfers requested."""
         return await hand_over_leaderships(self.host, within_s=within_s)
 
     # --- nodes -----------------------------------------------------------------------------------
 
     @property
     def peers(self) -> list[int]:
-        """Ids of the other nodes that are known."""
+        """The ids of the other known nodes."""
         return self.host.peers.nodes
 
     def is_alive(self, node_id: int) -> bool:
-        """Whether it was heard of lately; this node is."""
+        """Returns whether the node has been heard from recently. This node is always alive."""
         return self.host.node_alive(node_id)
 
     def has_room(self, node_id: int) -> bool:
-        """Whether it is alive, and its disk is not full."""
+        """Returns whether the node is alive and its disk is not full."""
         return self.host.peers.has_room(node_id)
 
     def trouble(self, node_id: int) -> PeerError | None:
-        """Why this node can send nothing to another one, whether or not it hears that one."""
+        """Returns why this node cannot send to another, even if it still receives from it."""
         return self.host.transport.trouble(node_id)
 
     def replicas_at_work(self, group: Group) -> int:
-        """Voters of a group that is led here which get all of it."""
+        """Counts the voters that are in sync in a group that this node leads."""
         return len(group.configuration.voters) - len(self.out_of_sync(group))
 
     def out_of_sync(self, group: Group) -> list[int]:
-        """Nodes of the other voters: not heard of, or not to be reached, or they stay behind."""
+        """Returns the nodes of the voters that are silent, unreachable or persistently lagging."""
         return [
             node_id
             for voter in group.configuration.voters
@@ -355,47 +366,49 @@ class Cluster:
         ]
 
     def takes_records(self, group: Group) -> bool:
-        """Whether a group that is led here can do without voters whose disks are full. They will
-        soon take small entries only, and what is behind a large one, such as the trim that makes
-        room, would wait for ever."""
+        """Returns whether a group led here has a quorum without the voters whose disks are full.
+
+        Those voters will soon accept only small entries. A large entry would then block everything
+        behind it forever, including the trim that frees space.
+        """
         return not self.host.peers.need_full_disk(group.configuration.voters)
 
     def keeps_up(self, group: Group) -> bool:
-        """Whether somebody leads the group, and the replica here took all that it was sent, and
-        waits for no checkpoint."""
+        """Returns whether the group has a leader, and the local replica has accepted everything
+        sent to it and needs no checkpoint."""
         has_all = group.refused_index <= group.last_index and group.core.install is None
         return has_all and self.leader_of(group.group_id) is not None
 
     def silence_ms(self, node_id: int) -> int:
-        """How long nothing was heard of the node; 0 for this one and for unknown ones."""
+        """Returns how long the node has been silent, or 0 for this node and unknown ones."""
         return self.host.peers.silent_ticks(node_id) * self.host.options.tick_ms
 
     @property
     def silence_ms_max(self) -> int:
-        """From then on a node does not count as alive."""
+        """The silence after which a node no longer counts as alive."""
         return self.host.options.peer_silence_ticks * self.host.options.tick_ms
 
     @property
     def dead_after_ms(self) -> int:
-        """A node that is silent for so long may be removed."""
+        """The silence after which a node may be removed."""
         return self.host.options.dead_after_ms
 
     @property
     def running_clock(self) -> Clock:
-        """Its monotonic time leaves out the time for which this process stood still."""
+        """A clock whose monotonic time excludes pauses of this process."""
         return self.host.running_clock
 
     def clock_ahead_ms(self) -> int:
-        """This node's wall clock minus the median of all nodes' clocks."""
+        """Returns this node's wall clock minus the median of all nodes' clocks."""
         return self.host.peers.clock_ahead_ms(self.node_id)
 
     def clock_skew_ms(self, node_id: int) -> int:
-        """The same of another node's clock, when it was last heard of."""
+        """Returns another node's wall clock minus the median, as of its last heartbeat."""
         return self.host.peers.clock_ahead_ms(node_id)
 
     def lost_with(self, node_id: int, alive: Collection[int]) -> tuple[int, str]:
-        """How many groups would have no majority without the node, while these nodes are alive; and
-        for people, what becomes of them if it is removed."""
+        """Returns how many groups would have no majority among the `alive` nodes without this one,
+        and a description for the operator of what removing it would do to them."""
         live = frozenset(alive)
         lost = lost_with(
             self.catalog,
@@ -408,8 +421,8 @@ class Cluster:
     # --- calls between nodes ---------------------------------------------------------------------
 
     async def greet(self, endpoint: str, *, timeout_s: float) -> c.Announcement:
-        """Who is at the endpoint. Raises PeerError if nobody answers, ValueError if it belongs to
-        another cluster."""
+        """Returns the node at `endpoint`. Raises PeerError if none answers, and ValueError if it
+        belongs to another cluster."""
         request = pb.GreetRequest(cluster_id=self.catalog.cluster_id)
         greeting = await self.calls.ask(0, GREET, request, timeout_s=timeout_s, endpoint=endpoint)
         if not greeting.HasField("member"):
@@ -417,7 +430,7 @@ class Cluster:
         return announced(greeting.member)
 
     async def _register(self, command: c.CatalogCommand) -> c.CatalogReply:
-        """A node that has no cluster yet joins through this one."""
+        """Forwards the registration of a joining node to the controller."""
         if not isinstance(command, c.RegisterMember):
             raise PeerError("BAD_REQUEST", f"{type(command).__name__} is not for unknown peers")
         try:
@@ -437,8 +450,11 @@ class Cluster:
         machine: Machine,
         founding: Collection[int],
     ) -> Group:
-        """Open (or begin) this node's replica of a partition's group. `founding`: the replicas that
-        the group began with. Raises StorageError, and what is in OF_ONE_GROUP."""
+        """Opens or creates this node's replica of a partition.
+
+        `founding` lists the group's initial replicas. Raises StorageError or an error in
+        OF_ONE_GROUP.
+        """
         return self.host.create_replica(
             group_id=group_id,
             replica_id=replica_id,
@@ -450,14 +466,14 @@ class Cluster:
         )
 
     def remove_replica(self, group_id: int, batch: WriteBatch) -> None:
-        """Stop the replica; that all it stored is deleted goes into the batch. Only between
+        """Stops the replica and adds the deletion of its data to `batch`. Call it only between
         turns."""
         self.host.remove_replica(group_id, batch)
         if self.catalog.group(group_id) is None:
-            self.host.peers.group_gone(group_id)  # others may have spoken to it till now
+            self.host.peers.group_gone(group_id)  # peers may have sent to it until now
 
     async def repair(self, group: Group, error: StorageError) -> bool:
-        """Whether what was found damaged can be read now: another replica may have it."""
+        """Tries to repair corrupt data from another replica. Returns whether it is now readable."""
         return await self.host.repair(group, error.index if isinstance(error, CorruptEntry) else 0)
 
     async def checkpoint(self, group: Group, freezing: Callable[[], None]) -> None:
@@ -469,11 +485,11 @@ class Cluster:
         self.host.checkpointer.renew(group)
 
     def groups(self) -> list[Group]:
-        """All replicas here, the controller's too."""
+        """Returns all local replicas, including the controller's."""
         return list(self.host.groups.values())
 
     def node_of(self, replica_id: int) -> int:
-        """0 if not known."""
+        """Returns the node id of a replica, or 0 if it is unknown."""
         return self.host.peers.node_of(replica_id)
 
     # --- Receiver --------------------------------------------------------------------------------

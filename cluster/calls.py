@@ -1,9 +1,8 @@
-"""Calls between nodes: a question with one answer. One table says what this node answers, and all
-bodies are protobuf.
+"""Unary calls between nodes, with protobuf bodies and one table of the methods that a node serves.
 
-    VERSION = peer_method("controller.version", Empty, pb.CatalogVersion)
-    calls.serve(VERSION, self._version)                  # async def _version(request) -> response
-    await calls.ask(node_id, VERSION, Empty(), timeout_s=3.0)
+VERSION = peer_method("controller.version", Empty, pb.CatalogVersion)
+calls.serve(VERSION, self._version)                  # async def _version(request) -> response
+await calls.ask(node_id, VERSION, Empty(), timeout_s=3.0)
 """
 
 from __future__ import annotations
@@ -24,7 +23,8 @@ N = TypeVar("N", bound=Message)
 
 @dataclass(frozen=True, slots=True)
 class PeerMethod(Generic[Q, R]):
-    """`name` is `room.verb`. Decoding raises ValueError or DecodeError."""
+    """A method and its codecs. `name` has the form `module.verb`. The decoders raise ValueError or
+    DecodeError."""
 
     name: str
     encode_request: Callable[[Q], bytes]
@@ -34,7 +34,7 @@ class PeerMethod(Generic[Q, R]):
 
 
 def peer_method(name: str, request: type[M], response: type[N]) -> PeerMethod[M, N]:
-    """The method of two generated messages."""
+    """Returns a method whose request and response are generated protobuf messages."""
     return PeerMethod(
         name,
         request.SerializeToString,
@@ -45,14 +45,14 @@ def peer_method(name: str, request: type[M], response: type[N]) -> PeerMethod[M,
 
 
 class PeerCalls:
-    """One per node."""
+    """Makes and serves the unary peer calls of one node."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._served: dict[str, tuple[PeerMethod[Any, Any], Callable[[Any], Awaitable[Any]]]] = {}
 
     def serve(self, method: PeerMethod[Q, R], function: Callable[[Q], Awaitable[R]]) -> None:
-        """Answer other nodes' calls of the method. `function` raises PeerError to refuse."""
+        """Serves `method` with `function`, which raises PeerError to reject a request."""
         assert method.name not in self._served, f"{method.name} is served twice"
         self._served[method.name] = method, function
 
@@ -65,7 +65,10 @@ class PeerCalls:
         timeout_s: float,
         endpoint: str = "",
     ) -> R:
-        """The node's answer. `endpoint`: of a node whose id is not known (0). Raises PeerError."""
+        """Calls a node and returns its response. Raises PeerError.
+
+        To call a node whose id is unknown, pass 0 and its `endpoint`.
+        """
         answer = await self._transport.call(
             node_id,
             method.name,
@@ -79,7 +82,7 @@ class PeerCalls:
             raise PeerError("CORRUPT", f"no answer to {method.name}: {error}") from error
 
     async def answer(self, name: str, request: bytes) -> bytes:
-        """What another node asks. Raises PeerError."""
+        """Dispatches a request from another node. Raises PeerError."""
         if name not in self._served:
             raise PeerError("UNIMPLEMENTED", f"this node does not know the method {name}")
         method, function = self._served[name]

@@ -1,7 +1,9 @@
-"""Checkpoints of the machines' state: due by entries or bytes applied, by how much a restart would
-apply again, or by what they allow to be deleted. They are built and written in slices between
-turns. The last batch makes one count, with compaction and deletions: a process that dies before
-has the checkpoint before.
+"""Schedules and writes checkpoints of the state machines.
+
+A checkpoint is triggered by the entries or bytes applied, by the replay work of a restart, or by
+the space that it would free. It is built and written in slices between turns. The last batch
+activates it, compacts the log and deletes entries, so a crash before then leaves the previous
+checkpoint intact.
 """
 
 from __future__ import annotations
@@ -18,12 +20,12 @@ from cluster.tasks import TaskGroup
 
 logger = logging.getLogger(__name__)
 
-_FINISHED_AT_ONCE = 500  # runs of entries deleted in one batch
-_SWEEP_TICKS = 200  # in which every group is looked at once
-_SWEPT_AGAIN_TICKS = 20  # not earlier, however few there are: a look may take a millisecond
-_REPLAY_TICKS = 10  # between two looks at what a restart would take
-CHECKPOINTS_AT_ONCE = 50  # begun at such a look
-SLICE_BYTES = 1 << 20  # a batch is written when it has so much
+_DELETED_RUNS_PER_BATCH = 500  # runs of entries
+_SWEEP_TICKS = 200  # a sweep visits every group once within this time
+_SWEEP_INTERVAL_TICKS = 20  # the minimum even for few groups, since a visit may take a millisecond
+_REPLAY_CHECK_TICKS = 10  # between estimates of a restart's replay work
+CHECKPOINTS_AT_ONCE = 50  # started after one such estimate
+SLICE_BYTES = 1 << 20  # a batch is written when it reaches this size
 _PRESSURE_PAUSE_S = 0.02
 
 
@@ -35,17 +37,17 @@ class Checkpointer:
         options: HostOptions,
         failed: Callable[[Group, BaseException], None],
     ) -> None:
-        """`failed`: a replica can not go on, and stops alone."""
+        """`failed` is called to stop a replica that cannot continue."""
         self._engine = engine
         self._tasks = tasks
         self._options = options
         self._failed = failed
-        self._to_look_at: list[Group] = []
-        self.has_applied = False  # a group did, since a restart was found to be short enough
+        self._sweep_queue: list[Group] = []
+        self.has_applied = False  # entries were applied since replay was last within its limit
         self._ticks = 0
 
     def consider(self, group: Group) -> None:
-        """Start a checkpoint of what is applied now, if one is due and none is being built."""
+        """Starts a checkpoint if one is due and none is in progress."""
         if group.checkpointing or group.failure is not None:
             return
         due = (
@@ -57,13 +59,17 @@ class Checkpointer:
 
     def tick(self, groups: Mapping[int, Group]) -> None:
         self._ticks += 1
-        if self.has_applied and self._ticks % _REPLAY_TICKS == 0:
+        if self.has_applied and self._ticks % _REPLAY_CHECK_TICKS == 0:
             self._limit_replay(groups)
         self.sweep(groups)
 
     def _limit_replay(self, groups: Mapping[int, Group]) -> None:
-        """A hundred busy groups that are all below their own limits make a long restart. So do
-        10,000 with three entries each, but their checkpoints take 0.2 s: a few at a time."""
+        """Checkpoints the groups with the most entries to replay, until the total is in bounds.
+
+        A hundred busy groups make a restart slow even if each is within its own limits. So do
+        10,000 groups with three entries each, but their checkpoints take 0.2 s, so only a few start
+        at a time.
+        """
         left = [group for group in groups.values() if group.failure is None]
         excess = sum([group.replay_entries for group in left]) - self._options.replay_entries_max
         self.has_applied = excess > 0
@@ -77,13 +83,13 @@ class Checkpointer:
                 return
 
     def sweep(self, groups: Mapping[int, Group]) -> None:
-        """Looks at a few: a group to which nothing is appended any more reaches no other limit, and
-        would keep what was trimmed for ever."""
-        if not self._to_look_at and self._ticks % _SWEPT_AGAIN_TICKS == 0:
-            self._to_look_at = list(groups.values())
-        for group in self._to_look_at[: len(groups) // _SWEEP_TICKS + 1]:
+        """Checks a few groups for space that a checkpoint would free. A group without new appends
+        reaches no other limit, and would keep its trimmed entries forever."""
+        if not self._sweep_queue and self._ticks % _SWEEP_INTERVAL_TICKS == 0:
+            self._sweep_queue = list(groups.values())
+        for group in self._sweep_queue[: len(groups) // _SWEEP_TICKS + 1]:
             if group.log.log_bytes <= self._options.trimmed_bytes_max:
-                continue  # there may be thousands that hold next to nothing
+                continue  # a cheap test, since thousands of groups may be almost empty
             if group.checkpointing or group.failure is not None:
                 continue
             try:
@@ -93,11 +99,11 @@ class Checkpointer:
                 continue
             if trimmed_bytes > self._options.trimmed_bytes_max:
                 self.begin(group)
-        del self._to_look_at[: len(groups) // _SWEEP_TICKS + 1]
+        del self._sweep_queue[: len(groups) // _SWEEP_TICKS + 1]
 
     def renew(self, group: Group) -> None:
-        """What is stored of its checkpoint is damaged: write all of it anew, from memory. While
-        another one is written only the next call does."""
+        """Rewrites a corrupt checkpoint completely from memory. While another checkpoint is in
+        progress it does nothing, and a later call has to retry."""
         if group.checkpointing or group.failure is not None:
             return
         logger.warning("group %d: its checkpoint is damaged and is written again", group.group_id)
@@ -105,7 +111,8 @@ class Checkpointer:
         self.begin(group)
 
     def begin(self, group: Group, freezing: Callable[[], None] | None = None) -> asyncio.Task[None]:
-        """`freezing` is called while the machine is in the state that the checkpoint will have."""
+        """Starts a checkpoint. `freezing` is called while the machine is in the state that the
+        checkpoint will hold."""
         group.checkpointing = True
         return self._tasks.start(self._build(group, freezing), name=f"checkpoint-{group.group_id}")
 
@@ -131,7 +138,8 @@ class Checkpointer:
             group.checkpointing = False
 
     async def _write(self, group: Group) -> None:
-        """Between turns machine and core are at the same index, whenever this task gets to run."""
+        """Builds and writes a checkpoint. The task runs between turns, when the machine and the
+        core are always at the same index."""
         meta, frozen = group.freeze()
         batch, size = self._engine.new_batch(), 0
         group.snapshots.abandon(batch)
@@ -141,29 +149,29 @@ class Checkpointer:
             if size >= SLICE_BYTES:
                 self._engine.write(batch)
                 batch, size = self._engine.new_batch(), 0
-            await room_to_write(self._engine)
+            await yield_until_writable(self._engine)
             if group.failure is not None:
-                return  # maybe deleted: nothing of it may be written any more
+                return  # the replica may have been deleted, so nothing more may be written
         group.put_checkpoint(batch, meta, tail_bytes_max=self._options.tail_bytes_max)
         self._engine.write(batch)
         await self._delete_finished(group)
 
     async def _delete_finished(self, group: Group) -> None:
-        """What the checkpoint has, and no replica needs from the log any more. Where records stay,
-        commands about them would stay too."""
+        """Deletes entries that the checkpoint covers and no replica needs from the log. Otherwise
+        the commands between retained records would be kept as long as those records."""
         while True:
-            await room_to_write(self._engine)
+            await yield_until_writable(self._engine)
             if group.failure is not None:
                 return
             batch = self._engine.new_batch()
-            if not group.delete_finished(batch, count_max=_FINISHED_AT_ONCE):
+            if not group.delete_finished(batch, count_max=_DELETED_RUNS_PER_BATCH):
                 return
             self._engine.write(batch)
 
 
-async def room_to_write(engine: Engine) -> None:
-    """Between two slices, of <= 5 ms each: the others' turns come first, and a disk that is behind
-    is given no more (rule R19)."""
+async def yield_until_writable(engine: Engine) -> None:
+    """Yields to other work between two slices of at most 5 ms. It also waits while the engine is
+    under pressure, because another write would block the event loop."""
     pause_s = 0.0
     while pause_s == 0.0 or engine.pressure >= 1.0:
         await asyncio.sleep(pause_s)

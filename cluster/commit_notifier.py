@@ -1,9 +1,8 @@
-"""Tells followers of commits that no later append will tell them soon.
+"""Announces commits that no subsequent append will carry to the followers soon.
 
-Under load the commit index travels with the next append. On a quiet partition it would travel with
-the next heartbeat, 100 ms later, and whoever reads from a follower would see a record that late. To
-announce each commit at once would double the messages of a busy partition; so it is announced when
-nothing was appended for a moment after it.
+Under load, the next append carries the commit index. On a quiet partition it would wait 100 ms for
+the next heartbeat, delaying readers on followers by as much. Announcing every commit would double
+the messages of a busy partition, so a commit is announced only if no append follows it shortly.
 """
 
 from __future__ import annotations
@@ -16,16 +15,16 @@ QUIET_S = 0.005
 
 
 class CommitNotifier:
-    """One for a host. `stop` when nothing is applied any more."""
+    """Serves all groups of a host. Call `stop` once no more entries are applied."""
 
     def __init__(self) -> None:
-        # Groups by when they last applied something (loop time), and their last index then.
+        # Each group's latest apply (loop time) and its last index then, oldest first.
         self._unannounced: dict[Group, tuple[float, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
 
     def applied(self, group: Group) -> None:
-        """This leader applied what was committed."""
+        """Records that a leader has applied committed entries."""
         self._unannounced.pop(group, None)
         self._unannounced[group] = self._loop.time(), group.core.log.last_index
         if self._timer is None:
@@ -44,6 +43,6 @@ class CommitNotifier:
                 self._timer = self._loop.call_at(quiet_at, self._announce)
                 break
             del self._unannounced[group]
-            # If the log went on, the commit index went along with it.
+            # If the log has grown, the append carried the commit index.
             if group.failure is None and group.last_index == last_index == group.commit_index:
                 group.announce_commit()

@@ -1,12 +1,12 @@
-"""A damaged entry, or a damaged row derived from one, is had from another replica, as long as one
-holds it intact (house §4.3).
+"""Repairs a corrupt entry or derived row from another replica that has an intact copy.
 
-Only for committed entries: those and their rows are the same everywhere. An entry's CRC covers its
-place in the log, so that nothing else can be taken for it; a row is taken only where rows lie.
+Only committed entries are repaired, because only they and their rows are identical on all replicas.
+An entry's CRC covers its index and term, so no other entry can be mistaken for it. A row is
+accepted only within the machine's row range.
 
-A row shares a block of a file with many others, and a damaged block can not be scanned whatever is
-written over its rows. So rows are read again after they were replaced; a replica whose disk still
-fails then stops, alone, and the others of its group serve.
+A row shares a file block with many others, and a corrupt block cannot be scanned even after its
+rows are overwritten. Replaced rows are therefore read back. If that still fails, only this replica
+stops, and the rest of its group continues to serve.
 """
 
 from __future__ import annotations
@@ -28,14 +28,18 @@ logger = logging.getLogger(__name__)
 
 _REPAIR = peer_method("replica.repair", pb.RepairRequest, pb.RepairResponse)
 _TIMEOUT_S = 2.0
-_AGAIN_S = 1.0  # after an attempt that failed: whoever needs the entry asks again and again
-_ROWS_AT_ONCE = 1_000
+_RETRY_DELAY_S = 1.0  # after a failed attempt, since readers keep requesting the entry
+_ROWS_PER_BATCH = 1_000
 
-Row = tuple[int, bytes, bytes]  # as Machine.history gives it
+Row = tuple[int, bytes, bytes]  # as yielded by Machine.history
 
 
 class EntryRepairer:
-    """`node_of` a replica id: 0 if unknown. `failed`: a replica's disk can not be repaired."""
+    """Requests repairs for this node's replicas and serves those of other nodes.
+
+    `node_of` returns a replica's node id, or 0 if unknown. `failed` stops a replica that cannot be
+    repaired.
+    """
 
     def __init__(
         self,
@@ -56,33 +60,35 @@ class EntryRepairer:
         calls.serve(_REPAIR, self._serve)
 
     async def repair(self, group: Group, index: int) -> bool:
-        """Whether the entry, found damaged or missing here, can be read now; index 0: whether all
-        derived rows can. All who ask for it at once, or soon after one that failed, share an
-        attempt."""
+        """Repairs a corrupt or missing entry, or all derived rows if `index` is 0, and returns
+        whether the data is now readable.
+
+        Concurrent callers share one attempt, as do those that arrive shortly after it has failed.
+        """
         key = (group.group_id, index)
         task = self._running.get(key)
         if task is None:
-            act = self._repair_entry(group, index) if index else self._repair_rows(group)
-            task = self._tasks.start(act, name=f"repair-{key[0]}-{index}")
+            attempt = self._repair_entry(group, index) if index else self._repair_rows(group)
+            task = self._tasks.start(attempt, name=f"repair-{key[0]}-{index}")
             self._running[key] = task
-            task.add_done_callback(partial(self._ended, key))
+            task.add_done_callback(partial(self._attempt_ended, key))
         return await asyncio.shield(task)
 
-    def _ended(self, key: tuple[int, int], task: asyncio.Task[bool]) -> None:
+    def _attempt_ended(self, key: tuple[int, int], task: asyncio.Task[bool]) -> None:
         if task.cancelled() or task.exception() is not None or task.result():
             del self._running[key]
         else:
-            task.get_loop().call_later(_AGAIN_S, self._running.pop, key)
+            task.get_loop().call_later(_RETRY_DELAY_S, self._running.pop, key)
 
     async def _serve(self, request: pb.RepairRequest) -> pb.RepairResponse:
-        """The entry, or rows, as they are stored here. Raises PeerError."""
+        """Returns the requested entry or rows as stored locally. Raises PeerError."""
         group_id, index = request.group_id, request.index
         group = self._groups.get(group_id)
         if group is None or group.failure is not None or index > group.applied_index:
             raise PeerError("NOT_FOUND", f"group {group_id}: entry {index} is not applied here")
         try:
             if request.asks_rows:
-                rows = self._rows(group, index)
+                rows = self._local_rows(group, index)
                 return pb.RepairResponse(
                     rows=[pb.DerivedRow(entry_index=i, key=k, value=v) for i, k, v in rows]
                 )
@@ -96,8 +102,8 @@ class EntryRepairer:
     async def _repair_entry(self, group: Group, index: int) -> bool:
         if index > group.applied_index:
             return False
-        async for node_id, answer in self._answers(group, index):
-            entry = _entry(index, answer.entry)
+        async for node_id, answer in self._ask_replicas(group, index):
+            entry = _decode_entry(index, answer.entry)
             if entry is not None:
                 batch = self._engine.new_batch()
                 group.log.repair(batch, entry)
@@ -113,13 +119,13 @@ class EntryRepairer:
         return False
 
     async def _repair_rows(self, group: Group) -> bool:
-        """Reads all of them, and replaces as many at once as it reads at once."""
+        """Scans all derived rows in batches, and replaces each batch that is unreadable."""
         above, (begin, _) = 0, group.machine.row_range()
         while group.failure is None:
             try:
-                rows = self._rows(group, above)
+                rows = self._local_rows(group, above)
             except CorruptRow as error:
-                rows = await self._rows_elsewhere(group, above, begin)
+                rows = await self._fetch_rows(group, above, begin)
                 if not rows:
                     logger.error("group %d: %s, and no replica has it", group.group_id, error)
                     return False
@@ -131,13 +137,13 @@ class EntryRepairer:
             await asyncio.sleep(0)
         return False
 
-    def _rows(self, group: Group, above: int) -> list[Row]:
-        return list(islice(group.machine.history(self._engine, above), _ROWS_AT_ONCE))
+    def _local_rows(self, group: Group, above: int) -> list[Row]:
+        return list(islice(group.machine.history(self._engine, above), _ROWS_PER_BATCH))
 
-    async def _rows_elsewhere(self, group: Group, above: int, begin: bytes) -> list[Row]:
-        """Those of another replica from the key `begin` on; none if nobody has any."""
+    async def _fetch_rows(self, group: Group, above: int, begin: bytes) -> list[Row]:
+        """Fetches a batch of rows from key `begin` on. Returns [] if no other replica has any."""
         _, end = group.machine.row_range()
-        async for node_id, answer in self._answers(group, above, asks_rows=True):
+        async for node_id, answer in self._ask_replicas(group, above, asks_rows=True):
             rows = [(row.entry_index, row.key, row.value) for row in answer.rows]
             keys = [key for _, key, _ in rows]
             if keys and begin <= keys[0] and keys[-1] < end and keys == sorted(keys):
@@ -151,13 +157,13 @@ class EntryRepairer:
         return []
 
     def _replace_rows(self, group: Group, begin: bytes, rows: list[Row]) -> bool:
-        """Whether they can be read now."""
+        """Overwrites the rows and returns whether they are now readable."""
         end = rows[-1][1] + b"\0"
         batch = self._engine.new_batch()
         batch.delete_range(begin, end)
         for _, key, value in rows:
             batch.put(key, value)
-        group.machine.delete_stale_rows(batch)  # the other replica may know less
+        group.machine.delete_stale_rows(batch)  # the other replica may have applied less
         self._engine.write(batch)
         try:
             for _ in self._engine.scan(begin, end):
@@ -167,10 +173,10 @@ class EntryRepairer:
             return False
         return True
 
-    async def _answers(
+    async def _ask_replicas(
         self, group: Group, index: int, *, asks_rows: bool = False
     ) -> AsyncIterator[tuple[int, pb.RepairResponse]]:
-        """(node id, answer) of each other replica that has one, as long as this one is at work."""
+        """Yields (node id, response) from each other replica that answers, until this one stops."""
         request = pb.RepairRequest(group_id=group.group_id, index=index, asks_rows=asks_rows)
         for member in group.configuration.members():
             node_id = self._node_of(member)
@@ -191,8 +197,8 @@ class EntryRepairer:
             yield node_id, answer
 
 
-def _entry(index: int, answer: bytes) -> Entry | None:
-    """None if it is not intact."""
+def _decode_entry(index: int, answer: bytes) -> Entry | None:
+    """Returns the decoded entry, or None if it is corrupt."""
     try:
         return Entry.decode(index, answer)
     except ValueError:

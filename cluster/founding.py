@@ -1,20 +1,19 @@
-"""How an empty node finds its place (house §4.14): it founds a cluster, or joins the one there is.
+"""Bootstraps an empty node, which either founds a cluster or joins the existing one.
 
-It asks all initial peers who they are, again and again, until one of these holds:
+The node polls its initial peers until one of these conditions holds:
 
-    a peer shows the founding record of its cluster, which names this incarnation  -> adopt it
-    a peer belongs to a cluster                                                    -> join as new
-    all peers answered, all are empty, all name the same peers, and this node has
-    the lowest id                                                                  -> found one
-    otherwise                                                                      -> wait, loudly
+    a peer has a founding record that names this incarnation     -> adopt the record
+    a peer belongs to a cluster                                  -> join as a new member
+    all peers have answered, are empty and list the same peers,
+    and this node has the lowest id                              -> found a cluster
+    otherwise                                                    -> keep polling, with warnings
 
-Only one node can found: the lowest. It has its record on disk before it shows it to anybody, and a
-record names incarnations, so a node that was wiped in between does not take a founder's place but
-joins as new, and is then given replicas of its own.
+Only the node with the lowest id can found a cluster, and it makes the founding record durable
+before sharing it. The record names incarnations. A node wiped in the meantime therefore cannot vote
+as a founder with an empty log; it joins as a new member and receives new replicas.
 
-Anybody who reaches the peers' port may ask. A node of a cluster tells an unknown peer only that
-there is one; the record, and with it the cluster's id, is for those whom it names and for its own
-members.
+Anyone who can reach the peer port may ask. A member tells an unknown peer only that a cluster
+exists. It reveals the record, which includes the cluster id, only to founders and members.
 """
 
 from __future__ import annotations
@@ -37,19 +36,22 @@ from cluster.v1 import catalog_pb2
 
 logger = logging.getLogger(__name__)
 
-# Nodes of no cluster yet may make and answer these (identity.OPEN_METHODS_PREFIX).
+# Nodes without a cluster may make and answer these calls (identity.OPEN_METHODS_PREFIX).
 GREET = peer_method(GREET_METHOD, pb.GreetRequest, pb.GreetResponse)
 REGISTER = CODEC.command_method("founding.register")
 _CALL_TIMEOUT_S = 2.0
 _REGISTER_TIMEOUT_S = 10.0
 _PAUSE_S = 0.2
-_LOUD_EVERY = 25  # rounds between two warnings
+_WARN_EVERY_ROUNDS = 25
 
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """This node's place in a cluster, kept on its disk. `founders`: the members named by the
-    founding record, in order of node ids; empty for a node that joined later."""
+    """This node's membership in a cluster, as stored on its disk.
+
+    `founders` lists the members in the founding record by node id. It is empty on a node that
+    joined later.
+    """
 
     cluster_id: str
     controller_replica_id: int
@@ -72,14 +74,14 @@ class Membership:
 
     @classmethod
     def decode(cls, data: bytes) -> Membership:
-        """Raises ValueError."""
+        """Raises ValueError if `data` is malformed."""
         try:
             return cls.of(pb.Membership.FromString(data))
         except DecodeError as error:
             raise ValueError(f"not a membership: {error}") from error
 
     def is_known_to(self, asker: pb.GreetRequest) -> bool:
-        """Whether the asker belongs to the cluster, by what it says of itself."""
+        """Returns whether the caller presents the cluster id or a founder's incarnation."""
         return asker.cluster_id == self.cluster_id or any(
             founder.incarnation == asker.incarnation for founder in self.founders
         )
@@ -90,7 +92,7 @@ def announced(message: catalog_pb2.Announcement) -> c.Announcement:
 
 
 def check_registrant(node_id: int, request: bytes) -> None:
-    """Raises PeerError if the node `node_id` asks to register under another id."""
+    """Raises PeerError if node `node_id` tries to register under another id."""
     try:
         command = REGISTER.decode_request(request)
     except (ValueError, DecodeError) as error:
@@ -106,7 +108,8 @@ def _announcement(member: c.Announcement) -> catalog_pb2.Announcement:
 
 
 class Founding:
-    """Answers peers' hellos from the start, and finds this node's place if it has none yet."""
+    """Answers greetings from the moment it is created, and finds a cluster for a node without
+    one."""
 
     def __init__(
         self,
@@ -119,21 +122,23 @@ class Founding:
         keep: Callable[[Membership], Awaitable[None]],
         new_cluster_id: Callable[[], str],
     ) -> None:
-        """`may_found`: False for a node that lost its data: it belongs to a cluster and waits to
-        see it again. `peers`: node id -> peer endpoint of all initial members, this node's too.
-        `keep` stores a membership, durably when it returns."""
+        """`may_found` is False for a node that has lost its data, which must wait for its cluster.
+
+        `peers` maps the ids of all initial members, including this node, to their peer endpoints.
+        `keep` stores a membership and returns once it is durable.
+        """
         assert me.node_id in peers, f"node {me.node_id} is not among its peers {sorted(peers)}"
         self._me = me
         self._may_found = may_found
         self._peers = dict(sorted(peers.items()))
         self._calls = calls
-        self._keep = keep
+        self._store_membership = keep
         self._new_cluster_id = new_cluster_id
         self.membership = membership
-        calls.serve(GREET, self._greeted)
+        calls.serve(GREET, self._serve_greet)
 
-    async def _greeted(self, asker: pb.GreetRequest) -> pb.GreetResponse:
-        """Who this node is."""
+    async def _serve_greet(self, asker: pb.GreetRequest) -> pb.GreetResponse:
+        """Identifies this node to the caller, as far as the caller is entitled to know."""
         membership = self.membership
         if membership is not None and not membership.is_known_to(asker):
             return pb.GreetResponse(has_cluster=True)
@@ -146,22 +151,24 @@ class Founding:
         )
 
     async def find_place(self) -> Membership:
-        """Returns when this node belongs to a cluster, however long that takes. Raises
+        """Waits, without a time limit, until this node belongs to a cluster. Raises
         UnknownMachineVersion."""
         rounds = 0
         while self.membership is None:
-            found = await self._look_around(loud=rounds % _LOUD_EVERY == _LOUD_EVERY - 1)
+            found = await self._poll_peers(
+                warn=rounds % _WARN_EVERY_ROUNDS == _WARN_EVERY_ROUNDS - 1
+            )
             if found is not None:
-                await self._keep(found)
+                await self._store_membership(found)
                 self.membership = found
                 break
             rounds += 1
             await asyncio.sleep(_PAUSE_S)
         return self.membership
 
-    async def _look_around(self, *, loud: bool) -> Membership | None:
+    async def _poll_peers(self, *, warn: bool) -> Membership | None:
         empty: list[c.Announcement] = [self._me]
-        trouble: list[str] = []
+        problems: list[str] = []
         for node_id, endpoint in self._peers.items():
             if node_id == self._me.node_id:
                 continue
@@ -171,43 +178,43 @@ class Founding:
                     0, GREET, request, timeout_s=_CALL_TIMEOUT_S, endpoint=endpoint
                 )
                 if greeting.has_cluster:
-                    return self._adopted(greeting) or await self._join(endpoint)
+                    return self._adopt_founding(greeting) or await self._join(endpoint)
                 member = announced(greeting.member)
                 if member.node_id != node_id:
-                    trouble.append(f"{endpoint} is node {member.node_id}, not {node_id}")
+                    problems.append(f"{endpoint} is node {member.node_id}, not {node_id}")
                 elif not greeting.may_found:
-                    trouble.append(f"node {node_id} has lost the data of a cluster")
+                    problems.append(f"node {node_id} has lost the data of a cluster")
                 elif list(greeting.peers) != list(self._peers):
-                    trouble.append(
+                    problems.append(
                         f"node {node_id} is configured with other peers: {list(greeting.peers)}"
                     )
                 else:
                     empty.append(member)
             except PeerError as error:
-                trouble.append(f"node {node_id} at {endpoint}: {error}")
+                problems.append(f"node {node_id} at {endpoint}: {error}")
         if not self._may_found:
-            trouble.append("this node lost its data and belongs to a cluster that it does not see")
-        if not trouble and self._me.node_id == min(self._peers):
+            problems.append("this node lost its data and belongs to a cluster that it does not see")
+        if not problems and self._me.node_id == min(self._peers):
             return self._found(empty)
-        if loud:
-            what = "; ".join(trouble) or f"node {min(self._peers)} founds the cluster"
+        if warn:
+            what = "; ".join(problems) or f"node {min(self._peers)} founds the cluster"
             logger.warning("node %d waits to find its cluster: %s", self._me.node_id, what)
         return None
 
     def _found(self, empty: list[c.Announcement]) -> Membership:
         founders = tuple(sorted(empty, key=lambda member: member.node_id))
         logger.info("founding a cluster of nodes %s", [f.node_id for f in founders])
-        return Membership(self._new_cluster_id(), _rank(founders, self._me), founders)
+        return Membership(self._new_cluster_id(), _founder_replica_id(founders, self._me), founders)
 
-    def _adopted(self, greeting: pb.GreetResponse) -> Membership | None:
-        """This node's place as a founder, None if it is none."""
+    def _adopt_founding(self, greeting: pb.GreetResponse) -> Membership | None:
+        """Returns this node's membership as a founder, or None if it is not one."""
         theirs = Membership.of(greeting.membership)
-        rank = _rank(theirs.founders, self._me)
+        rank = _founder_replica_id(theirs.founders, self._me)
         return Membership(theirs.cluster_id, rank, theirs.founders) if rank else None
 
     async def _join(self, endpoint: str) -> Membership:
-        """Raises PeerError when it may not join now, UnknownMachineVersion when it never may as it
-        is."""
+        """Registers through the peer at `endpoint`. Raises PeerError if it cannot join now, and
+        UnknownMachineVersion if this release never can."""
         command = c.RegisterMember(member=self._me)
         reply = await self._calls.ask(
             0, REGISTER, command, timeout_s=_REGISTER_TIMEOUT_S, endpoint=endpoint
@@ -222,8 +229,8 @@ class Founding:
         return Membership(reply.cluster_id, reply.controller_replica_id)
 
 
-def _rank(founders: tuple[c.Announcement, ...], me: c.Announcement) -> int:
-    """The controller replica id of a founder, 0 if this incarnation is none."""
+def _founder_replica_id(founders: tuple[c.Announcement, ...], me: c.Announcement) -> int:
+    """Returns a founder's controller replica id, or 0 if this incarnation is not a founder."""
     for number, founder in enumerate(founders, start=1):
         if (founder.node_id, founder.incarnation) == (me.node_id, me.incarnation):
             return number

@@ -1,15 +1,16 @@
-"""Frames over one TCP connection between two nodes: the length, its complement and the CRC-32C of
-what follows, 4 bytes each, little-endian; then as many bytes. Both ends; what the frames say is
-transport.py's and peer_server.py's.
+"""Framing for both ends of a TCP connection between two nodes.
 
-TCP's own checksum lets one damaged packet in 65,536 pass, and a bit that flips in an
-acknowledgement would commit what no disk has. A damaged frame ends its connection, which every user
-of it survives. The length has its complement beside it (as in RFC 1951, 3.2.4), so that a damaged
-one is noticed at once and not when as many bytes have come.
+A frame starts with three little-endian 4-byte fields: the payload's length, its complement and its
+CRC-32C. The payload follows, and transport.py and peer_server.py define its meaning.
 
-Why not gRPC between nodes: each acknowledgement waits for four messages, and one there and one back
-take 0.21 to 0.30 ms over a stream of grpc.aio, 0.03 ms as frames (measured on two cores). Clients
-are served by gRPC.
+TCP's checksum misses one in 65,536 corrupt packets, and a flipped bit in an acknowledgement could
+commit an entry that no disk holds. A corrupt frame closes its connection, which every user
+tolerates. The complement (as in RFC 1951, 3.2.4) exposes a corrupt length immediately, instead of
+after that many bytes have arrived.
+
+Nodes do not use gRPC among themselves because of latency. Each acknowledgement waits for four
+messages, and a round trip takes 0.21 to 0.30 ms on a grpc.aio stream against 0.03 ms with frames
+(measured on two cores). Clients do use gRPC.
 """
 
 from __future__ import annotations
@@ -41,11 +42,11 @@ _HEADER = struct.Struct("<III")
 _HEADER_BYTES = _HEADER.size
 _pack, _unpack = _HEADER.pack, _HEADER.unpack_from
 _ONES = 0xFFFFFFFF
-_JOINED_BYTES_MAX = 16 << 10  # below it copying a frame is cheaper than a second buffer
+_JOINED_BYTES_MAX = 16 << 10  # below this, copying a frame is cheaper than a second buffer
 QUEUED_BYTES_MAX = 256 << 10
-_READ_BYTES_MAX = 1 << 20  # then others have their turn: uvloop may read 8 MB in one go
-# How long the peer's kernel may leave bytes unanswered, or the peer unread: a slow reader is not a
-# dead one. Connections that are always read are given up sooner, see `give_up_unread`.
+_READ_BYTES_MAX = 1 << 20  # then yield to other connections; uvloop may read 8 MB at once
+# How long sent bytes may stay unacknowledged or unread. The default is long because a slow reader
+# is not a dead one. `give_up_unread` selects the short limit for connections that are always read.
 _UNREAD_MS, _SILENCE_MS = 300_000, 2_000
 HANDSHAKE_TIMEOUT_S = 5.0
 
@@ -53,7 +54,7 @@ Sink = Callable[[bytes], None]
 
 
 class DamagedFrame(Exception):
-    """What came is not what was sent."""
+    """A frame failed its length or CRC check."""
 
 
 class UnexpectedTls(Exception):
@@ -61,14 +62,17 @@ class UnexpectedTls(Exception):
 
 
 class Frames(asyncio.Protocol):
-    """What comes in is queued for `receive`; or handed to `sink`, if set, within the event loop's
-    callback. A sink that raises ends the connection; its error is what `why_lost` tells. When
-    `queued_bytes_max`, headers included, are received and not taken, nothing more is read. More
-    than `queued_frames_max` of them end the connection.
+    """One framed connection.
 
-    `on_lost` are called once, when the connection is over, whoever ended it; `on_damage` before
-    that, if it ends because a frame arrived damaged. One task may wait in `receive` and another one
-    in `drained`."""
+    Incoming frames are queued for `receive`. If `sink` is set, they are instead passed to it from
+    the event loop's callback. If the sink raises, the connection closes and `why_lost` holds the
+    error. Reading pauses while more than `queued_bytes_max` bytes, including headers, are queued.
+    Exceeding `queued_frames_max` closes the connection.
+
+    Each `on_lost` callback runs once when the connection ends, whichever side ended it. `on_damage`
+    runs before them if the cause is a corrupt frame. One task may wait in `receive` and another in
+    `drained`.
+    """
 
     def __init__(
         self,
@@ -78,7 +82,7 @@ class Frames(asyncio.Protocol):
     ) -> None:
         self.sink: Sink | None = None
         self.on_lost: list[Callable[[], object]] = []
-        self.frame_bytes_max = FRAME_BYTES_MAX  # of what comes; a longer one ends the connection
+        self.frame_bytes_max = FRAME_BYTES_MAX  # a longer incoming frame closes the connection
         self.lost = False
         self.why_lost: BaseException | None = None
         self.queued_bytes_max = QUEUED_BYTES_MAX
@@ -91,36 +95,37 @@ class Frames(asyncio.Protocol):
         self._posted: list[bytes] = []
         self._posted_bytes = 0
         self._buffer = bytearray()
-        self._wanted = 0  # bytes that the buffer must hold before looking at it again
+        self._needed_bytes = 0  # the buffer size at which parsing can continue
         self._queue: deque[bytes] = deque()
         self._queued_bytes = 0
-        self._read_bytes = 0  # since reading was last interrupted
+        self._read_bytes = 0  # since reading last yielded
         self._reading_paused = False
-        self.is_backed_up = False  # more than a little is unsent
-        self._parting = False  # what still comes is not looked at
-        self._receiver: asyncio.Future[None] | None = None  # the task that waits for a frame
-        self._sender: asyncio.Future[None] | None = None  # the one that waits for room
+        self.is_backed_up = False  # the write buffer is above its high-water mark
+        self._closing_gracefully = False  # further input is discarded
+        self._receiver: asyncio.Future[None] | None = None  # awaited for the next frame
+        self._sender: asyncio.Future[None] | None = None  # awaited for buffer space
 
     # --- sending ---------------------------------------------------------------------------------
 
     def send(self, data: bytes, *more: bytes) -> None:
-        """One frame, made of the parts. Never blocks; dropped when the connection is over."""
+        """Sends the parts as one frame. It never blocks, and drops the frame after a disconnect."""
         size = len(data)
         if more or self._posted or size > _JOINED_BYTES_MAX:
-            self._put((data, *more))
-            self._leave()
-        elif self._transport is not None:  # a small message alone, as most of Raft's are
+            self._append_frame((data, *more))
+            self._flush()
+        # The fast path for one small message, as most of Raft's are.
+        elif self._transport is not None:
             self.sent_bytes += _HEADER_BYTES + size
             self._transport.write(_pack(size, size ^ _ONES, crc32c(data)) + data)
 
     def post(self, *parts: bytes) -> None:
-        """The same, but it leaves with all others that are posted in this turn of the loop: a write
-        costs more than a small frame does."""
+        """Like `send`, but combines all frames posted in this iteration of the event loop into one
+        write, because a write costs more than a small frame."""
         if not self._posted:
-            asyncio.get_running_loop().call_soon(self._leave)
-        self._put(parts)
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._append_frame(parts)
 
-    def _put(self, parts: tuple[bytes, ...]) -> None:
+    def _append_frame(self, parts: tuple[bytes, ...]) -> None:
         size = crc = 0
         for part in parts:
             size += len(part)
@@ -129,7 +134,7 @@ class Frames(asyncio.Protocol):
         self._posted_bytes += _HEADER_BYTES + size
         self._posted += (_pack(size, size ^ _ONES, crc), *parts)
 
-    def _leave(self) -> None:
+    def _flush(self) -> None:
         posted, self._posted = self._posted, []
         size, self._posted_bytes = self._posted_bytes, 0
         if self._transport is None or not posted:
@@ -142,7 +147,7 @@ class Frames(asyncio.Protocol):
 
     @property
     def unsent_bytes(self) -> int:
-        """Handed over by `send` and not taken by the network yet."""
+        """The bytes passed to `send` that the kernel has not accepted yet."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     @property
@@ -151,7 +156,7 @@ class Frames(asyncio.Protocol):
         return self.sent_bytes + (0 if self.tls is None else self.tls.overhead_bytes)
 
     def unacknowledged_bytes(self) -> int:
-        """Taken by this machine's network and not yet by the peer's; 0 where nobody can tell."""
+        """Returns the bytes in the kernel's send queue, or 0 if the platform cannot tell."""
         if self.lost or self._transport is None:
             return 0
         descriptor = self._transport.get_extra_info("socket").fileno()
@@ -166,11 +171,11 @@ class Frames(asyncio.Protocol):
         assert self.tls is not None
         self.tls.on_ready = lambda: wake(self._receiver)
         while not self.tls.is_ready or self.lost:
-            self._check()
-            await self._news()
+            self._raise_if_lost()
+            await self._wait_for_input()
 
     async def drained(self) -> None:
-        """Returns when little is unsent. Raises ConnectionError when the connection is over."""
+        """Waits until the write buffer is low. Raises ConnectionError after a disconnect."""
         while self.is_backed_up and not self.lost:
             assert self._sender is None, "two tasks wait for room"
             self._sender = asyncio.get_running_loop().create_future()
@@ -178,18 +183,20 @@ class Frames(asyncio.Protocol):
                 await self._sender
             finally:
                 self._sender = None
-        self._check()
+        self._raise_if_lost()
 
     def give_up_unread(self) -> None:
-        """The peer reads this connection at all times: one that does not is gone."""
+        """Shortens the timeout for unread data. Use it where a live peer reads continuously."""
         self._set_unread_ms(_SILENCE_MS)
 
     async def part(self, *, within_s: float) -> None:
-        """Close when the peer has read what was sent and closed, or the time is over. To close with
-        unread bytes would be a reset, which may overtake what was sent."""
+        """Half-closes, waits up to `within_s` for the peer to close, and then closes.
+
+        Closing with unread input would send a reset, which can overtake the data already sent.
+        """
         if self.lost or self._transport is None:
             return
-        self._parting = True
+        self._closing_gracefully = True
         self._buffer.clear()
         self._queue.clear()
         self._queued_bytes = 0
@@ -198,11 +205,11 @@ class Frames(asyncio.Protocol):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 while not self.lost:
-                    await self._news()
+                    await self._wait_for_input()
         self.close()
 
     def close(self) -> None:
-        """What was sent still leaves."""
+        """Closes the connection after flushing what was sent."""
         if self._transport is not None:
             self._transport.close()
 
@@ -213,11 +220,13 @@ class Frames(asyncio.Protocol):
     # --- receiving -------------------------------------------------------------------------------
 
     async def receive(self) -> bytes:
-        """The next frame. Raises ConnectionError when the connection is over and all is taken. For
-        one task at a time."""
+        """Returns the next frame. Only one task may wait at a time.
+
+        Raises ConnectionError once the connection has ended and the queue is empty.
+        """
         while not self._queue:
-            self._check()
-            await self._news()
+            self._raise_if_lost()
+            await self._wait_for_input()
         frame = self._queue.popleft()
         self._queued_bytes -= _HEADER_BYTES + len(frame)
         if self._queued_bytes <= self.queued_bytes_max:
@@ -230,7 +239,7 @@ class Frames(asyncio.Protocol):
             assert self._transport is not None
             self._transport.resume_reading()
 
-    def _keep(self, frame: bytes) -> None:
+    def _enqueue(self, frame: bytes) -> None:
         if len(self._queue) >= self.queued_frames_max:
             raise ValueError(f"more than {self.queued_frames_max} frames wait")
         self._queue.append(frame)
@@ -241,11 +250,11 @@ class Frames(asyncio.Protocol):
             self._transport.pause_reading()
         wake(self._receiver)
 
-    def _check(self) -> None:
+    def _raise_if_lost(self) -> None:
         if self.lost:
             raise ConnectionError(str(self.why_lost or "the peer closed the connection"))
 
-    async def _news(self) -> None:
+    async def _wait_for_input(self) -> None:
         assert self._receiver is None, "two tasks wait for a frame"
         self._receiver = asyncio.get_running_loop().create_future()
         try:
@@ -256,7 +265,7 @@ class Frames(asyncio.Protocol):
     # --- asyncio.Protocol ------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's is no subclass of it
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
         self.tls = transport if isinstance(transport, TlsStream) else None
         self._keep_alive()
         if self._connected is not None:
@@ -268,21 +277,21 @@ class Frames(asyncio.Protocol):
         self._buffer.clear()
         wake(self._receiver)
         wake(self._sender)
-        for told in self.on_lost:
-            told()
+        for callback in self.on_lost:
+            callback()
 
     def data_received(self, data: bytes) -> None:
-        """One function, because each call counts here."""
-        if self._parting:
+        """Parses and delivers frames. It is one function to avoid calls on this hot path."""
+        if self._closing_gracefully:
             return
         whole: bytes | memoryview = data
         if self._buffer:
             self._buffer += data
-            if len(self._buffer) < self._wanted:
+            if len(self._buffer) < self._needed_bytes:
                 return
             whole, self._buffer = memoryview(self._buffer), bytearray()
         at, end = 0, len(whole)
-        self._wanted = _HEADER_BYTES
+        self._needed_bytes = _HEADER_BYTES
         try:
             while end - at >= _HEADER_BYTES:
                 size, complement, crc = _unpack(whole, at)
@@ -292,7 +301,7 @@ class Frames(asyncio.Protocol):
                     raise ValueError(f"a frame of {size} bytes")
                 begin = at + _HEADER_BYTES
                 if begin + size > end:
-                    self._wanted += size
+                    self._needed_bytes += size
                     break
                 at = begin + size
                 frame = whole[begin:at]
@@ -303,8 +312,8 @@ class Frames(asyncio.Protocol):
                 if self.sink is not None:
                     self.sink(frame)
                 else:
-                    self._keep(frame)
-        except Exception as error:  # also the sink's
+                    self._enqueue(frame)
+        except Exception as error:  # including the sink's errors
             self._fail(error)
         else:
             if at < end:
@@ -312,20 +321,20 @@ class Frames(asyncio.Protocol):
             self._read_bytes += len(data)
             if self._read_bytes >= _READ_BYTES_MAX and self._transport is not None:
                 self._transport.pause_reading()
-                asyncio.get_running_loop().call_soon(self._read_on)
+                asyncio.get_running_loop().call_soon(self._resume_after_yield)
 
     def _bad_length(self, header: bytes) -> Exception:
         if not self.sent_bytes and starts_like_tls(header):
             return UnexpectedTls("it uses TLS, and this node has no tls_cert_file")
         return DamagedFrame("a frame of damaged length")
 
-    def _read_on(self) -> None:
+    def _resume_after_yield(self) -> None:
         self._read_bytes = 0
         if self._transport is not None and not self._reading_paused:
             self._transport.resume_reading()
 
     def _fail(self, error: Exception) -> None:
-        self.why_lost = error.with_traceback(None)  # which would keep the data
+        self.why_lost = error.with_traceback(None)  # the traceback would keep the data alive
         if isinstance(error, DamagedFrame | UnexpectedTls):
             logger.warning("the connection to %s is closed: %s", self.peer_address(), error)
         if isinstance(error, DamagedFrame):
@@ -346,19 +355,19 @@ class Frames(asyncio.Protocol):
         return ":".join(map(str, name[:2])) if name else "a peer"
 
     def _keep_alive(self) -> None:
-        """Dead peers of idle connections are found out. The loop sets TCP_NODELAY itself."""
-        self._set(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        """Enables keepalives to detect dead idle peers. The event loop sets TCP_NODELAY itself."""
+        self._set_option(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if hasattr(socket, "TCP_KEEPIDLE"):
-            self._set(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
-            self._set(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-            self._set(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 2)
+            self._set_option(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
+            self._set_option(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+            self._set_option(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 2)
         self._set_unread_ms(_UNREAD_MS)
 
     def _set_unread_ms(self, ms: int) -> None:
         if hasattr(socket, "TCP_USER_TIMEOUT"):
-            self._set(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, ms)
+            self._set_option(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, ms)
 
-    def _set(self, level: int, option: int, value: int) -> None:
+    def _set_option(self, level: int, option: int, value: int) -> None:
         if not self.lost and self._transport is not None:
             self._transport.get_extra_info("socket").setsockopt(level, option, value)
 
@@ -371,10 +380,10 @@ async def connect(
     on_damage: Callable[[], None] = lambda: None,
     tls: PeerTls | None = None,
 ) -> Frames:
-    """To the first of the addresses that takes the connection; `timeout_s` for each. Raises
-    PeerError UNREACHABLE."""
+    """Connects to the first address that accepts, allowing `timeout_s` for each. Raises PeerError
+    UNREACHABLE."""
     loop = asyncio.get_running_loop()
-    trouble = "no address"
+    last_error = "no address"
     for address in addresses:
         frames = Frames(on_damage=on_damage)
         protocol = tls.dial_peer(frames) if tls is not None and tls.dials_with_tls else frames
@@ -382,14 +391,14 @@ async def connect(
             async with asyncio.timeout(timeout_s):
                 await loop.create_connection(partial(_itself, protocol), address, port)
         except TimeoutError:
-            trouble = f"{address}:{port} did not take the connection"
+            last_error = f"{address}:{port} did not take the connection"
         except (OSError, OverflowError) as error:
-            trouble = f"{address}:{port}: {error}"
+            last_error = f"{address}:{port}: {error}"
         else:
             if protocol is not frames:
                 await _finish_handshake(frames, f"{address}:{port}")
             return frames
-    raise PeerError("UNREACHABLE", trouble)
+    raise PeerError("UNREACHABLE", last_error)
 
 
 def _itself(protocol: asyncio.Protocol) -> asyncio.Protocol:
@@ -419,7 +428,7 @@ def encode_frame(data: bytes) -> bytes:
 
 
 def address_of(endpoint: str) -> tuple[str, int]:
-    """`host:port`, `[v6]:port`. Raises ValueError."""
+    """Parses `host:port` or `[v6]:port`. Raises ValueError."""
     host, _, port = endpoint.rpartition(":")
     return host.strip("[]"), int(port)
 

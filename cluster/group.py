@@ -1,17 +1,22 @@
-"""One replica at work: the pure core, its log and checkpoint on the engine, its state machine, and
-the callers that wait for it.
+"""One running replica: its Raft core, stored log and checkpoint, state machine and waiting callers.
 
-Everything here is plain functions called by the host within one turn (cluster/host.py); the only
-things that suspend are the callers of `propose` and `read_index`, on futures.
+The host (cluster/host.py) calls these methods synchronously within a turn. Only the callers of
+`propose` and `read_index` suspend, on futures.
 
-    collect(batch) -> messages     drain the core into the turn's batch
-    synced()                       the turn's batch is on disk: release answers
-    apply(batch)                   committed entries into the machine, futures answered
+    collect(batch) -> messages     moves the core's output into the turn's batch
+    synced()                       releases the replies that waited for the fsync
+    apply(batch)                   applies committed entries and resolves futures
 
-A proposal ends in one of three ways: the machine's reply; ProposalLost, when the log went on in a
-later term without it (certainly not stored); ProposalOutcomeUnknown, when this replica skipped its
-place by a checkpoint or stopped. Losing leadership ends nothing by itself: the entry may still
-commit."""
+A proposal ends in one of three ways:
+
+- It returns the state machine's reply.
+- It raises ProposalLost if the log continued in a later term without it. It is certainly not
+  stored.
+- It raises ProposalOutcomeUnknown if this replica stopped, or skipped its index by installing a
+  checkpoint.
+
+Losing leadership does not end a proposal, because its entry may still commit.
+"""
 
 from __future__ import annotations
 
@@ -47,10 +52,11 @@ from cluster.raft.state import RaftOptions, RandomSource, Role
 
 logger = logging.getLogger(__name__)
 
-# As many bytes take a restart as long as one entry more (measured: 35 us an entry, 3.5 ms a MiB).
-_BYTES_AS_ENTRY = 10 << 10
+# Replaying this many bytes takes as long as one more entry. Measured: 35 us per entry, and 3.5 ms
+# per MiB.
+_REPLAY_BYTES_PER_ENTRY = 10 << 10
 
-# What stops the replica it happens in, and nothing else: our own bugs, and damage in its log.
+# Errors that stop only the replica in which they occur: bugs, and corruption of its data.
 OF_ONE_GROUP = (
     AssertionError,
     ArithmeticError,
@@ -65,15 +71,15 @@ OF_ONE_GROUP = (
 
 
 class ProposalLost(Exception):
-    """Another entry was committed in this proposal's place: it is certainly not stored."""
+    """Another entry was committed in this proposal's place, so it is certainly not stored."""
 
 
 class ProposalOutcomeUnknown(Exception):
-    """Whether the proposal is or will be stored can not be told here."""
+    """This replica cannot determine whether the proposal is or will be stored."""
 
 
 class Group:
-    """Created by the host. `wanted` is told whenever this group has something for a turn."""
+    """One replica, created by the host. It calls `wanted` whenever it has work for a turn."""
 
     def __init__(
         self,
@@ -90,15 +96,17 @@ class Group:
         is_away: Callable[[int], bool],
         wanted: Callable[[Group], None],
     ) -> None:
-        """`founding`: the configuration that the group began with, for replicas that have been
-        there from its first entry; None for one that was added later and learns it from the log.
-        Raises StorageError."""
+        """Restores the replica from its checkpoint and log. Raises StorageError.
+
+        `founding` is the group's initial configuration if this replica is an initial member. It is
+        None for a replica added later, which learns the configuration from the log.
+        """
         self.group_id = group_id
         self.engine = engine
         self.log = log
         self.snapshots = snapshots
         self.machine = machine
-        self._wanted = wanted
+        self._request_turn = wanted
         if founding is not None and log.last_index == 0 and not log.configurations[0][1].voters:
             batch = engine.new_batch()
             log.found(batch, founding)
@@ -119,19 +127,19 @@ class Group:
         self.checkpoint_index = applied
         self.entries_since_checkpoint = 0
         self.bytes_since_checkpoint = 0
-        self.checkpointing = False  # somebody writes the next checkpoint: built here, or fetched
-        self.pinned: list[int] = []  # catch-ups that are served will need the log from there on
-        self.refused_index = 0  # the last entry that this node's disk did not take
+        self.checkpointing = False  # a checkpoint is being built or fetched
+        self.pinned: list[int] = []  # indexes from which outgoing catch-ups need the log
+        self.refused_index = 0  # the last entry rejected because of this node's disk
         self.failure: BaseException | None = None
-        # (term, index, waiter) in the order of proposing, which is the order of terms, and of
-        # indexes within a term. An index may be there twice: its first entry was overwritten.
+        # (term, index, waiter) in proposal order, which is ascending by term and then by index. An
+        # index occurs twice if its first entry was overwritten.
         self._pending: deque[tuple[int, int, asyncio.Future[object]]] = deque()
-        self._readers: dict[asyncio.Future[int], None] = {}  # all who wait, also within the core
+        self._readers: dict[asyncio.Future[int], None] = {}  # all waiting reads, confirmed or not
         self._reads: list[tuple[int, asyncio.Future[int]]] = []  # (index to apply first, waiter)
         self._unsynced: list[Ready] = []
-        self._told_leader_term = 0  # the term in which the machine was told that it leads
+        self._notified_leader_term = 0  # the term in which the machine was told that it leads
 
-    # --- what it is ------------------------------------------------------------------------------
+    # --- status ----------------------------------------------------------------------------------
 
     @property
     def replica_id(self) -> int:
@@ -143,29 +151,30 @@ class Group:
 
     @property
     def leader_replica(self) -> int:
-        """Replica id of the leader as far as known here, 0 if unknown."""
+        """The replica id of the known leader, or 0 if there is none."""
         return self.core.leader_id
 
     @property
     def is_leader(self) -> bool:
-        """Leads, and has applied the first entry of its term: knows everything committed before."""
+        """Whether this replica leads and has applied the first entry of its term, so that its state
+        includes everything committed earlier."""
         core = self.core
-        return core.role is Role.LEADER and self._told_leader_term == core.term
+        return core.role is Role.LEADER and self._notified_leader_term == core.term
 
     @property
     def elected_term(self) -> int:
-        """The term in which this replica leads, ready or not; 0 = it does not. Once it has led in a
-        term and does no more, it never will again in that term."""
+        """The term in which this replica leads, even before `is_leader` holds, or 0. A replica that
+        has stepped down never leads again in the same term."""
         return self.core.term if self.core.role is Role.LEADER else 0
 
     @property
     def is_quiesced(self) -> bool:
-        """Its clocks stand still while nothing happens."""
+        """Whether the group is idle and has stopped its timers."""
         return self.core.quiesced
 
     @property
     def is_awaited(self) -> bool:
-        """A client waits for an answer, a command to be stored, or the very first leader."""
+        """Whether a client is waiting for a reply, a command's write or the first election."""
         log = self.core.log
         has_command = log.unstable and log.unstable[-1].kind is EntryKind.COMMAND
         return bool(has_command or self._pending or self._readers or not log.commit_index)
@@ -191,16 +200,17 @@ class Group:
         return self.core.log.applied_index
 
     def match_index(self, replica_id: int) -> int:
-        """As known by this leader; 0 when not leading or not a member."""
+        """Returns a replica's match index, or 0 if it is no member or this replica does not
+        lead."""
         progress = self.core.progress.get(replica_id)
         return progress.match_index if progress else 0
 
     def is_in_sync(self, replica_id: int) -> bool:
-        """As known by this leader; False when not leading or not a member."""
+        """Returns whether a member is keeping up. Only the leader knows; others return False."""
         return self.core.is_in_sync(replica_id)
 
     def has_stayed_behind(self, replica_id: int) -> bool:
-        """As known by this leader: for seconds, not for a moment. False when not leading."""
+        """Returns whether a member has lagged for seconds. Non-leaders return False."""
         return self.core.has_stayed_behind(replica_id)
 
     # --- requests --------------------------------------------------------------------------------
@@ -208,77 +218,86 @@ class Group:
     def propose(
         self, data: bytes, command: object = None, *, expected_term: int = 0
     ) -> asyncio.Future[object]:
-        """Replicate one command. `command` is what `data` says: with it, the machine here need not
-        decode them again. Raises NotLeader, Transferring, Throttled at once: certainly not stored.
-        The future gives the machine's reply, or ProposalLost, or ProposalOutcomeUnknown."""
+        """Replicates one command. `command` is the decoded form of `data`, which saves the local
+        state machine from decoding it.
+
+        Raises NotLeader, Transferring or Throttled immediately, in which case nothing is stored.
+        The future yields the machine's reply, or raises ProposalLost or ProposalOutcomeUnknown.
+        """
         if not self.is_leader:
             raise NotLeader("this replica does not lead")
         index = self.core.propose([data], expected_term=expected_term)
         self.core.log.unstable[-1].command = command
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._pending.append((self.core.term, index, future))
-        self._wanted(self)
+        self._request_turn(self)
         return future
 
     async def read_index(self) -> int:
-        """Linearizable: everything committed anywhere before this call is applied here when it
-        returns. Gives the index. Raises NotLeader."""
+        """Waits until everything committed before this call is applied locally, which makes a
+        subsequent read linearizable. Returns the read index. Raises NotLeader."""
         if self.failure is not None:
             raise NotLeader(f"the replica stopped: {self.failure}")
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._readers[future] = None
         try:
             self.core.read_index(future)
-            self._wanted(self)
+            self._request_turn(self)
             return await future
         finally:
             del self._readers[future]
 
     def change_learners(self, learners: list[int]) -> int:
-        """The index of the configuration entry. Raises NotLeader, Transferring, ChangeRefused."""
+        """Replaces the learners and returns the index of the configuration entry. Raises NotLeader,
+        Transferring or ChangeRefused."""
         index = self.core.propose_learners(learners)
-        self._wanted(self)
+        self._request_turn(self)
         return index
 
     def change_voters(self, voters: list[int]) -> int:
-        """Begin the joint change to `voters`; the index of its first entry. Raises as above."""
+        """Starts a joint change to `voters` and returns the index of its first entry. Raises
+        NotLeader, Transferring or ChangeRefused."""
         index = self.core.propose_voters(voters)
-        self._wanted(self)
+        self._request_turn(self)
         return index
 
     def transfer_leadership(self, replica_id: int) -> None:
-        """Raises NotLeader, ChangeRefused. Returns at once; watch the leader."""
+        """Starts a transfer without waiting for the result. Raises NotLeader or ChangeRefused."""
         self.core.transfer_leadership(replica_id)
-        self._wanted(self)
+        self._request_turn(self)
 
     def announce_commit(self) -> None:
-        """Tell the followers how far the log is committed, if this replica leads."""
+        """Sends the commit index to the followers, if this replica leads."""
         self.core.announce_commit()
-        self._wanted(self)
+        self._request_turn(self)
 
     def campaign(self) -> None:
         self.core.campaign()
-        self._wanted(self)
+        self._request_turn(self)
 
     def go_on_alone(self) -> None:
-        """By order of a person (recovery.py). Raises ChangeRefused."""
+        """Becomes the only voter, on an operator's order (recovery.py). Raises ChangeRefused."""
         self.core.go_on_alone()
-        self._wanted(self)
+        self._request_turn(self)
 
     def expect_leader(self) -> None:
-        """Of a new group: another replica campaigns as soon as it is there."""
+        """Delays campaigning in a new group, whose first leader is another replica."""
         self.core.expect_leader()
 
     def step(self, message: Message) -> None:
         self.core.step(message)
         if type(message) not in (AppendEntriesReply, HeartbeatReply) or self.core.has_work:
-            self._wanted(self)  # mostly a majority had answered before, and there is nothing to do
+            # Replies that arrive after the majority's usually need no turn.
+            self._request_turn(self)
 
     # --- one turn --------------------------------------------------------------------------------
 
     def collect(self, batch: WriteBatch) -> tuple[list[Message], bool, InstallSnapshot | None]:
-        """Put what must be stored into the batch: (messages that may leave now, whether the batch
-        must be synced for this group, a checkpoint to fetch)."""
+        """Adds the core's pending writes to `batch`.
+
+        Returns the messages that may be sent immediately, whether this group needs an fsync of the
+        batch, and the checkpoint to fetch, if any.
+        """
         ready = self.core.ready()
         if ready.entries:
             self.log.append(batch, ready.entries)
@@ -298,14 +317,14 @@ class Group:
             self._unsynced.append(ready)
         elif ready.after_sync:
             if self._unsynced:
-                self._unsynced.append(ready)  # what it says may rest on a write still on its way
+                self._unsynced.append(ready)  # its replies may depend on a write in progress
             else:
                 messages = messages + self._deliver_to_self(ready.after_sync)
-        self._follow_leadership()
+        self._notify_leadership()
         return messages, must_sync, ready.install
 
     def synced(self) -> list[Message]:
-        """All batches written so far are on disk. Returns the messages that waited for it."""
+        """Reports that all batches so far are durable. Returns the messages that waited for it."""
         readies, self._unsynced = self._unsynced, []
         messages: list[Message] = []
         for ready in readies:
@@ -314,18 +333,19 @@ class Group:
         return self._deliver_to_self(messages)
 
     def _deliver_to_self(self, messages: list[Message]) -> list[Message]:
-        """A candidate's vote for itself comes back the way every vote does."""
+        """Delivers a candidate's vote for itself like any other vote. Returns the other
+        messages."""
         others = []
         for message in messages:
             if message.to == self.core.replica_id:
                 self.core.step(message)
-                self._wanted(self)
+                self._request_turn(self)
             else:
                 others.append(message)
         return others
 
     def apply(self, batch: WriteBatch) -> None:
-        """Apply committed entries, as many as one turn may; there may be more after it."""
+        """Applies committed entries up to the limit for one turn. More may remain."""
         entries = self.core.take_committed()
         if not entries:
             return
@@ -337,15 +357,18 @@ class Group:
         for entry, reply in zip(entries, replies, strict=True):
             self.bytes_since_checkpoint += entry.size
             if pending:
-                self._answer(entry, reply)
+                self._resolve_proposals(entry, reply)
         if self._reads:
             self._answer_reads()
-        self._follow_leadership()
+        self._notify_leadership()
 
-    def _answer(self, entry: Entry, reply: object) -> None:
-        """Terms never fall along a log: once an entry of a later term is applied, what was proposed
-        before and not answered by now will never be. Of one term all that comes before an entry is
-        in the log before it. So only the oldest proposal has to be looked at, whoever led since."""
+    def _resolve_proposals(self, entry: Entry, reply: object) -> None:
+        """Resolves the proposals that an applied entry decides.
+
+        Terms never decrease along a log, so an unanswered proposal from an earlier term than the
+        entry's is lost. Within a term, entries are in proposal order. It is therefore enough to
+        examine the oldest proposal, whichever replicas have led since.
+        """
         pending = self._pending
         while pending and pending[0][0] < entry.term:
             _, _, future = pending.popleft()
@@ -370,16 +393,17 @@ class Group:
                 future.set_result(index)
         self._reads = waiting
 
-    def _follow_leadership(self) -> None:
+    def _notify_leadership(self) -> None:
         core = self.core
         if core.role is not Role.LEADER:
-            if self._told_leader_term:
-                self._told_leader_term = 0
+            if self._notified_leader_term:
+                self._notified_leader_term = 0
                 self.machine.leadership_changed(term=core.term, is_leader=False)
         elif (
-            self._told_leader_term != core.term and core.log.applied_index >= core.leads_since_index
+            self._notified_leader_term != core.term
+            and core.log.applied_index >= core.leads_since_index
         ):
-            self._told_leader_term = core.term
+            self._notified_leader_term = core.term
             logger.info(
                 "group %d: replica %d leads in term %d", self.group_id, core.replica_id, core.term
             )
@@ -388,7 +412,7 @@ class Group:
     # --- checkpoints -----------------------------------------------------------------------------
 
     def freeze(self) -> tuple[CheckpointMeta, FrozenState]:
-        """The state as applied now, and what is to be known of it."""
+        """Returns the metadata and frozen state for a checkpoint at the applied index."""
         frozen = self.machine.freeze()
         index = self.core.log.applied_index
         assert frozen.applied_index == index, f"machine at {frozen.applied_index}, core at {index}"
@@ -411,18 +435,20 @@ class Group:
 
     @property
     def replay_entries(self) -> int:
-        """How many a restart would apply again; bytes take their time, too."""
-        return self.entries_since_checkpoint + self.bytes_since_checkpoint // _BYTES_AS_ENTRY
+        """The cost of replay after a restart, in entries, with an allowance for their size."""
+        return (
+            self.entries_since_checkpoint + self.bytes_since_checkpoint // _REPLAY_BYTES_PER_ENTRY
+        )
 
     def trimmed_bytes(self, *, tail_bytes_max: int) -> int:
-        """Stored entries without live records that a checkpoint taken now would let go."""
+        """Returns the size of the entries that a checkpoint taken now would allow deleting."""
         tail_start = self._tail_start(tail_bytes_max)
         below = min(self.machine.live_index(), tail_start)
         return self.log.bytes_below(below) + self.machine.finished_bytes(tail_start)
 
     def _tail_start(self, tail_bytes_max: int) -> int:
-        """Entries from here on are kept, trimmed or not, for replicas that are a little behind.
-        While the group's clocks stand still (rule R20) only those of nodes that are away can be."""
+        """Returns the index from which entries are kept for lagging replicas, even if trimmed. In a
+        quiesced group, only a replica on a node that is down can lag."""
         last = self.core.log.last_index
         if self.core.quiesced and all(p.match_index == last for p in self.core.progress.values()):
             return last + 1
@@ -435,9 +461,8 @@ class Group:
         *,
         tail_bytes_max: int,
     ) -> None:
-        """What is staged becomes the checkpoint, the log is compacted, what the checkpoint calls
-        trimmed is deleted: in one batch. The log keeps what came after the checkpoint before this
-        one, as far as tail_bytes_max goes."""
+        """Activates the staged checkpoint, compacts the log and deletes trimmed entries, in one
+        batch. The log keeps the entries after the previous checkpoint, up to `tail_bytes_max`."""
         self.snapshots.put(batch, meta)
         keep_from = max(self.checkpoint_index, self._tail_start(tail_bytes_max) - 1)
         keep_from = min(keep_from, meta.index, *self.pinned)
@@ -447,8 +472,8 @@ class Group:
         self.checkpoint_index = meta.index
 
     def delete_finished(self, batch: WriteBatch, *, count_max: int) -> bool:
-        """Of the entries that the checkpoint has and the log does not need, those without records;
-        as many runs of them. False if there were none."""
+        """Deletes up to `count_max` runs of entries that hold no live records, are covered by the
+        checkpoint and precede the Raft log. Returns False if there were none."""
         below = min(self.checkpoint_index + 1, self.log.first_index)
         runs = self.machine.take_finished(below, count_max)
         if runs:
@@ -456,8 +481,11 @@ class Group:
         return bool(runs)
 
     def install(self, batch: WriteBatch, meta: CheckpointMeta) -> bool:
-        """Switch to a fetched checkpoint, whose entries and segments are staged. False if it came
-        too late. Raises CorruptRow when what is staged can not be read: nothing has changed."""
+        """Switches to a fetched checkpoint whose entries and segments are staged.
+
+        Returns False if it is no longer needed. Raises CorruptRow if the staged data is unreadable,
+        in which case nothing has changed.
+        """
         if not self.core.wants_checkpoint(index=meta.index, term=meta.term):
             self.core.snapshot_refused()
             return False
@@ -469,21 +497,21 @@ class Group:
         self.checkpoint_index = meta.index
         self.entries_since_checkpoint = self.bytes_since_checkpoint = 0
         self._abandon_proposals("this replica caught up by a checkpoint")
-        self._wanted(self)
+        self._request_turn(self)
         return True
 
-    # --- end -------------------------------------------------------------------------------------
+    # --- shutdown --------------------------------------------------------------------------------
 
     def stop(self, reason: BaseException) -> None:
-        """Nothing more is answered from here. Stored data stays."""
+        """Stops the replica and fails its waiting callers. Stored data is kept."""
         self.failure = reason
         self._abandon_proposals(f"the replica stopped: {reason}")
         for reader in self._readers:
             if not reader.done():
                 reader.set_exception(NotLeader(f"the replica stopped: {reason}"))
         self._reads.clear()
-        if self._told_leader_term:
-            self._told_leader_term = 0
+        if self._notified_leader_term:
+            self._notified_leader_term = 0
             self.machine.leadership_changed(term=self.core.term, is_leader=False)
 
     def drop(self, batch: WriteBatch) -> None:

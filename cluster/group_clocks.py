@@ -1,6 +1,8 @@
-"""Which groups' clocks run. While a group's stand still, the liveness of nodes stands in for its
-heartbeats (rule R20): a node that is gone, came back, or leads the group no more starts them. It
-starts only those that have something to do then: a node may have replicas of thousands.
+"""Tracks which groups have running timers, and wakes quiesced groups.
+
+A quiesced group sends no heartbeats and relies on node liveness instead. It may have to wake when a
+node fails, returns or stops leading it. A node can have thousands of replicas, so only the groups
+that must act are woken.
 """
 
 from __future__ import annotations
@@ -11,25 +13,27 @@ from cluster.group import Group
 from cluster.interfaces import Leads
 from cluster.peers import Peers
 
-# A node may have led thousands: all at once would take seconds, in which nothing else is done.
-_ELECTIONS_A_TICK = 100
-_LOOKED_AT_A_TICK = 2_000  # groups: about 5 ms
-_PROBES_A_TICK = 20
+# A failed node may have led thousands of groups. Electing all at once would block other work for
+# seconds.
+_ELECTIONS_PER_TICK = 100
+_GROUPS_CHECKED_PER_TICK = 2_000  # about 5 ms of work
+_PROBES_PER_TICK = 20
 _PROBE_INTERVAL_TICKS = 20
 
 
 class GroupClocks:
-    """`awake`: the groups whose clocks run, by id."""
+    """`awake` holds the groups whose timers are running, by group id."""
 
     def __init__(self, groups: Mapping[int, Group], peers: Peers) -> None:
         self.awake: dict[int, Group] = {}
         self._groups = groups
         self._peers = peers
-        self._gone: dict[int, list[int]] = {}  # by node: groups to be looked at, the next one last
+        # Group ids for each failed node, the next one last.
+        self._unchecked_by_node: dict[int, list[int]] = {}
         self._unprobed: list[int] = []  # groups that remain in this round of probes
 
     def tick(self, group: Group) -> bool:
-        """Whether the group has something for a turn now."""
+        """Advances a group's timers and returns whether it now has work for a turn."""
         core = group.core
         before = (core.term, core.leader_id, core.role)
         core.tick()
@@ -40,9 +44,12 @@ class GroupClocks:
         return False
 
     def opened(self, group: Group) -> None:
-        """If it was here before, somebody may lead it who sleeps. It asks the one that others know
-        to lead, else soon everybody, before an election timeout has passed: of a node that comes
-        back with thousands of replicas all others would hear thousands of times."""
+        """Makes a reopened replica look for its leader, which may be quiesced.
+
+        It sends a pre-vote to the leader that other nodes report. If none is known, it campaigns
+        soon, without waiting for an election timeout. Asking only the leader keeps a node that
+        returns with thousands of replicas from flooding every peer.
+        """
         if not group.last_index:
             return
         node_id, _ = self._peers.leader_of(group.group_id) or (0, 0)
@@ -54,29 +61,35 @@ class GroupClocks:
             group.core.leader_lost(rank=self._rank(group))
 
     def node_gone(self, node_id: int) -> None:
-        """It is silent, or another process now: groups that it led elect a new leader, and a leader
-        here that has no quorum any more finds out. All nodes go through them in about the same
-        order: those in use first, the controller before all others."""
-        in_turn = sorted(self._groups, key=lambda group_id: (group_id not in self.awake, group_id))
-        self._gone[node_id] = in_turn[::-1]
-        self.look_on()
+        """Handles a node that has gone silent or restarted.
 
-    def look_on(self) -> None:
-        """At the next groups that a node which is gone has to do with."""
-        for node_id, group_ids in list(self._gone.items()):
-            elections_left, end = _ELECTIONS_A_TICK, max(0, len(group_ids) - _LOOKED_AT_A_TICK)
+        The groups that it led hold elections, and local leaders that lost their quorum wake to
+        detect that. All nodes process the groups in about the same order: active groups first,
+        starting with the controller.
+        """
+        ordered = sorted(self._groups, key=lambda group_id: (group_id not in self.awake, group_id))
+        self._unchecked_by_node[node_id] = ordered[::-1]
+        self.process_node_failures()
+
+    def process_node_failures(self) -> None:
+        """Checks the next slice of groups that a node failure may affect."""
+        for node_id, group_ids in list(self._unchecked_by_node.items()):
+            elections_left, end = (
+                _ELECTIONS_PER_TICK,
+                max(0, len(group_ids) - _GROUPS_CHECKED_PER_TICK),
+            )
             while len(group_ids) > end and elections_left:
-                elections_left -= self._look_at(group_ids.pop(), node_id)
+                elections_left -= self._check_group(group_ids.pop(), node_id)
             if not group_ids:
-                del self._gone[node_id]
+                del self._unchecked_by_node[node_id]
 
-    def _look_at(self, group_id: int, node_id: int) -> bool:
-        """Whether the group has lost its leader with the node."""
+    def _check_group(self, group_id: int, node_id: int) -> bool:
+        """Wakes a group if the node's failure affects it. Returns whether it lost its leader."""
         group = self._groups.get(group_id)
         if group is None or group.failure is not None:
             return False
         if self._peers.node_of(group.core.leader_id) == node_id:
-            is_crowded = len(self._groups) > _LOOKED_AT_A_TICK
+            is_crowded = len(self._groups) > _GROUPS_CHECKED_PER_TICK
             group.core.leader_lost(rank=self._rank(group), is_crowded=is_crowded)
             self.awake[group_id] = group
             return True
@@ -96,8 +109,8 @@ class GroupClocks:
         if is_new_round and not all(map(peers.is_alive, peers.nodes)):
             self._unprobed = list(self._groups)[::-1]
         due: list[Group] = []
-        end = max(0, len(self._unprobed) - _LOOKED_AT_A_TICK)
-        while len(self._unprobed) > end and len(due) < _PROBES_A_TICK:
+        end = max(0, len(self._unprobed) - _GROUPS_CHECKED_PER_TICK)
+        while len(self._unprobed) > end and len(due) < _PROBES_PER_TICK:
             group = self._groups.get(self._unprobed.pop())
             if group is None or not (group.elected_term and group.is_quiesced):
                 continue
@@ -107,8 +120,8 @@ class GroupClocks:
         return due
 
     def node_back(self, node_id: int) -> None:
-        """The same process, after a silence. (Replicas of another one ask who leads as soon as they
-        are open.)"""
+        """Handles a node that returns from a silence without having restarted. After a restart, its
+        replicas look for their leaders as soon as they open."""
         for group in self._groups.values():
             for member in group.core.progress if group.failure is None else ():
                 if self._peers.node_of(member) == node_id:
@@ -117,8 +130,8 @@ class GroupClocks:
                         self.awake[group.group_id] = group
 
     def node_leads(self, node_id: int, leads: Leads) -> None:
-        """The node says what it leads. A leader that stopped alone, while all other replicas had
-        stopped their clocks, could tell them nothing any more."""
+        """Starts elections in quiesced groups that a node reports it no longer leads. A leader
+        replica that stopped on a live node cannot notify its quiesced followers itself."""
         if leads.since:
             lost = [self._groups.get(group_id) for group_id, term in leads.groups if not term]
         else:
@@ -132,13 +145,13 @@ class GroupClocks:
                 self.awake[group.group_id] = group
 
     def _has_quorum(self, group: Group) -> bool:
-        """Of one that sleeps: its configuration is not joint."""
+        """Returns whether most voters are up. A quiesced group is never in joint consensus."""
         voters = group.configuration.voters
         return 2 * sum(map(self._peers.is_away, voters)) < len(voters)
 
     def _rank(self, group: Group) -> int:
-        """This voter's turn among those that are left when the leader is gone. The group's number
-        turns the order, so that what one node led is spread over all others."""
+        """Returns this replica's position in the campaign order of the remaining voters. The group
+        id rotates the order, which spreads a failed node's leaderships over the other nodes."""
         left = [v for v in group.configuration.voters if v != group.core.leader_id]
         if group.replica_id not in left:
             return len(left)

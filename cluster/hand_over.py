@@ -1,4 +1,4 @@
-"""A node that stops, or has no disk room, gives away what it leads."""
+"""Transfers the leaderships of a node that is stopping or out of disk space."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ _POLL_S = 0.05
 
 
 async def hand_over_leaderships(host: Host, *, within_s: float) -> int:
-    """Ask the best of each led group's other live voters to take over, until none is led here or
-    the time is up. How many were asked."""
+    """Transfers each group led here to its most up-to-date eligible voter, until none can be moved
+    or the time is up. Returns the number of transfers requested."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + within_s
     asked = 0
@@ -24,20 +24,20 @@ async def hand_over_leaderships(host: Host, *, within_s: float) -> int:
         led = [group for group in host.groups.values() if group.core.leads_since_index]
         movable = 0
         for group in led:
-            able = _able(host, group)
-            if not able or group.failure is not None:
+            targets = _transfer_targets(host, group)
+            if not targets or group.failure is not None:
                 continue
             movable += 1
             if not group.core.transferee:
-                asked += _transfer(group, able)
+                asked += _transfer(group, targets)
         if not movable:
             break
         await asyncio.sleep(_POLL_S)
     return asked
 
 
-def _able(host: Host, group: Group) -> list[int]:
-    """Other voters that could lead the group."""
+def _transfer_targets(host: Host, group: Group) -> list[int]:
+    """Returns the other voters that may lead the group."""
     return [
         voter
         for voter in group.configuration.voters
@@ -45,9 +45,9 @@ def _able(host: Host, group: Group) -> list[int]:
     ]
 
 
-def _transfer(group: Group, able: list[int]) -> bool:
-    """Whether the best of them was asked."""
-    best = max(able, key=lambda voter: (group.match_index(voter), -voter))
+def _transfer(group: Group, targets: list[int]) -> bool:
+    """Starts a transfer to the most up-to-date target. Returns whether it was accepted."""
+    best = max(targets, key=lambda voter: (group.match_index(voter), -voter))
     try:
         group.transfer_leadership(best)
     except (RaftRefused, ChangeRefused) as error:

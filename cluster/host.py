@@ -1,14 +1,16 @@
-"""All replicas of a node: one clock, one group commit, one envelope a peer and turn.
+"""Runs all Raft replicas of a node with one ticker and one group commit.
 
-A *turn* drains every group that has something: its entries and hard state go into ONE write batch,
-its messages into one envelope for each peer. Then one flush makes the batch durable for all groups
-(house rule: one group commit per node). While a flush is under way turns only apply what is
-committed; what arrives meanwhile shares the next batch. So the batch grows with the load, and a
-node whose disk hangs stops speaking as a leader, whom the others then replace.
+A *turn* processes every group with pending work. It puts the entries and hard state of all groups
+into one write batch, and their messages into one envelope per peer. A single fsync then makes the
+batch durable, where an fsync per group would not scale to many partitions.
+
+While a flush is in progress, turns only apply committed entries, and new work waits for the next
+batch. Batches therefore grow with the load. A leader whose disk hangs stops sending, so the other
+replicas replace it.
 
     messages, proposals --> _want(group) --> turn: collect -> apply -> write -> send -> flush
-                                               ^                                          |
-                                               +----------------- synced -----------------+
+                                   ^                                                     |
+                                   +----------------------- synced ----------------------+
 """
 
 from __future__ import annotations
@@ -53,16 +55,20 @@ from cluster.turn import GROUP_BYTES, Outbox, TurnBatch
 
 logger = logging.getLogger(__name__)
 
-_EARLY_MAX = 4096
-# With more groups that wait for their turn no others begin to elect: what clients do would wait.
-_ELECTING_MAX = 200
-_SORTED_FROM = 200  # groups: a turn takes about 250
-_TICKED_TOGETHER = 500  # groups: about 5 ms
+_EARLY_PRE_VOTES_MAX = 4096
+# While this many groups wait for a turn, node failures start no further elections, which would
+# delay client requests.
+_ELECTION_BACKLOG_MAX = 200
+_PRIORITIZE_ABOVE_GROUPS = 200  # a turn processes about 250 groups
+_TICK_SLICE_GROUPS = 500  # about 5 ms of work
 
 
 class Host:
-    """Owns the node's groups; the half of `cluster.interfaces.Receiver` that is about groups.
-    `failed` is told once, and why, of an error that must stop the process (a failed disk)."""
+    """Owns the node's replicas and implements the Raft part of `cluster.interfaces.Receiver`.
+
+    `failed` is called once, with the cause, when an error such as a disk failure must stop the
+    process.
+    """
 
     def __init__(
         self,
@@ -87,14 +93,14 @@ class Host:
         self._random = random
         self._failed = failed
         self._tasks = TaskGroup(f"host-{node_id}", on_failure=self._task_failed)
-        self._wanted: dict[int, Group] = {}  # groups with something for the next turn
-        self._uncollected: dict[int, Group] = {}  # nothing to apply: they wait for the flush to end
-        self._early: dict[int, tuple[int, PreVote]] = {}  # from which node, by group
+        self._pending_groups: dict[int, Group] = {}  # groups with work for the next turn
+        self._uncollected: dict[int, Group] = {}  # applied groups waiting for the flush to end
+        self._early_pre_votes: dict[int, tuple[int, PreVote]] = {}  # group -> (sender, message)
         self._clocks = GroupClocks(self.groups, self.peers)
         self._awake = self._clocks.awake
         self._collected: list[Group] = []  # groups in the batch that is being flushed
         self._turn_scheduled = self._flushing = False
-        self._flush_wanted = asyncio.Event()
+        self._flush_requested = asyncio.Event()
         self._outbox = Outbox(
             self.peers, transport, clock, posted_bytes_max=options.posted_bytes_max
         )
@@ -105,7 +111,7 @@ class Host:
         self._repairer = EntryRepairer(
             engine, self.calls, self._tasks, self.groups, self.peers.node_of, self._stop_group
         )
-        self._server = CatchUpServer(
+        self._catch_up_server = CatchUpServer(
             engine,
             served_max=options.catch_ups_max,
             chunk_bytes=options.catch_up_chunk_bytes,
@@ -124,14 +130,14 @@ class Host:
             failed=self._stop_group,
         )
 
-    # --- life ------------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------
 
     def start(self) -> None:
         self._tasks.start(self._flush_loop(), name="flush")
         self._tasks.start(self._tick_loop(), name="tick")
 
     async def close(self) -> None:
-        """Stop all replicas and wait for the host's tasks. The engine is the caller's to close."""
+        """Stops all replicas and waits for the host's tasks. The caller closes the engine."""
         self._stopped = True
         self._commit_notifier.stop()
         for group in self.groups.values():
@@ -142,8 +148,9 @@ class Host:
         self._stop(error, f"task {name} failed")
 
     def _stop(self, error: BaseException, what: str) -> None:
-        """A disk failed, or code did outside any one group: stop every replica loudly and tell the
-        owner (rule R13)."""
+        """Stops every replica and notifies the owner, after a disk failure or a bug outside any one
+        group. A node cannot continue after a failed write, since it no longer knows what is
+        durable."""
         if self._stopped:
             return
         self._stopped = True
@@ -153,11 +160,11 @@ class Host:
         self._failed(error)
 
     def _stop_group(self, group: Group, error: BaseException) -> None:
-        """An assertion or a corrupt entry stops its replica alone: loudly, and for good."""
+        """Permanently stops one replica after a failed assertion or a corrupt entry."""
         if group.failure is not None:
-            return  # there may be another replica of the group by now
+            return  # already stopped; a new replica may have taken its group id
         logger.critical("group %d: the replica stops: %r", group.group_id, error, exc_info=error)
-        self._wanted.pop(group.group_id, None)
+        self._pending_groups.pop(group.group_id, None)
         self._uncollected.pop(group.group_id, None)
         self._awake.pop(group.group_id, None)
         group.stop(error)
@@ -176,7 +183,7 @@ class Host:
         founding: Configuration | None,
         options: RaftOptions,
     ) -> Group:
-        """Open (or begin) this node's replica of a group; see Group. Raises StorageError."""
+        """Opens or creates this node's replica of a group; see Group. Raises StorageError."""
         assert group_id not in self.groups, f"group {group_id} is here already"
         group = Group(
             group_id=group_id,
@@ -196,7 +203,7 @@ class Host:
         self.peers.set_replica(group_id, replica_id, self.node_id)
         self._want(group)
         self._clocks.opened(group)
-        sender_node, early = self._early.pop(group_id, (0, None))
+        sender_node, early = self._early_pre_votes.pop(group_id, (0, None))
         if (
             early is not None
             and early.to == replica_id
@@ -206,10 +213,12 @@ class Host:
         return group
 
     def remove_replica(self, group_id: int, batch: WriteBatch) -> None:
-        """Stop the replica; that all it stored is deleted goes into the batch. Only between turns:
-        the turn's own batch may hold more of it."""
+        """Stops the replica and adds the deletion of its data to `batch`.
+
+        Call it only between turns, because a turn's batch may hold further writes of the replica.
+        """
         group = self.groups.pop(group_id)
-        self._wanted.pop(group_id, None)
+        self._pending_groups.pop(group_id, None)
         self._uncollected.pop(group_id, None)
         self._awake.pop(group_id, None)
         group.stop(ConnectionError("the replica was removed from this node"))
@@ -217,8 +226,10 @@ class Host:
         self.peers.replica_gone(group_id)
 
     def set_avoids_leadership(self, avoids_leadership: bool) -> None:
-        """Whether this node should not be made a leader: the others are told at once. It keeps what
-        it leads, and still campaigns after all others when the leader is lost."""
+        """Sets whether this node should avoid leadership, and notifies its peers immediately.
+
+        It keeps its current leaderships. When a leader fails, it still campaigns, but last.
+        """
         if avoids_leadership != self._outbox.avoids_leadership:
             self._outbox.avoids_leadership = avoids_leadership
             for group in self.groups.values():
@@ -226,13 +237,13 @@ class Host:
             self._outbox.send(beat=True)
 
     def may_lead(self, node_id: int) -> bool:
-        """Whether leaderships may be given to the node."""
+        """Returns whether leaderships may be transferred to the node."""
         if node_id == self.node_id:
             return not self._outbox.avoids_leadership
         return self.peers.may_lead(node_id)
 
     def set_disk_full(self, disk_full: bool) -> None:
-        """Whether this node takes no records: the others are told with the next beat."""
+        """Sets whether this node rejects records. Peers learn it from the next NodeBeat."""
         self.peers.set_full(self.node_id, disk_full)
 
     def node_alive(self, node_id: int) -> bool:
@@ -241,9 +252,10 @@ class Host:
     # --- turns -----------------------------------------------------------------------------------
 
     def _want(self, group: Group) -> None:
+        """Schedules a turn for the group and starts its timers."""
         if group.failure is not None:
             return
-        self._wanted[group.group_id] = group
+        self._pending_groups[group.group_id] = group
         self._awake[group.group_id] = group
         self._schedule_turn()
 
@@ -263,16 +275,16 @@ class Host:
         if self._stopped:
             return
         turn = TurnBatch()
-        wanted, self._wanted = self._wanted, {}
+        wanted, self._pending_groups = self._pending_groups, {}
         if self._uncollected and not self._flushing:
             wanted, self._uncollected = self._uncollected | wanted, {}
-        if len(wanted) > _SORTED_FROM:
-            wanted = dict(sorted(wanted.items(), key=_urgency))
+        if len(wanted) > _PRIORITIZE_ABOVE_GROUPS:
+            wanted = dict(sorted(wanted.items(), key=_priority))
         must_sync = False
         if not self._flushing:
-            must_sync = self._in_each(wanted, self._collect, turn)
-            self._outbox.send()  # none of it rests on this batch, nor on what is applied
-        applied = self._in_each(wanted, self._apply, turn, must_sync)
+            must_sync = self._run_for_groups(wanted, self._collect, turn)
+            self._outbox.send()  # these messages depend neither on this batch nor on applying
+        applied = self._run_for_groups(wanted, self._apply, turn, must_sync)
         if applied or must_sync:
             batch = self.engine.new_batch()
             turn.move_to(batch)
@@ -280,41 +292,49 @@ class Host:
         self._outbox.send()
         if must_sync:
             self._flushing = True
-            self._flush_wanted.set()
+            self._flush_requested.set()
         elif not self._flushing:
             self._collected.clear()
 
-    def _in_each(
-        self, wanted: dict[int, Group], act: Callable[..., bool], turn: TurnBatch, *more: object
+    def _run_for_groups(
+        self,
+        wanted: dict[int, Group],
+        step_function: Callable[..., bool],
+        turn: TurnBatch,
+        *more: object,
     ) -> bool:
-        """Whether `act` says so of any. The groups that a full turn leaves are the next one's."""
-        said, groups = False, iter(wanted.values())
+        """Runs a step for each group and returns whether any call returned True. Groups beyond the
+        turn's work budget are deferred to the next turn."""
+        any_true, groups = False, iter(wanted.values())
         ends_at = turn.work_bytes + self.options.turn_bytes_max
         for group in groups:
             turn.work_bytes += GROUP_BYTES
             read_bytes = group.log.read_bytes
-            said |= self._in_group(group, act, turn, *more)
+            any_true |= self._run_isolated(group, step_function, turn, *more)
             turn.work_bytes += group.log.read_bytes - read_bytes
             if turn.work_bytes >= ends_at:
                 break
         if left := {group.group_id: group for group in groups if group.failure is None}:
-            self._wanted = left | self._wanted
+            self._pending_groups = left | self._pending_groups
             self._schedule_turn()
-        return said
+        return any_true
 
-    def _in_group(self, group: Group, act: Callable[..., bool | None], *arguments: object) -> bool:
-        """What `act` says; False of one that stopped, or was removed, since it asked."""
+    def _run_isolated(
+        self, group: Group, step_function: Callable[..., bool | None], *arguments: object
+    ) -> bool:
+        """Runs a step for one group and returns its result. A replica error stops only that
+        replica. Returns False if the replica has stopped or been removed."""
         if group.failure is not None:
             return False
         try:
-            return act(group, *arguments) or False
+            return step_function(group, *arguments) or False
         except OF_ONE_GROUP as error:
             self._stop_group(group, error)
             return False
 
     def _collect(self, group: Group, batch: TurnBatch) -> bool:
-        """Whether the batch must be synced for it."""
-        batch.part_of(group)
+        """Collects a group's writes and messages. Returns whether the batch needs an fsync."""
+        batch.select_group(group)
         messages, must_sync, install = group.collect(batch)
         self._outbox.post(group, messages)
         if install is not None:
@@ -323,12 +343,15 @@ class Host:
         return must_sync
 
     def _apply(self, group: Group, batch: TurnBatch, must_sync: bool) -> bool:
-        """Whether something was applied. A follower's flush comes first, since the leader waits for
-        it, and nobody for what a follower applies: that is done during the flush or after it."""
+        """Applies a group's committed entries and returns whether there were any.
+
+        A follower postpones this until its flush has started or ended, because the leader waits for
+        that flush, while no request waits for a follower to apply.
+        """
         core = group.core
         applied = core.has_committed and (not must_sync or group.is_leader)
         if applied:
-            batch.part_of(group)
+            batch.select_group(group)
             group.apply(batch)
             self.checkpointer.has_applied = True
             if group.is_leader:
@@ -341,7 +364,7 @@ class Host:
         )
         has_more = core.has_committed
         if has_more:
-            self._wanted[group.group_id] = group
+            self._pending_groups[group.group_id] = group
         elif self._flushing:
             self._uncollected[group.group_id] = group
         if has_more and applied:
@@ -350,24 +373,24 @@ class Host:
 
     async def _flush_loop(self) -> None:
         while True:
-            await self._flush_wanted.wait()
-            self._flush_wanted.clear()
+            await self._flush_requested.wait()
+            self._flush_requested.clear()
             while self._flushing:
                 await self.engine.sync()
                 self._flushing = False
                 collected, self._collected = self._collected, []
                 for group in collected:
-                    self._in_group(group, self._synced)
-                if self._wanted or self._uncollected or not self._outbox.is_empty:
+                    self._run_isolated(group, self._synced)
+                if self._pending_groups or self._uncollected or not self._outbox.is_empty:
                     self._turn()
 
     def _synced(self, group: Group) -> None:
         self._outbox.post(group, group.synced())
-        if group.core.has_work:  # for the turn that follows at once
-            self._wanted[group.group_id] = group
+        if group.core.has_work:  # the next turn follows immediately
+            self._pending_groups[group.group_id] = group
             self._awake[group.group_id] = group
 
-    # --- time ------------------------------------------------------------------------------------
+    # --- timers ----------------------------------------------------------------------------------
 
     async def _tick_loop(self) -> None:
         loop = asyncio.get_running_loop()
@@ -375,8 +398,8 @@ class Host:
         due = loop.time() + tick_s
         while True:
             await asyncio.sleep(max(0.0, due - loop.time()))
-            # What has arrived is read before silence is counted; a stall of this process counts as
-            # one tick, however long it was.
+            # Let pending input be read before counting a peer as silent. A stall of this process
+            # counts as one tick, whatever its length.
             for _ in range(3):
                 await asyncio.sleep(0)
             due = max(due + tick_s, loop.time() + tick_s / 2)
@@ -385,8 +408,8 @@ class Host:
     async def _tick(self) -> None:
         self._ticks += 1
         self.running_clock.tick()
-        if len(self._wanted) < _ELECTING_MAX:
-            self._clocks.look_on()
+        if len(self._pending_groups) < _ELECTION_BACKLOG_MAX:
+            self._clocks.process_node_failures()
             for group in self._clocks.probe(self._ticks):
                 self._want(group)
         for node_id in self.peers.tick():
@@ -394,10 +417,10 @@ class Host:
             self.peers.forget_leads_of(node_id)
             self._clocks.node_gone(node_id)
         for number, group in enumerate(list(self._awake.values()), 1):
-            self._in_group(group, self._tick_group)
-            if not number % _TICKED_TOGETHER:
+            self._run_isolated(group, self._tick_group)
+            if not number % _TICK_SLICE_GROUPS:
                 await asyncio.sleep(0)
-        if self._wanted:
+        if self._pending_groups:
             self._turn()
         self.checkpointer.tick(self.groups)
         if self._ticks % self.options.beat_ticks == 0:
@@ -406,7 +429,7 @@ class Host:
     def _tick_group(self, group: Group) -> None:
         self.checkpointer.consider(group)
         if self._clocks.tick(group):
-            self._wanted[group.group_id] = group
+            self._pending_groups[group.group_id] = group
 
     # --- Receiver --------------------------------------------------------------------------------
 
@@ -415,17 +438,17 @@ class Host:
             return
         heard = self.peers.heard(peer, envelope.beat)
         if heard is News.ANOTHER_PROCESS:
-            self._clocks.node_gone(peer.node_id)  # what it led before has no leader now
+            self._clocks.node_gone(peer.node_id)  # it restarted, so its groups have no leader
         elif heard is News.BACK:
             self._clocks.node_back(peer.node_id)
         for group_id, message in envelope.messages:
             group = self.groups.get(group_id)
             if group is None:
                 if type(message) is PreVote:
-                    self._keep_early(group_id, peer.node_id, message)
+                    self._keep_early_pre_vote(group_id, peer.node_id, message)
                 continue
             if group.failure is not None or message.to != group.core.replica_id:
-                continue  # for a replica that was, or is not yet
+                continue  # addressed to a former or future replica
             if not self.peers.replica_is_on(group_id, message.sender, peer.node_id):
                 logger.error(
                     "node %d sent a message of replica %d, which it does not have",
@@ -435,13 +458,13 @@ class Host:
                 continue
             try:
                 if type(message) is Heartbeat and message.leader_commit > group.last_index:
-                    raise LostDurableData(  # as with an older copy of the data folder
+                    raise LostDurableData(  # for example, an older copy of the data directory
                         f"group {group_id} ends at {group.last_index} here, and this node had"
                         f" acknowledged {message.leader_commit}"
                     )
                 if type(message) is AppendEntries and not self._intake.takes(group, message):
                     group.refused_index = message.entries[-1].index
-                    continue  # as if it were lost, and sent again
+                    continue  # the leader treats it as lost and resends it
                 self._awake[group_id] = group
                 group.step(message)
             except OF_ONE_GROUP as error:
@@ -450,23 +473,23 @@ class Host:
                 self._stop(error, "the disk failed")
                 return
         if envelope.beat is not None and envelope.beat.leads is not None:
-            # Last: the messages may have stopped clocks of groups that the node leads no more.
+            # This comes last: the messages may have quiesced groups that the node no longer leads.
             self._clocks.node_leads(peer.node_id, envelope.beat.leads)
 
-    def _keep_early(self, group_id: int, node_id: int, message: PreVote) -> None:
-        """Of a new group the others may have their replicas a moment before this node: so its first
-        leader need not ask again and again."""
-        self._early.pop(group_id, None)
-        self._early[group_id] = node_id, message
-        if len(self._early) > _EARLY_MAX:
-            del self._early[next(iter(self._early))]
+    def _keep_early_pre_vote(self, group_id: int, node_id: int, message: PreVote) -> None:
+        """Keeps a pre-vote for a new group until its local replica exists. Other nodes may create
+        theirs slightly earlier, and this saves the first leader from retrying."""
+        self._early_pre_votes.pop(group_id, None)
+        self._early_pre_votes[group_id] = node_id, message
+        if len(self._early_pre_votes) > _EARLY_PRE_VOTES_MAX:
+            del self._early_pre_votes[next(iter(self._early_pre_votes))]
 
     def peer_connected(self, node_id: int) -> None:
         self.peers.resend_leads(node_id)
 
     def peer_lost(self, node_id: int) -> None:
-        """What was sent last may be lost: replicate to that node step by step again. And the node
-        may be dead: if it does not come back soon, it counts as gone."""
+        """Handles a broken stream. Recent messages may be lost, so leaders return to probing that
+        node's replicas. The node counts as down unless it reconnects soon."""
         self.peers.connection_lost(node_id)
         for group in self._awake.values():
             for member, progress in group.core.progress.items():
@@ -474,7 +497,8 @@ class Host:
                     group.core.unreachable(member)
 
     async def repair(self, group: Group, index: int) -> bool:
-        """Whether the entry (0: the derived rows), found damaged here, can be read now."""
+        """Repairs a corrupt entry, or the derived rows if `index` is 0, from another replica.
+        Returns whether the data is now readable."""
         return await self._repairer.repair(group, index)
 
     async def catch_up(self, request: CatchUpRequest) -> AsyncIterator[CatchUpChunk]:
@@ -483,12 +507,12 @@ class Host:
             raise PeerError("NOT_FOUND", f"group {request.group_id} is not here")
         if request.from_replica != group.replica_id:
             raise PeerError("NOT_FOUND", f"replica {request.from_replica} is not here")
-        async for chunk in self._server.serve(group, request):
+        async for chunk in self._catch_up_server.serve(group, request):
             yield chunk
 
 
-def _urgency(wanted: tuple[int, Group]) -> int:
-    """What comes first where thousands of groups have something to say: the controller, whom all
-    others need, then those that clients wait for."""
+def _priority(wanted: tuple[int, Group]) -> int:
+    """Orders a large backlog of groups: first the controller, on which all others depend, then the
+    groups with waiting clients."""
     group_id, group = wanted
     return 0 if group_id == CONTROLLER_GROUP_ID else 1 if group.is_awaited else 2

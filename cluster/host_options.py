@@ -1,4 +1,4 @@
-"""What a host is told about time, sizes and counts."""
+"""The timeouts and limits of a host."""
 
 from __future__ import annotations
 
@@ -7,28 +7,28 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class HostOptions:
-    """tick_ms                  one tick of every group's clock
-    beat_ticks                  between two signs of life to each peer
-    peer_silence_ticks          a peer not heard from for so long counts as gone
-    dead_after_ms               a peer not heard from for so long may be removed, or replaced by an
-                                empty node: one that was only paused, or restarts, is back by then
-    checkpoint_entries_max      applied since the last checkpoint: the next one is due,
-    checkpoint_bytes_max        whichever comes first
-    replay_entries_max          what a restart would apply again, of all groups together: beyond it
-                                those with most have a checkpoint due
-    tail_bytes_max              newest entries kept, trimmed or not, for replicas that are behind;
-                                never more than what came after the checkpoint before the last
-    trimmed_bytes_max           entries below that tail that hold nothing live any more: beyond it a
-                                checkpoint is due, too
-    posted_bytes_max            of entries that wait to leave for one node, of all groups: many at
-                                once may have much for a node that was away. The rest is built again
-                                when that node has answered
-    turn_bytes_max              written, or read from the disk, while a turn collects, and as much
-                                while it applies: the groups that are left have the next one
-    room_bytes_min              with less room on its disk a node takes entries of the controller
-                                only, and some others down to half of it (intake.py)
-    catch_ups_max               checkpoints fetched, and as many served, at a time
-    catch_up_chunk_bytes        of entries or segments in one message
+    """Settings that apply to all groups of a node.
+
+    tick_ms                 length of a tick of every group's timers
+    beat_ticks              interval between node heartbeats to each peer
+    peer_silence_ticks      silence after which a peer counts as down
+    dead_after_ms           silence after which a peer may be removed, or replaced by an empty node;
+                            a paused or restarting node is back by then
+    checkpoint_entries_max  entries applied since the last checkpoint that trigger the next one
+    checkpoint_bytes_max    the same in bytes; the limit reached first applies
+    replay_entries_max      entries that a restart would replay, over all groups; beyond this, the
+                            groups with the most are checkpointed
+    tail_bytes_max          newest entries kept for lagging replicas, even if trimmed; the tail
+                            never reaches back beyond the second-to-last checkpoint
+    trimmed_bytes_max       entries below the tail without live records that trigger a checkpoint
+    posted_bytes_max        entries queued for one peer, over all groups, so that a returning node
+                            is not flooded; the excess is rebuilt once that node has replied
+    turn_bytes_max          bytes written or read while a turn collects, and again while it applies;
+                            the remaining groups wait for the next turn
+    room_bytes_min          available disk space below which a node accepts only the controller's
+                            entries and, down to half of this value, certain others (intake.py)
+    catch_ups_max           concurrent checkpoint fetches, and likewise concurrent ones served
+    catch_up_chunk_bytes    entries or segments in one catch-up message
     """
 
     tick_ms: int = 50
@@ -40,7 +40,7 @@ class HostOptions:
     replay_entries_max: int = 25_000
     tail_bytes_max: int = 32 << 20
     trimmed_bytes_max: int = 1 << 20
-    posted_bytes_max: int = 8 << 20  # heartbeats wait behind them
+    posted_bytes_max: int = 8 << 20  # heartbeats queue behind these bytes
     turn_bytes_max: int = 4 << 20
     room_bytes_min: int = 256 << 20
     catch_ups_max: int = 2

@@ -1,7 +1,7 @@
-"""How nodes name themselves to each other, and who may speak to whom.
+"""How nodes identify themselves to each other, and which peers they admit.
 
-A connection begins with a Hello from the one who opened it. Every frame that comes back begins with
-one byte: GOOD and an answer, or REFUSED and a Refusal.
+The side that opens a connection sends a Hello first. Every frame in the other direction starts with
+one byte: GOOD followed by a response, or REFUSED followed by a Refusal.
 """
 
 from __future__ import annotations
@@ -15,15 +15,17 @@ from cluster.v1 import peer_pb2 as pb
 
 PROTOCOL = 1
 GOOD, REFUSED = b"\0", b"\1"
-# Calls that nodes of no cluster yet may make and answer.
+# Nodes without a cluster may make and answer these calls.
 OPEN_METHODS_PREFIX = "founding."
 GREET_METHOD = "founding.greet"
 
 
 class Identity:
-    """Who this node is to its peers, and the `endpoint` by which they reach it. `cluster_id` is ""
-    until the cluster is founded or joined; set once, and streams begin then. The rest never changes
-    in a process's life."""
+    """This node's identity, and the `endpoint` at which its peers reach it.
+
+    `cluster_id` is "" until the node has founded or joined a cluster. It is set once, which starts
+    the Raft streams. The other fields are fixed for the life of the process.
+    """
 
     def __init__(
         self,
@@ -59,7 +61,7 @@ class Identity:
         return Peer(self.node_id, self.incarnation, self.boot_id, self.endpoint)
 
     def hello(self, to_node_id: int, purpose: pb.Purpose) -> bytes:
-        """`to_node_id` 0: whoever answers at the endpoint."""
+        """Returns an encoded Hello. A `to_node_id` of 0 addresses whichever node answers."""
         return pb.Hello(
             protocol=PROTOCOL,
             purpose=purpose,
@@ -72,11 +74,14 @@ class Identity:
         ).SerializeToString()
 
     def admit(self, hello: pb.Hello, *, is_open: bool = False) -> Peer:
-        """Who says hello. Raises PeerError for an unknown peer, and for one who takes this node for
-        another. `is_open`: for what is done also while one of the two belongs to no cluster yet."""
+        """Returns the peer that sent `hello`.
+
+        Raises PeerError if it is not in this cluster or is addressing another node. `is_open` marks
+        requests that are also allowed while either node has no cluster yet.
+        """
         if not may_talk(self._cluster_id, hello.cluster_id, is_open=is_open):
             belongs = "belongs to another cluster" if self._cluster_id else "has no cluster yet"
-            raise PeerError(  # without the name of the cluster: it is for members
+            raise PeerError(  # the message omits the cluster id, which only members may know
                 "WRONG_CLUSTER", f"node {self.node_id} {belongs}, node {hello.node_id} may not ask"
             )
         if hello.to_node_id not in (0, self.node_id):
@@ -86,12 +91,12 @@ class Identity:
         return Peer(hello.node_id, hello.incarnation, hello.boot_id, hello.endpoint)
 
     def is_member(self, hello: pb.Hello) -> bool:
-        """Whether it is said by a node of the same cluster."""
+        """Returns whether `hello` comes from a node of the same cluster."""
         return may_talk(self._cluster_id, hello.cluster_id, is_open=False)
 
 
 def decode_hello(frame: bytes) -> pb.Hello:
-    """Raises ValueError."""
+    """Raises ValueError if the Hello is malformed or uses another protocol version."""
     try:
         hello = pb.Hello.FromString(frame)
     except DecodeError as error:
@@ -102,8 +107,11 @@ def decode_hello(frame: bytes) -> pb.Hello:
 
 
 def may_talk(mine: str, theirs: str, *, is_open: bool) -> bool:
-    """Between nodes of these clusters, "" = of none yet. Never between two clusters: a node that
-    was given another one's folder or peers would be taken for a member that lost its disk."""
+    """Returns whether nodes with these cluster ids may communicate. "" means no cluster yet.
+
+    Different clusters never do. Otherwise a node given another cluster's data directory or peers
+    would be mistaken for a member that has lost its disk.
+    """
     return mine == theirs != "" or (is_open and not (mine and theirs))
 
 
@@ -112,7 +120,7 @@ def refusal(error: PeerError) -> bytes:
 
 
 def answer_of(frame: bytes) -> bytes:
-    """What the peer said. Raises PeerError if it refused, or CORRUPT."""
+    """Returns the response in a frame. Raises the peer's refusal, or CORRUPT, as a PeerError."""
     if frame[:1] == GOOD:
         return frame[1:]
     if frame[:1] != REFUSED:

@@ -1,16 +1,18 @@
-"""Whether this node's data are of the cluster that its settings name. The folder does not tell: it
-may have been copied or mounted from elsewhere, where a node had the same id. This node would go on
-with that cluster, alone perhaps, and take the records of clients that mean the other one.
+"""Checks that this node's data belongs to the cluster that its settings name.
 
-The initial peers tell, as far as they answer:
+The data directory alone cannot show this: it may have been copied or mounted from a node with the
+same id in another cluster. This node would then continue that cluster, perhaps alone, and accept
+records meant for the configured one.
 
-    one of them is of this node's cluster                  -> all is well
-    none answers, or only empty nodes do                   -> nothing is known, ask again later
-    another cluster has the address of a peer
-        that was never a member of this node's cluster     -> wrong folder, or wrong peers
-        that is or was one                                 -> it moved: its address is out of date
-    another cluster has the addresses of all peers, and the
-    catalog here is empty, or has this node elsewhere too  -> wrong folder, or wrong peers
+The responses of the initial peers decide:
+
+    one of them is in this node's cluster                     -> correct
+    none answers, or only empty nodes do                      -> unknown; ask again later
+    another cluster answers at the address of a peer
+        that was never a member of this node's cluster        -> wrong directory or wrong peers
+        that is or was a member                               -> the address is out of date
+    another cluster answers at every address, and the local
+    catalog is empty or has this node at another address too  -> wrong directory or wrong peers
 """
 
 from __future__ import annotations
@@ -30,13 +32,13 @@ from cluster.v1 import calls_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
-_GREET_TIMEOUT_S = 1.0  # nobody is served meanwhile
+_GREET_TIMEOUT_S = 1.0  # no client is served during the wait
 _REFRESH_TIMEOUT_MS = 5_000
 _PAUSE_S = 2.0
 
 
 class InitialPeers:
-    """`peers`: node id -> peer endpoint, this node's too."""
+    """`peers` maps node ids to peer endpoints, including this node's."""
 
     def __init__(
         self,
@@ -50,11 +52,11 @@ class InitialPeers:
         self._peers = {n: endpoint for n, endpoint in sorted(peers.items()) if n != me.node_id}
         self._calls = calls
         self._controller = controller
-        self._outdated: dict[int, None] = {}  # peers whose addresses were warned of
+        self._outdated: dict[int, None] = {}  # peers whose stale addresses have been logged
 
     async def check(self) -> bool:
-        """Ask them once. Whether one is of this node's cluster. Raises NotAMember if this node's
-        data are of another cluster than they."""
+        """Greets the peers once and returns whether any is in this node's cluster. Raises
+        NotAMember if this node's data belongs to a different cluster."""
         ours, foreign = list[int](), dict[int, str]()
 
         async def greet(node_id: int, endpoint: str) -> None:
@@ -68,18 +70,18 @@ class InitialPeers:
                 return
             if greeting.has_cluster:
                 ours.append(node_id)
-                asking.cancel()  # the others need not be waited for
+                asking.cancel()  # no need to wait for the others
 
         async with TaskGroup("initial-peers") as asking:
             for node_id, endpoint in self._peers.items():
                 asking.start(greet(node_id, endpoint), name=f"greet-{node_id}")
         if foreign and not ours:
-            await self._judge(foreign)
+            await self._check_foreign_peers(foreign)
         return bool(ours) or not self._peers
 
     async def watch(self, failed: Callable[[BaseException], None]) -> None:
-        """Ask again and again: those that were down may tell later. Returns when one is of this
-        node's cluster, or `failed` was told NotAMember."""
+        """Repeats the check, since peers that were down may answer later. Returns once it succeeds,
+        or after passing NotAMember to `failed`."""
         while True:
             await asyncio.sleep(_PAUSE_S)
             try:
@@ -89,22 +91,22 @@ class InitialPeers:
                 failed(error)
                 return
 
-    async def _judge(self, foreign: Mapping[int, str]) -> None:
-        """Raises NotAMember."""
+    async def _check_foreign_peers(self, foreign: Mapping[int, str]) -> None:
+        """Raises NotAMember if the foreign peers show a mismatch, and otherwise logs them."""
         catalog = self._controller.catalog
-        against: list[int] = []
+        mismatched: list[int] = []
         try:
-            # An older catalog may lack who joined since, and moved away.
+            # A stale catalog may lack a member that has since joined and moved.
             await self._controller.refresh(timeout_ms=_REFRESH_TIMEOUT_MS)
-            against = [node_id for node_id in sorted(foreign) if not catalog.was_member(node_id)]
+            mismatched = [node_id for node_id in sorted(foreign) if not catalog.was_member(node_id)]
         except ControllerUnavailable:
             pass
-        if not against and len(foreign) == len(self._peers):
+        if not mismatched and len(foreign) == len(self._peers):
             here = catalog.member(self._me.node_id)
             if not catalog.cluster_id or (here and here.peer_endpoint != self._me.peer_endpoint):
-                against = sorted(foreign)
-        if against:
-            who = ", ".join(f"node {node_id} at {foreign[node_id]}" for node_id in against)
+                mismatched = sorted(foreign)
+        if mismatched:
+            who = ", ".join(f"node {node_id} at {foreign[node_id]}" for node_id in mismatched)
             raise NotAMember(
                 f"these data are of another cluster than {who}, named in `peers`. Set data_dir to"
                 " this node's own folder, or correct `peers`"

@@ -1,10 +1,12 @@
-"""Whether this node's disk takes what others have for it (rule R19, house §4.15).
+"""Decides whether this node accepts entries from leaders, given the state of its disk.
 
-A disk that is behind, or nearly full, takes no entries: they count as lost, and are sent again. So
-the node lives, votes and tells of itself, where a failed write would end it. Some pass all the
-same, or a full disk could never be freed. The controller's always do: they say what is to be
-deleted here. As long as there is half of the room, so do small ones, such as a shorter retention,
-and those of a group that commits nothing without this disk. Its leader takes no records then.
+A node whose disk is overloaded or nearly full drops appends, which the leader treats as lost and
+resends. The node thus keeps voting and sending heartbeats, whereas a failed write would stop it.
+
+Some entries must pass, or a full disk could never be freed. The controller's always do, because
+they order deletions. While half of `room_bytes_min` remains, so do small appends, such as a shorter
+retention, and those of a group that has no quorum without this disk. The leader of such a group
+rejects records.
 """
 
 from __future__ import annotations
@@ -19,12 +21,13 @@ from cluster.raft.messages import AppendEntries
 
 logger = logging.getLogger(__name__)
 
-_SMALL_BYTES = 4 << 10
-_ENOUGH = 1.25  # of the least room: what compactions take and give does not count as news
+_SMALL_APPEND_BYTES = 4 << 10
+# Hysteresis, so that the space that compactions borrow does not flip the state.
+_RESUME_FACTOR = 1.25
 
 
 class Intake:
-    """`room_bytes_min`: see HostOptions."""
+    """Admission control for appends and catch-ups. HostOptions describes `room_bytes_min`."""
 
     def __init__(self, engine: Engine, peers: Peers, *, room_bytes_min: int) -> None:
         self._engine = engine
@@ -33,7 +36,7 @@ class Intake:
         self._is_full = False
 
     def takes(self, group: Group, message: AppendEntries) -> bool:
-        """What a leader sent. Raises StorageError."""
+        """Returns whether to accept an append from a leader. Raises StorageError."""
         if not message.entries:
             return True
         if self._engine.pressure >= 1.0:
@@ -43,10 +46,11 @@ class Intake:
         if self._engine.room_bytes < self._room_bytes_min // 2:
             return False
         size = sum(entry.size for entry in message.entries)
-        return size <= _SMALL_BYTES or self._peers.need_full_disk(group.configuration.voters)
+        return size <= _SMALL_APPEND_BYTES or self._peers.need_full_disk(group.configuration.voters)
 
     def has_room(self, group_id: int) -> bool:
-        """For much: a checkpoint, say. Raises StorageError."""
+        """Returns whether the group may write bulk data, such as a checkpoint. Raises
+        StorageError."""
         room, least = self._engine.room_bytes, self._room_bytes_min
         if not self._is_full and room < least:
             self._is_full = True
@@ -55,7 +59,7 @@ class Intake:
                 " and they have a replica less. Free some room, or move replicas away",
                 room,
             )
-        elif self._is_full and room >= least * _ENOUGH:
+        elif self._is_full and room >= least * _RESUME_FACTOR:
             self._is_full = False
             logger.warning("the disk has room for %d bytes: this node follows its groups on", room)
         return not self._is_full or group_id == CONTROLLER_GROUP_ID

@@ -1,14 +1,16 @@
-"""Every seam of the cluster as a Protocol, so that each side can be replaced: the real part, and
-the one that the simulator runs with. tests/conformance holds both to the same behaviour.
+"""The interfaces between the cluster and its environment.
 
-    Engine        an ordered store of bytes on one disk       node/storage/engine.py
-    LogStore      one group's log and hard state in it        node/storage/raft_log.py
-    SnapshotStore one group's durable checkpoint in it        node/storage/checkpoints.py
-    Machine       what the entries of a group mean            node/replica/store.py, controller
+Each is a Protocol, so that the simulator can substitute its own implementation. tests/conformance
+checks that both implementations behave alike.
+
+    Engine        an ordered key-value store on one disk      node/storage/engine.py
+    LogStore      one group's log and hard state              node/storage/raft_log.py
+    SnapshotStore one group's durable checkpoint              node/storage/checkpoints.py
+    Machine       one group's replicated state machine        node/replica/store.py, controller
     Transport     messages between nodes                      cluster/transport.py
     Clock         wall and monotonic milliseconds             node/server.py
 
-All of these are used from one event loop and one thread. Plain functions do not suspend.
+All of them are used from one event loop on one thread. Only `async` methods suspend.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-# What the seams speak of, for those who stand behind one.
+# Implementations import the Raft types that appear in these interfaces from here.
 from cluster.raft.configuration import Configuration as Configuration
 from cluster.raft.errors import Compacted as Compacted
 from cluster.raft.messages import Entry as Entry
@@ -27,18 +29,23 @@ from cluster.raft.messages import Message
 
 
 class StorageError(Exception):
-    """The disk or the engine failed. Never retried and never ignored: the replica, and for an
-    engine the whole process, stops loudly (rule R13)."""
+    """The disk or the engine failed.
+
+    The error is never retried or ignored, because a retried fsync can report success after the data
+    was dropped. The replica stops with an error, and after an engine failure so does the process.
+    """
 
 
 class LostDurableData(StorageError):
-    """Of what was durable here some is gone: files are damaged, end before the durable mark, or are
-    an older copy."""
+    """Durable data is missing: files are corrupt, end before the durable mark, or are an older
+    copy."""
 
 
 class CorruptEntry(StorageError):
-    """An entry's CRC or contiguity is wrong below what was durable (rule R14). `index`: the one
-    entry that is damaged or missing, 0 when it is more."""
+    """A durable entry has a wrong CRC or is missing from the log.
+
+    `index` identifies the entry, or is 0 if more than one is affected.
+    """
 
     def __init__(self, message: str, *, index: int = 0) -> None:
         super().__init__(message)
@@ -46,28 +53,31 @@ class CorruptEntry(StorageError):
 
 
 class CorruptRow(StorageError):
-    """One row cannot be read: the engine's own checksum of it is wrong. The engine itself goes on,
-    and what the row was for decides whether it can be had from elsewhere."""
+    """A row failed the engine's checksum.
+
+    The engine keeps running. Whether the row can be recovered elsewhere depends on its purpose.
+    """
 
 
 class WriteBatch(Protocol):
-    """Applied in order, whole or not at all."""
+    """A list of writes that is applied atomically and in order."""
 
     def put(self, key: bytes, value: bytes) -> None: ...
     def delete(self, key: bytes) -> None: ...
     def delete_range(self, begin: bytes, end: bytes) -> None:
-        """Delete begin <= key < end. begin > end fails the whole batch."""
+        """Deletes begin <= key < end. If begin > end, the whole batch fails."""
 
 
 class EngineReader(Protocol):
-    """Reads of the engine or of one snapshot of it. Keys in unsigned byte order. All raise
+    """Reads the engine or a snapshot of it. Keys are in unsigned byte order. Every method may raise
     CorruptRow."""
 
     def get(self, key: bytes) -> bytes | None: ...
     def scan(
         self, begin: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """begin <= key < end, rising; falling when `reverse`."""
+        """Yields the rows with begin <= key < end in ascending order, or descending if
+        `reverse`."""
 
 
 class EngineSnapshot(EngineReader, Protocol):
@@ -75,49 +85,60 @@ class EngineSnapshot(EngineReader, Protocol):
 
 
 class Engine(EngineReader, Protocol):
-    """Writes are visible at once and durable when a `sync` that began after them returns. After a
-    crash what is recovered is a prefix of the batches written, never part of one."""
+    """An ordered key-value store.
+
+    Writes are visible immediately, and durable when a `sync` that began after them returns. Crash
+    recovery yields a prefix of the written batches, never part of a batch.
+    """
 
     def new_batch(self) -> WriteBatch: ...
     def write(self, batch: WriteBatch) -> None:
-        """Unsynced. The batch is used up. Raises StorageError, after which the process must stop.
-        Never refuses for being busy: see `pressure`."""
+        """Writes and consumes the batch without syncing it.
+
+        It never rejects a write because of load; see `pressure`. Raises StorageError, after which
+        the process must stop.
+        """
 
     @property
     def pressure(self) -> float:
-        """How far flushing and compaction are behind: from 1.0 on take no more appends until it has
-        fallen again, or `write` will block the loop."""
+        """The backlog of flushes and compactions. At 1.0 or more, callers must stop appending until
+        it falls, or `write` will block the event loop."""
 
     @property
     def room_bytes(self) -> int:
-        """Room on the disk for what is new: a part of what is free is for what was written already
-        and is in memory. As it was a moment ago. Raises StorageError."""
+        """A recent measurement of the disk space available for new data. It excludes the free space
+        reserved for writes that are still in memory. Raises StorageError."""
 
     async def sync(self) -> None:
-        """One at a time (asserted). Raises StorageError, after which the process must stop."""
+        """Makes earlier writes durable. Calls must not overlap, which is asserted.
+
+        Raises StorageError, after which the process must stop.
+        """
 
     async def compact_range(
         self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
     ) -> None:
-        """Give the room of what was deleted in begin <= key < end back to the disk; may take
-        minutes. What lives beside it is written again first: of big values at most so many bytes,
-        None = all. Raises StorageError: nothing is lost then."""
+        """Reclaims the disk space of deleted rows in begin <= key < end. This may take minutes.
+
+        Live data in the same files is rewritten first. `rewritten_bytes_max` limits that work for
+        large values, and None means no limit. Raises StorageError, in which case no data is lost.
+        """
 
     def compaction_bytes(self) -> int:
-        """Room on the disk that this takes at a time, big values aside."""
+        """Returns the temporary disk space that `compact_range` needs, excluding large values."""
 
     async def collect_garbage(self, is_due: bool) -> None:
-        """Whether compactions that new data causes are to free room besides: they then write part
-        of what lives again. Raises StorageError: nothing is lost then."""
+        """Sets whether the compactions caused by new data also reclaim space, by rewriting some
+        live data. Raises StorageError, in which case no data is lost."""
 
     def stored_bytes(self) -> int:
-        """What the engine's files take, with what was deleted and not given back yet."""
+        """Returns the size of the engine's files, including deleted data not yet reclaimed."""
 
     def garbage_bytes(self) -> int:
-        """What of that is known to be of no use any more."""
+        """Returns how much of `stored_bytes` is known to be garbage."""
 
     def disk_free_bytes(self) -> int:
-        """Room left on the disk. Raises StorageError."""
+        """Returns the free space on the disk. Raises StorageError."""
 
     def snapshot(self) -> EngineSnapshot: ...
     def close(self) -> None: ...
@@ -125,8 +146,11 @@ class Engine(EngineReader, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class CheckpointMeta:
-    """What a checkpoint is of: the machine's state after applying `index`, written in `term`, under
-    `configuration` (which may be joint). `live_index`: entries below it hold no live record."""
+    """Describes a checkpoint: the machine's state after applying the entry at (`index`, `term`).
+
+    `configuration` is the one in effect at that entry, and may be joint. No entry below
+    `live_index` holds a live record.
+    """
 
     index: int
     term: int
@@ -135,178 +159,208 @@ class CheckpointMeta:
 
 
 class LogStore(Protocol):
-    """One group's log. Entries in [first_index, last_index] are the Raft log: contiguous, readable
-    by index. Entries below first_index are history: kept while they hold live records, with holes.
-    `append` and the other writers put into the caller's batch; what they say is readable through
-    this object at once, even before that batch is written (the writer of the turn writes it)."""
+    """The stored log of one group.
+
+    The entries in [first_index, last_index] are the Raft log, which is contiguous and readable by
+    index. Entries below first_index are the history. They are kept while they hold live records, so
+    the history may have gaps.
+
+    `append` and the other writing methods add to the caller's batch, which the caller must write.
+    Their changes are visible through this object immediately, even before that write.
+    """
 
     @property
     def first_index(self) -> int: ...
     @property
     def last_index(self) -> int:
-        """first_index - 1 when the log is empty."""
+        """The last index, or first_index - 1 if the log is empty."""
 
     @property
     def read_bytes(self) -> int:
-        """How much was read from the engine so far. An entry counts some KiB beside its bytes:
-        that is the time it takes."""
+        """The total read from the engine so far. Each entry counts as a few KiB more than its size,
+        to reflect the fixed cost of a read."""
 
     @property
     def hard_state(self) -> HardState: ...
     @property
     def configurations(self) -> Sequence[tuple[int, Configuration]]:
-        """(index, configuration) in rising order: the one of the compaction point first, then one
-        for each CONFIGURATION entry of the log."""
+        """(index, configuration) pairs in ascending order: first that of the compaction point, then
+        one for each CONFIGURATION entry in the log."""
 
     @property
     def log_bytes(self) -> int:
-        """What all stored entries take, about."""
+        """The approximate size of all stored entries."""
 
     def term(self, index: int) -> int:
-        """For first_index - 1 <= index <= last_index, else Compacted (below) or IndexError."""
+        """Returns an entry's term. Raises Compacted below first_index - 1 and IndexError above
+        last_index."""
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
-        """low <= index <= high, at least one entry, then as long as data bytes stay <= bytes_max.
-        Raises Compacted, IndexError, CorruptEntry."""
+        """Returns the entries in [low, high] whose data fits in `bytes_max`, but at least one.
+
+        Raises Compacted, IndexError or CorruptEntry.
+        """
 
     def entry(self, index: int, snapshot: EngineSnapshot | None = None) -> Entry | None:
-        """Any stored entry, history too; None when it was deleted. Raises CorruptEntry."""
+        """Returns an entry of the log or history, or None if deleted. Raises CorruptEntry."""
 
     def tail_start(self, bytes_max: int) -> int:
-        """About the lowest index from which entries to the end take at most so much, at least
-        first_index."""
+        """Returns approximately the lowest index, at least first_index, from which the rest of the
+        log fits in `bytes_max`."""
 
     def bytes_below(self, index: int) -> int:
-        """What is stored of entries below the index takes about so much."""
+        """Returns the approximate size of the stored entries below `index`."""
 
     def bytes_between(self, first: int, last: int) -> int:
-        """What is stored of the entries from `first` to `last` takes about so much."""
+        """Returns the approximate size of the stored entries from `first` to `last`."""
 
     def found(self, batch: WriteBatch, configuration: Configuration) -> None:
-        """Only while empty: the configuration that a founding replica starts with, at index 0."""
+        """Stores a founding replica's initial configuration at index 0. The log must be empty."""
 
     def append(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:
-        """Discards everything from entries[0].index on, then appends (rule R2)."""
+        """Discards all entries from entries[0].index on and appends `entries`, in one batch."""
 
     def put_hard_state(self, batch: WriteBatch, hard_state: HardState) -> None: ...
 
     def compact(self, batch: WriteBatch, index: int) -> None:
-        """Move first_index to index + 1. Deletes nothing."""
+        """Advances first_index to index + 1 without deleting any entry."""
 
     def delete_history(self, batch: WriteBatch, below: int) -> None:
-        """Delete stored entries with index < min(below, first_index)."""
+        """Deletes the stored entries with index < min(below, first_index)."""
 
     def delete_runs(self, batch: WriteBatch, runs: Sequence[tuple[int, int, int]]) -> None:
-        """Make holes below first_index: (first, last, about how many bytes) each, 0 = all that is
-        stored there."""
+        """Deletes ranges of entries below first_index.
+
+        Each run is (first, last, approximate bytes). A size of 0 means all that is stored there.
+        """
 
     def repair(self, batch: WriteBatch, entry: Entry) -> None:
-        """Store an intact copy of an entry that is damaged here; nothing, if that was deleted."""
+        """Replaces a corrupt entry with an intact copy, unless the entry has been deleted."""
 
     def stage(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:
-        """Keep entries of a catch-up aside: not part of the log until `switch`. Idempotent."""
+        """Stores entries of a catch-up outside the log until `switch`. It is idempotent."""
 
     @property
     def staged_index(self) -> int:
-        """Highest staged index, 0 if none; survives a restart."""
+        """The highest staged index, or 0 if there is none. It survives a restart."""
 
     def unstage(self, batch: WriteBatch) -> None:
-        """Delete all that is staged."""
+        """Deletes all staged entries."""
 
     def switch(self, batch: WriteBatch, meta: CheckpointMeta, applied_index: int) -> None:
-        """The log becomes: own entries <= applied_index, staged ones up to meta.index, nothing
-        above; first_index = meta.index + 1. One batch."""
+        """Completes a catch-up in one batch.
+
+        The store keeps its own entries up to `applied_index` and the staged ones up to meta.index,
+        and discards later ones. first_index becomes meta.index + 1.
+        """
 
     def drop(self, batch: WriteBatch) -> None:
-        """Delete all that was written of the log, history and staged entries too (the replica is
-        removed)."""
+        """Deletes the written log, history and staged entries when the replica is removed."""
 
 
 class SnapshotStore(Protocol):
-    """One group's durable checkpoint: a meta row and named segments of machine state. The next one
-    is written over as many batches as it takes (`stage`), and counts from `put` or `replace` on: to
-    a reader, and after a crash, there is the one before or the whole new one."""
+    """The durable checkpoint of one group: a metadata row and named segments of machine state.
+
+    `stage` writes the next checkpoint in any number of batches, and `put` or `replace` activates it
+    atomically. A reader, or recovery after a crash, sees either the old checkpoint or the complete
+    new one.
+    """
 
     def meta(self, reader: EngineReader | None = None) -> CheckpointMeta | None: ...
     def segments(self, reader: EngineReader | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """(name, bytes) in rising order of names."""
+        """Yields (name, data) pairs in ascending order of name."""
 
     def stage(self, batch: WriteBatch, changed: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """Segments of the next checkpoint; None deletes one."""
+        """Adds segments to the next checkpoint. A value of None deletes the segment."""
 
     def staged(self) -> Iterator[tuple[bytes, bytes]]:
-        """What is staged, once its batches are written. Raises CorruptRow."""
+        """Yields the staged segments whose batches have been written. Raises CorruptRow."""
 
     def abandon(self, batch: WriteBatch) -> None:
-        """Drop what is staged, if anything is: of a checkpoint that was not finished."""
+        """Discards any staged segments of an unfinished checkpoint."""
 
     def put(self, batch: WriteBatch, meta: CheckpointMeta) -> None:
-        """The checkpoint becomes what it was with everything staged."""
+        """Activates a checkpoint that consists of the current one plus the staged changes."""
 
     def replace(self, batch: WriteBatch, meta: CheckpointMeta) -> None:
-        """The checkpoint becomes what is staged, and nothing else: the end of a catch-up."""
+        """Activates a checkpoint of only the staged segments, at the end of a catch-up."""
 
     def drop(self, batch: WriteBatch) -> None:
-        """Delete all that was written of it (the replica is removed)."""
+        """Deletes everything written for the checkpoint when the replica is removed."""
 
 
 class FrozenState(Protocol):
-    """A machine's state at one applied index, fixed while the machine goes on. Serialising happens
-    as the iterator is advanced, so that the owner can spread it over many turns."""
+    """A machine's state at one applied index, unaffected by entries applied later.
+
+    It is serialized as the iterator advances, so the owner can spread the work over many turns.
+    """
 
     applied_index: int
     live_index: int
 
     def changed_segments(self) -> Iterator[tuple[bytes, bytes | None]]:
-        """Segments that differ from the checkpoint frozen before; each step takes <= 5 ms."""
+        """Yields the segments changed since the previous freeze. Each step takes at most 5 ms."""
 
 
 class Machine(Protocol):
-    """Deterministic: the same entries in the same order give the same state and replies
-    anywhere."""
+    """A deterministic state machine: the same entries in the same order produce the same state and
+    replies on every replica."""
 
     def apply(self, entries: Sequence[Entry], batch: WriteBatch) -> list[object]:
-        """Committed, durable entries of every kind in index order; one reply each (None for kinds
-        other than COMMAND). Derived rows (a record index) go into `batch`."""
+        """Applies committed, durable entries of every kind, in index order.
+
+        Returns one reply per entry, which is None for kinds other than COMMAND. Derived rows, such
+        as a record index, are added to `batch`.
+        """
 
     def freeze(self) -> FrozenState: ...
     def mark_all_changed(self) -> None:
-        """The next `freeze` gives every segment: what is stored of them is damaged."""
+        """Makes the next `freeze` include every segment, because the stored ones are corrupt."""
 
     def live_index(self) -> int:
-        """No entry below it holds a live record: what `freeze` would say."""
+        """Returns the index below which no entry holds a live record, as `freeze` would."""
 
     def history(self, reader: EngineReader, above: int) -> Iterator[tuple[int, bytes, bytes]]:
-        """(entry index, row key, row value) of every live derived row whose entry is above `above`,
-        rising: what a replica that catches up needs besides the checkpoint. Row keys are the
-        engine's own keys, the same on every node. Raises CorruptRow."""
+        """Yields (entry index, row key, row value) for the live derived rows of entries above
+        `above`, in ascending order.
+
+        A replica that catches up needs these rows in addition to the checkpoint. The keys are
+        engine keys and are the same on every node. Raises CorruptRow.
+        """
 
     def take_finished(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
-        """Runs of entries below `below` that hold no live record, as `LogStore.delete_runs` takes
-        them. Once a durable checkpoint has what they did, nobody needs them. Each is given once."""
+        """Returns runs of entries below `below` without live records, for `LogStore.delete_runs`.
+
+        They can be deleted once a durable checkpoint includes their effects. Each run is returned
+        only once.
+        """
 
     def finished_bytes(self, below: int) -> int:
-        """What `take_finished` would give takes about so much."""
+        """Returns the approximate size of the entries that `take_finished` would return."""
 
     def delete_stale_rows(self, batch: WriteBatch) -> None:
-        """After rows came from another replica, or this one caught up: derived rows of records that
-        are not live in the present state, those of entries that are not applied yet among them."""
+        """Deletes the derived rows of records that are not live in the current state, including
+        those of unapplied entries. It is called after a catch-up or after copying rows from another
+        replica."""
 
     def row_range(self) -> tuple[bytes, bytes]:
-        """begin <= key < end: where its derived rows lie, and nothing else."""
+        """Returns (begin, end) of the key range that holds exactly this machine's derived rows."""
 
     def restore(self, meta: CheckpointMeta | None, segments: Iterable[tuple[bytes, bytes]]) -> None:
-        """Replace all state; None = the state before the first entry. When `segments` raises,
-        the state is as it was."""
+        """Replaces all state with a checkpoint, or with the initial state if `meta` is None. If
+        iterating over `segments` raises, the state is unchanged."""
 
     def leadership_changed(self, *, term: int, is_leader: bool) -> None:
-        """is_leader is told once the leader's own-term no-op has been applied, not before."""
+        """Reports a change of leadership. `is_leader` becomes true only after the no-op of the
+        leader's term has been applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """One run of one node as its peers see it. `boot_id` differs after every start of a process.
-    `endpoint`: where it says that peers reach it."""
+    """One process of a node, as its peers see it.
+
+    `boot_id` changes with every start. `endpoint` is the peer address that the node advertises.
+    """
 
     node_id: int
     incarnation: str
@@ -316,9 +370,12 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class Leads:
-    """(group_id, term) of groups that a node leads. `since` 0: of all, sent on connect and when
-    asked for. Else of those that changed since that `version`, with term 0 if it leads one no
-    more."""
+    """The groups that a node leads, as (group_id, term) pairs.
+
+    If `since` is 0, the list is complete. That form is sent on connection and on request. Otherwise
+    it lists the changes after version `since`, with term 0 for a group that the node no longer
+    leads.
+    """
 
     groups: tuple[tuple[int, int], ...]
     version: int
@@ -327,11 +384,14 @@ class Leads:
 
 @dataclass(frozen=True, slots=True)
 class NodeBeat:
-    """What a node tells each peer about itself, in the envelope that carries its groups'
-    heartbeats. `leads`: what changed in what it leads, None = nothing. `wall_ms`: its wall clock,
-    for clock skew. `avoids_leadership`: it should not be made a leader. `asks_leads`: it does not
-    know, or has forgotten, what the peer leads. `disk_full`: it takes no records, and may soon take
-    no entries either."""
+    """A node's heartbeat to a peer, sent in the same envelope as its groups' heartbeats.
+
+    wall_ms             the sender's wall clock, for measuring clock skew
+    leads               changes to the groups that it leads, or None if there are none
+    avoids_leadership   it should not be made a leader
+    asks_leads          it needs the complete list of groups that the receiver leads
+    disk_full           it rejects records, and may soon reject other entries too
+    """
 
     wall_ms: int
     leads: Leads | None = None
@@ -342,7 +402,8 @@ class NodeBeat:
 
 @dataclass(slots=True)
 class Envelope:
-    """All that one node sends another in one turn. `messages` are (group_id, message)."""
+    """Everything that one node sends to another in one turn. `messages` holds (group_id, message)
+    pairs."""
 
     beat: NodeBeat | None
     messages: list[tuple[int, Message]]
@@ -350,7 +411,7 @@ class Envelope:
 
 @dataclass(frozen=True, slots=True)
 class CatchUpRequest:
-    """`to_replica` asks `from_replica` of the group for a checkpoint and the untrimmed entries
+    """A request by `to_replica` for the checkpoint of `from_replica` and its untrimmed entries
     above max(applied_index, staged_index)."""
 
     group_id: int
@@ -362,8 +423,11 @@ class CatchUpRequest:
 
 @dataclass(slots=True)
 class CatchUpChunk:
-    """Exactly one of: meta (first), entries (rising) with their derived rows, segments, done
-    (last). The transport carries a CRC-32 over the chunk and refuses a wrong one."""
+    """One message of a catch-up stream.
+
+    It holds exactly one of: `meta` (first), ascending `entries` with their derived `rows`,
+    `segments`, or `done` (last). The transport adds a CRC-32 to each chunk and rejects a mismatch.
+    """
 
     meta: CheckpointMeta | None = None
     entries: Sequence[Entry] = ()
@@ -373,26 +437,26 @@ class CatchUpChunk:
 
 
 class Receiver(Protocol):
-    """What a transport hands over to (cluster/host.py, node/server.py). Called on the event
-    loop."""
+    """The callbacks of a transport, which run on the event loop. cluster/host.py and node/server.py
+    implement them."""
 
     def receive(self, peer: Peer, envelope: Envelope) -> None: ...
     def peer_connected(self, node_id: int) -> None:
-        """A new outgoing stream to the node is up: send the full beat."""
+        """Reports a new outgoing stream to the node, which needs a complete NodeBeat."""
 
     def peer_lost(self, node_id: int) -> None:
-        """The outgoing stream broke: what was sent last may be lost."""
+        """Reports that the outgoing stream broke, so the latest messages may have been lost."""
 
     async def call(self, node_id: int, method: str, request: bytes) -> bytes:
-        """A unary request from a peer; raises PeerError to answer with an error."""
+        """Serves a unary request from a peer. Raises PeerError to respond with an error."""
 
     def catch_up(self, request: CatchUpRequest) -> AsyncIterator[CatchUpChunk]:
-        """Serve a catch-up. Raises PeerError."""
+        """Serves a catch-up. Raises PeerError."""
 
 
 class PeerError(Exception):
-    """A peer could not be asked or refused. `code` is a short upper-case word, e.g. UNREACHABLE,
-    WRONG_CLUSTER, BUSY, NOT_FOUND, NOT_LEADER, TIMEOUT."""
+    """A peer was unreachable or rejected a request. `code` is a short upper-case word, such as
+    UNREACHABLE, WRONG_CLUSTER, BUSY, NOT_FOUND, NOT_LEADER or TIMEOUT."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(f"{code}: {message}")
@@ -401,25 +465,29 @@ class PeerError(Exception):
 
 
 class Transport(Protocol):
-    """Bounded, may drop, never blocks. Order between two nodes is kept while a stream lives."""
+    """Carries messages between nodes. Sending never blocks: buffers are bounded and messages may be
+    dropped. Messages between two nodes stay in order for the life of a stream."""
 
     def set_peer(self, node_id: int, endpoint: str | None) -> None:
-        """Where a node is reached ("host:port"); None forgets it."""
+        """Sets a node's address ("host:port"). None removes the node."""
 
     def send(self, node_id: int, envelope: Envelope) -> None: ...
     def unsent_bytes(self, node_id: int) -> int:
-        """Of envelopes on their way to the node that have not left this one, about."""
+        """Returns the approximate size of the envelopes still queued for the node."""
 
     def trouble(self, node_id: int) -> PeerError | None:
-        """Why nothing can be sent to a known node; None while it can, or was not tried."""
+        """Returns why a known node is unreachable, or None if it is reachable or untried."""
 
     async def call(
         self, node_id: int, method: str, request: bytes, *, timeout_ms: int, endpoint: str = ""
     ) -> bytes:
-        """Raises PeerError. `endpoint` overrides the address (a seed whose node id is unknown)."""
+        """Makes a unary call to a peer. Raises PeerError.
+
+        `endpoint` overrides the address, for a seed whose node id is unknown.
+        """
 
     def fetch_catch_up(self, node_id: int, request: CatchUpRequest) -> AsyncIterator[CatchUpChunk]:
-        """Raises PeerError, also midway."""
+        """Streams a catch-up from a peer. Raises PeerError, possibly in mid-stream."""
 
 
 class Clock(Protocol):

@@ -1,6 +1,5 @@
-"""Where members are and which replicas they hold, taken from the catalog to the host: whom it
-connects to, and whose messages it believes.
-"""
+"""Passes members' addresses and replicas from the catalog to the host, which uses them to connect
+to peers and to validate their messages."""
 
 from __future__ import annotations
 
@@ -13,21 +12,21 @@ from cluster.controller.tables import Changes
 from cluster.host import Host
 from cluster.interfaces import Peer
 
-_SEEK_S = 1.0
+_SEEK_INTERVAL_S = 1.0
 
 
 class MemberDirectory:
-    """`initial_peers`: where the operator says that nodes are, by id."""
+    """`initial_peers` maps node ids to the addresses in this node's settings."""
 
     def __init__(self, host: Host, catalog: Catalog, initial_peers: Mapping[int, str]) -> None:
         self._host = host
         self._catalog = catalog
         self._initial_peers = initial_peers
-        self.known: dict[int, str] = {}  # where nodes are, as somebody told
-        self._leaving: dict[int, None] = {}  # nodes that are no members any more
+        self.known: dict[int, str] = {}  # the address in use for each node
+        self._leaving: dict[int, None] = {}  # former members that are not forgotten yet
 
     def set_peer(self, node_id: int, endpoint: str) -> None:
-        """Where a node is reached."""
+        """Sets the address of a node."""
         host = self._host
         if node_id != host.node_id:
             host.peers.set_node(node_id)
@@ -40,11 +39,11 @@ class MemberDirectory:
         self.known.pop(node_id, None)
 
     def follow(self, changes: Changes) -> None:
-        """The catalog changed. Called within a turn: plain and quick."""
+        """Applies a catalog change. It runs within a turn, so it must be synchronous and fast."""
         self._follow_replicas(changes)
         self._follow_members(changes)
         if self._leaving:
-            self._forget_who_left()
+            self._forget_former_members()
 
     def _follow_replicas(self, changes: Changes) -> None:
         catalog, peers = self._catalog, self._host.peers
@@ -64,16 +63,19 @@ class MemberDirectory:
         members = [member.node_id for member in catalog.members()]
         for node_id in members if changes.everything else changes.nodes:
             if changes.everything and node_id in self._initial_peers:
-                continue  # a restored catalog may be older than what the operator says now
+                continue  # a restored catalog may be older than the current settings
             member = catalog.member(node_id)
             if member is None:
                 self._leaving[node_id] = None
             else:
                 self.set_peer(node_id, member.peer_endpoint)
 
-    def _forget_who_left(self) -> None:
-        """Who is no member any more is spoken to as long as it stands in a configuration here: till
-        then it counts in its groups, and hears from the controller's that it was removed."""
+    def _forget_former_members(self) -> None:
+        """Forgets former members that no local Raft configuration includes any more.
+
+        Until then they count in their groups' quorums, and the controller group has to inform them
+        of their removal.
+        """
         host = self._host
         needed = {
             host.peers.node_of(replica_id)
@@ -86,23 +88,29 @@ class MemberDirectory:
                 self._forget(node_id)
 
     def meet(self, peer: Peer) -> None:
-        """Somebody speaks who is not known, or says that he is elsewhere than was known. If the
-        catalog here does not name him (yet), he has just joined, or members changed while this node
-        was down. What this node needs to learn of them comes from this very peer perhaps, and only
-        if he hears answers. If he moved, the operator's list may have his old address. One at
-        which he is reached stays: this may be the last word of an older process."""
+        """Handles a message from an unknown node, or from one that announces a different address.
+
+        A node missing from the local catalog has just joined, or joined while this node was down.
+        It may be the very node that has to supply the catalog updates, which it can do only if it
+        receives replies. A node that moved may still have its old address in the settings.
+
+        An address that works is kept, because the message may come from an older process.
+        """
         if not peer.endpoint or self._catalog.is_gone(peer.node_id, peer.incarnation):
             return
         if peer.node_id not in self.known or self._host.transport.trouble(peer.node_id):
             self.set_peer(peer.node_id, peer.endpoint)
 
     async def seek_unreached(self) -> None:
-        """Two nodes that moved, and start with the old address of each other, hear nothing of each
-        other. Each told the catalog where it is. While the controller has no leader, that may be
-        older than the operator's list: they take turns. Until cancelled."""
+        """Tries the catalog's address for each unreachable member. Runs until cancelled.
+
+        Two nodes that moved, and that each start with the other's old address, never hear from each
+        other, but both register their new addresses. While the controller has no leader, the
+        catalog may be older than the settings, so the two addresses are tried alternately.
+        """
         host = self._host
         while True:
-            await asyncio.sleep(_SEEK_S)
+            await asyncio.sleep(_SEEK_INTERVAL_S)
             is_led = host.peers.leader_of(CONTROLLER_GROUP_ID) is not None
             for member in self._catalog.members():
                 node_id, endpoint = member.node_id, member.peer_endpoint

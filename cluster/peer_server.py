@@ -1,4 +1,4 @@
-"""The receiving half of the transport: what other nodes' connections ask for.
+"""The receiving half of the transport, which serves connections from other nodes.
 
     identity = Identity(node_id=3, incarnation=..., boot_id=..., cluster_id="" until it is known)
     server = PeerServer(receiver, identity, on_failure=...)
@@ -6,7 +6,7 @@
     ...
     await server.close()
 
-The frames are those of proto/cluster/v1/peer.proto; cluster/wire.py decodes what is in them, once.
+proto/cluster/v1/peer.proto defines the frames, and cluster/wire.py decodes each payload once.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from cluster.wire import decode_catch_up_request, decode_stream_request, encode_
 
 logger = logging.getLogger(__name__)
 
-# An unknown peer is who has not said hello as a node of this cluster: nobody yet, or a node that
-# looks for its place (founding.py). Of more than that the oldest goes: members do not stay unknown
-# peers.
+# The limit on connections that have not identified themselves as members: those without a Hello,
+# and nodes that are looking for a cluster (founding.py). Beyond it the oldest is closed. Members
+# identify themselves promptly, so they can always connect.
 PENDING_HANDSHAKES_MAX = 100
-STRANGER_BYTES_MAX = 64 << 10  # of a frame, and of those that wait
+STRANGER_BYTES_MAX = 64 << 10  # for one frame, and for all queued frames
 HELLO_TIMEOUT_S = 5.0
-STRANGER_TIMEOUT_S = 15.0  # from the hello on: longer than the longest question of an honest one
-PART_S = 1.0  # for the peer to read the last answer
+STRANGER_TIMEOUT_S = 15.0  # from the Hello; longer than any legitimate request takes
+PART_S = 1.0  # for the peer to read the last response
 _BACKLOG = 128
 _TLS_REQUIRED = encode_frame(
     refusal(PeerError("TLS_REQUIRED", "the peer requires TLS; set tls_cert_file and tls_mode here"))
@@ -48,11 +48,14 @@ ServicesFunction = Callable[[SharedStream], Coroutine[Any, Any, None]]
 
 
 class PeerServer:
-    """At most one stream per peer: a newer one supersedes what is left of the older, so that
-    nothing of a node's former run, or from before a break, is heard after what came later.
+    """Accepts peer connections and passes their requests to a Receiver.
 
-    `on_failure` hears of a connection's task that died of a bug, `on_damage` of each connection
-    that ended because a frame arrived damaged."""
+    Each peer has at most one Raft stream. A new stream supersedes the old one, so that messages
+    from before a restart or disconnect never arrive after later ones.
+
+    `on_failure` is called when a connection's task fails because of a bug, and `on_damage` when a
+    corrupt frame closes a connection.
+    """
 
     def __init__(
         self,
@@ -64,24 +67,25 @@ class PeerServer:
         services: ServicesFunction | None = None,
         tls: PeerTls | None = None,
     ) -> None:
-        """`services` serves a stream of a service to its end; what it raises is a bug."""
+        """`services` serves one service stream until it ends. Any exception from it is a bug."""
         self._receiver = receiver
         self._identity = identity
         self._on_failure = on_failure
         self._on_damage = on_damage
         self._tasks = TaskGroup("peer server", on_failure=on_failure)
         self._connections: dict[Frames, None] = {}
-        # The oldest first. The timer ends the connection.
+        # Oldest first, each with the timer that aborts it.
         self._pending_handshakes: dict[Frames, asyncio.TimerHandle] = {}
-        self._of_peer: dict[int, dict[Frames, None]] = {}  # catch-ups and services
-        self._streams: dict[int, Frames] = {}  # by peer
+        # Catch-ups and services, by peer.
+        self._dependent_connections: dict[int, dict[Frames, None]] = {}
+        self._streams: dict[int, Frames] = {}  # Raft streams, by peer
         self._server: asyncio.Server | None = None
         self._services = services
         self._tls = tls
         self._closed = False
 
     async def listen(self, endpoint: str) -> int:
-        """The port. Raises OSError when the address cannot be had."""
+        """Starts listening and returns the port. Raises OSError if the address is unavailable."""
         host, port = address_of(endpoint)
         loop = asyncio.get_running_loop()
 
@@ -89,7 +93,7 @@ class PeerServer:
             frames = Frames(connected=self._connected, on_damage=self._on_damage)
             return frames if self._tls is None else self._tls.accept_peer(frames, _TLS_REQUIRED)
 
-        if host == "::":  # everywhere: asyncio would leave IPv4 out
+        if host == "::":  # all interfaces; asyncio would exclude IPv4
             dual = socket.has_dualstack_ipv6()
             sock = socket.create_server(
                 (host, port), family=socket.AF_INET6, dualstack_ipv6=dual, backlog=_BACKLOG
@@ -101,7 +105,8 @@ class PeerServer:
         return bound
 
     async def close(self) -> None:
-        """End all connections and accept no more. What was received was handed over. Idempotent."""
+        """Stops listening and closes all connections. Everything received has been delivered. It is
+        idempotent."""
         self._closed = True
         if self._server is not None:
             self._server.close()
@@ -120,7 +125,7 @@ class PeerServer:
         self._connections[frames] = None
         self._pending_handshakes[frames] = _abort_later(frames, HELLO_TIMEOUT_S)
         frames.frame_bytes_max = frames.queued_bytes_max = STRANGER_BYTES_MAX
-        frames.sink = lambda frame: self._greeted(frames, frame)
+        frames.sink = lambda frame: self._on_hello(frames, frame)
         frames.on_lost.append(lambda: self._lost(frames))
 
     def _lost(self, frames: Frames) -> None:
@@ -128,12 +133,12 @@ class PeerServer:
         if (timer := self._pending_handshakes.pop(frames, None)) is not None:
             timer.cancel()
 
-    def _greeted(self, frames: Frames, frame: bytes) -> None:
-        """The first frame. Not left to the connection's task: a member's next one may be there
-        already, and longer than an unknown peer's."""
+    def _on_hello(self, frames: Frames, frame: bytes) -> None:
+        """Handles the first frame synchronously. The connection's task would be too late: a
+        member's next frame may already be buffered, and may exceed the limit for unknown peers."""
         frames.sink = None
         if frames not in self._pending_handshakes:
-            return  # too many, or too late
+            return  # evicted or timed out
         self._pending_handshakes.pop(frames).cancel()
         try:
             hello = decode_hello(frame)
@@ -143,26 +148,27 @@ class PeerServer:
                 logger.warning("refused the peer at %s: %s", frames.peer_address(), error.message)
             refused = error if isinstance(error, PeerError) else PeerError("CORRUPT", str(error))
             self._pending_handshakes[frames] = _abort_later(frames, HELLO_TIMEOUT_S)
-            self._start(frames, self._part(frames, refused))
+            self._start(frames, self._close_gracefully(frames, refused))
             return
         if self._identity.is_member(hello):
             frames.frame_bytes_max, frames.queued_bytes_max = FRAME_BYTES_MAX, QUEUED_BYTES_MAX
         else:
             self._pending_handshakes[frames] = _abort_later(frames, STRANGER_TIMEOUT_S)
-            if hello.purpose == pb.PURPOSE_CALL:  # whoever is refused may still be writing
-                frames.queued_frames_max = 1  # the next call comes after the answer
+            # On other connections, a rejected peer may still be writing.
+            if hello.purpose == pb.PURPOSE_CALL:
+                frames.queued_frames_max = 1  # the next call must wait for the response
         self._start(frames, self._serve(hello, frames))
 
     def _start(self, frames: Frames, work: Coroutine[Any, Any, None]) -> None:
-        """`work` is cancelled when the connection is lost."""
+        """Starts `work`, which is cancelled when the connection is lost."""
         task = self._tasks.start(work, name="connection")
         frames.on_lost.append(task.cancel)
 
     async def _serve(self, hello: pb.Hello, frames: Frames) -> None:
-        """One connection, until it is lost or has what it asked for."""
+        """Serves one connection until it is lost or its request is complete."""
         refused: PeerError | None = None
         try:
-            await self._do(hello, frames)
+            await self._dispatch(hello, frames)
         except PeerError as error:
             refused = error
         except ConnectionError:
@@ -170,40 +176,40 @@ class PeerServer:
         except ValueError as error:
             logger.error("a peer sent something that is not a message: %s", error)
             refused = PeerError("CORRUPT", str(error))
-        except Exception as error:  # a bug of what was asked for; not worth the node
+        except Exception as error:  # a bug in one request should not stop the node
             logger.exception("a peer's request failed")
             refused = PeerError("INTERNAL", repr(error))
-        await self._part(frames, refused)
+        await self._close_gracefully(frames, refused)
 
-    async def _part(self, frames: Frames, refused: PeerError | None) -> None:
+    async def _close_gracefully(self, frames: Frames, refused: PeerError | None) -> None:
         if refused is not None:
             frames.send(refusal(refused))
         await frames.part(within_s=PART_S)
 
-    async def _do(self, hello: pb.Hello, frames: Frames) -> None:
-        """Raises PeerError, ValueError, ConnectionError."""
+    async def _dispatch(self, hello: pb.Hello, frames: Frames) -> None:
+        """Serves the connection's purpose. Raises PeerError, ValueError or ConnectionError."""
         match hello.purpose:
             case pb.PURPOSE_STREAM:
                 frames.give_up_unread()
-                await self._stream(self._identity.admit(hello), frames)
+                await self._serve_raft_stream(self._identity.admit(hello), frames)
             case pb.PURPOSE_CALL:
                 frames.give_up_unread()
-                await self._calls(hello, frames)
+                await self._serve_calls(hello, frames)
             case pb.PURPOSE_CATCH_UP:
-                with self._while_alive(self._identity.admit(hello), frames):
-                    await self._catch_up(frames)
+                with self._tied_to_stream(self._identity.admit(hello), frames):
+                    await self._serve_catch_up(frames)
             case pb.PURPOSE_SERVICE if self._services is not None:
                 frames.give_up_unread()
-                with self._while_alive(self._identity.admit(hello), frames):
-                    await self._serve_streams(self._services, frames)
+                with self._tied_to_stream(self._identity.admit(hello), frames):
+                    await self._serve_services(self._services, frames)
             case _:
                 raise PeerError("NOT_FOUND", f"purpose {hello.purpose} is not served here")
 
     @contextlib.contextmanager
-    def _while_alive(self, peer: Peer, frames: Frames) -> Iterator[None]:
-        """The connection may stand still for long, and says nothing of whether the peer lives: it
-        ends with the peer's stream."""
-        others = self._of_peer.setdefault(peer.node_id, {})
+    def _tied_to_stream(self, peer: Peer, frames: Frames) -> Iterator[None]:
+        """Closes the connection when the peer's Raft stream ends. The connection itself may stall
+        for a long time, so it cannot show whether the peer is alive."""
+        others = self._dependent_connections.setdefault(peer.node_id, {})
         others[frames] = None
         try:
             yield
@@ -211,22 +217,23 @@ class PeerServer:
             others.pop(frames, None)
 
     def _stream_lost(self, node_id: int) -> None:
-        for frames in list(self._of_peer.pop(node_id, ())):
+        for frames in list(self._dependent_connections.pop(node_id, ())):
             frames.abort()
 
-    async def _serve_streams(self, services: ServicesFunction, frames: Frames) -> NoReturn:
+    async def _serve_services(self, services: ServicesFunction, frames: Frames) -> NoReturn:
         def accept(stream: SharedStream) -> None:
             stream.on_end = self._tasks.start(services(stream), name="service").cancel
 
         frames.send(GOOD)
         Multiplexer(frames, accept=accept)
         while True:
-            await frames.receive()  # nothing comes here: it ends with the connection
+            await frames.receive()  # yields no frames; it raises when the connection ends
 
     # --- streams ---------------------------------------------------------------------------------
 
-    async def _stream(self, peer: Peer, frames: Frames) -> NoReturn:
-        """Raises PeerError CLOSED when a newer stream of the peer is there, ValueError."""
+    async def _serve_raft_stream(self, peer: Peer, frames: Frames) -> NoReturn:
+        """Delivers a peer's envelopes until the connection ends or a newer stream supersedes it, in
+        which case the peer is sent CLOSED."""
         if (older := self._streams.get(peer.node_id)) is not None:
             older.sink = None
             older.send(refusal(PeerError("CLOSED", "superseded by a newer stream")))
@@ -257,7 +264,7 @@ class PeerServer:
             frames.send(GOOD)
             frames.sink = take
             while True:
-                await frames.receive()  # nothing comes here: it ends with the connection
+                await frames.receive()  # yields no frames; it raises when the connection ends
         finally:
             if self._streams.get(peer.node_id) is frames:
                 del self._streams[peer.node_id]
@@ -265,9 +272,9 @@ class PeerServer:
 
     # --- calls -----------------------------------------------------------------------------------
 
-    async def _calls(self, hello: pb.Hello, frames: Frames) -> NoReturn:
-        """One after another, and a turn of the loop for others after each, whatever the caller
-        sends. Raises ValueError."""
+    async def _serve_calls(self, hello: pb.Hello, frames: Frames) -> NoReturn:
+        """Serves calls in sequence, yielding after each so that a caller cannot monopolize the
+        event loop. Raises ValueError for a malformed call."""
         while True:
             try:
                 call = pb.CallRequest.FromString(await frames.receive())
@@ -286,10 +293,10 @@ class PeerServer:
 
     # --- catch-ups -------------------------------------------------------------------------------
 
-    async def _catch_up(self, frames: Frames) -> None:
-        """Raises PeerError, ValueError."""
+    async def _serve_catch_up(self, frames: Frames) -> None:
+        """Streams one catch-up. Raises PeerError or ValueError."""
         wanted = decode_catch_up_request(await frames.receive())
-        # The receiver's iterator holds an engine snapshot: it is closed when the peer goes away.
+        # The iterator holds an engine snapshot, so it must be closed if the peer disconnects.
         async with closing(self._receiver.catch_up(wanted)) as chunks:
             async for chunk in chunks:
                 frames.send(GOOD, encode_chunk(chunk))
@@ -304,7 +311,7 @@ def _abort_later(frames: Frames, delay_s: float) -> asyncio.TimerHandle:
 async def closing(
     chunks: AsyncIterator[CatchUpChunk],
 ) -> AsyncIterator[AsyncIterator[CatchUpChunk]]:
-    """Closes a generator on the way out; other iterators have nothing to close."""
+    """Closes `chunks` on exit if it is a generator. Other iterators have nothing to close."""
     try:
         yield chunks
     finally:

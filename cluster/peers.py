@@ -1,5 +1,6 @@
-"""Soft knowledge of the other nodes: who is alive, where replicas live, who leads what, whose clock
-says what. All of it is learned anew after a restart and none of it decides safety.
+"""Soft state about other nodes: their liveness, replicas, leaderships and clocks.
+
+All of it is learned again after a restart, and Raft's safety depends on none of it.
 """
 
 from __future__ import annotations
@@ -12,12 +13,12 @@ from statistics import median_low
 from cluster.interfaces import Clock, Leads, NodeBeat, Peer
 
 RECONNECT_TICKS = 3
-_NOBODY = 0, 0  # who leads a group that was deleted
-_LEAD_CHANGES_MAX = 1000  # who lacks more of them is told everything
+_DELETED_GROUP_LEADER = 0, 0  # differs from every real leader and from None
+_LEAD_CHANGES_MAX = 1000  # a peer that misses more changes than this gets the complete list
 
 
 class News(Enum):
-    """What a message tells of the node that sent it."""
+    """What receiving a message reveals about the state of its sender."""
 
     NONE = "none"
     BACK = "it was silent for a while, or never heard of"
@@ -25,8 +26,11 @@ class News(Enum):
 
 
 class PeerState:
-    """What was heard of one node. `silent_ticks` counts ticks that a running loop saw.
-    `wall_base_ms`: its wall clock minus this node's monotonic one; None while not known."""
+    """What is known about one peer.
+
+    `silent_ticks` counts only ticks in which the local event loop ran. `wall_base_ms` is the peer's
+    wall clock minus this node's monotonic clock, or None if unknown.
+    """
 
     __slots__ = (
         "alive",
@@ -45,9 +49,9 @@ class PeerState:
         self.boot_id = ""
         self.wall_base_ms: int | None = None
         self.avoids_leadership = False
-        self.leads_known = False  # all that it leads was heard, and nothing of it forgotten since
-        self.leads_version = 0  # of what it leads, as heard; 0 = nothing was
-        self.leads_version_sent = 0  # of what this node leads; 0 = to be told all
+        self.leads_known = False  # the local list of its leaderships is complete
+        self.leads_version = 0  # the version of that list, or 0 if none was received
+        self.leads_version_sent = 0  # the version of our list sent to it; 0 forces a complete one
 
 
 class Peers:
@@ -55,17 +59,20 @@ class Peers:
         self.node_id = node_id
         self.silence_ticks = silence_ticks
         self._clock = clock
-        # Of all known nodes, this one included. One that is down still tells which of two others is
-        # wrong. Of two alone the lower one counts: a time that was stamped too late stays.
+        # The median over all known nodes, including this one. A node that is down still helps
+        # decide which of two others is wrong. With only two, the earlier clock wins, because a
+        # timestamp that is too late cannot be taken back.
         self._median_base_ms = self._wall_base_ms()
-        self.full: dict[int, None] = {}  # nodes with full disks, as last heard; this one, too
+        self.full: dict[int, None] = {}  # nodes last known to have full disks, including this one
         self._nodes: dict[int, PeerState] = {}
         self._node_of_replica: dict[int, int] = {}
-        self._replicas: dict[int, dict[int, None]] = {}  # group -> those of which the node is known
-        self._leaders: dict[int, tuple[int, int]] = {}  # group -> (term, node); 0 = nobody known
+        self._replicas: dict[int, dict[int, None]] = {}  # group -> replicas whose nodes are known
+        # Group -> (term, node); node 0 means no known leader.
+        self._leaders: dict[int, tuple[int, int]] = {}
         self._my_leads: dict[int, int] = {}  # group -> term
         self._leads_version = 1
-        self._lead_changes: dict[int, int] = {}  # group -> version of its change, the latest last
+        # Group -> version of its last change, in ascending order.
+        self._lead_changes: dict[int, int] = {}
         self._watchers: dict[int, list[asyncio.Future[tuple[int, int] | None]]] = {}
         self._leader_watchers: list[Callable[[int], None]] = []
 
@@ -88,7 +95,7 @@ class Peers:
         return state is not None and state.alive
 
     def may_lead(self, node_id: int) -> bool:
-        """It is alive, and has not said that it should not lead."""
+        """Returns whether the node is alive and is not avoiding leadership."""
         state = self._nodes.get(node_id)
         return state is not None and state.alive and not state.avoids_leadership
 
@@ -99,12 +106,11 @@ class Peers:
             self.full.pop(node_id, None)
 
     def has_room(self, node_id: int) -> bool:
-        """Whether replicas on the node, which may be this one, can be counted on: it is alive, and
-        its disk is not full."""
+        """Returns whether the node, which may be this one, is alive and has disk space."""
         return node_id not in self.full and (node_id == self.node_id or self.is_alive(node_id))
 
     def need_full_disk(self, voters: Sequence[int]) -> bool:
-        """Whether they commit nothing without those whose disks are full."""
+        """Returns whether `voters` have no quorum without those whose disks are full."""
         if not self.full:
             return False
         nodes = [self.node_of(voter) for voter in voters]
@@ -112,6 +118,7 @@ class Peers:
         return 2 * with_room <= len(nodes) and any(node_id in self.full for node_id in nodes)
 
     def heard(self, peer: Peer, beat: NodeBeat | None) -> News:
+        """Records a message from `peer`, and returns whether it has come back or restarted."""
         state = self._nodes.get(peer.node_id)
         if state is None:
             state = self._nodes[peer.node_id] = PeerState()
@@ -128,18 +135,18 @@ class Peers:
             if beat.asks_leads:
                 state.leads_version_sent = 0
             if beat.leads is not None:
-                self._take_leads(peer.node_id, state, beat.leads)
+                self._apply_leads(peer.node_id, state, beat.leads)
         return news
 
     def connection_lost(self, node_id: int) -> None:
-        """Its process may have ended. A network that only hiccuped is connected again before
-        RECONNECT_TICKS are over."""
+        """Makes the node count as down after RECONNECT_TICKS, since its process may have ended.
+        After a brief network fault it reconnects sooner than that."""
         state = self._nodes.get(node_id)
         if state is not None and state.alive:
             state.silent_ticks = max(state.silent_ticks, self.silence_ticks - RECONNECT_TICKS)
 
     def tick(self) -> list[int]:
-        """One tick passed: the nodes that count as gone from now on."""
+        """Advances the silence counters and returns the nodes that now count as down."""
         lost = []
         for node_id, state in self._nodes.items():
             state.silent_ticks += 1
@@ -152,7 +159,7 @@ class Peers:
         return lost
 
     def silent_ticks(self, node_id: int) -> int:
-        """How long nothing was heard of the node; 0 for this one and for unknown peers."""
+        """Returns how long the node has been silent, or 0 for this node and unknown ones."""
         state = self._nodes.get(node_id)
         return state.silent_ticks if state is not None else 0
 
@@ -162,8 +169,8 @@ class Peers:
         return self._clock.wall_ms() - self._clock.monotonic_ms()
 
     def clock_ahead_ms(self, node_id: int) -> int:
-        """A node's wall clock minus the median of all nodes' clocks; 0 when not known. That of this
-        node is compared as it is now: it may just have been moved."""
+        """Returns a node's wall clock minus the median of all nodes' clocks, or 0 if unknown. This
+        node's clock is read afresh, because it may just have been adjusted."""
         if node_id == self.node_id:
             return self._wall_base_ms() - self._median_base_ms
         state = self._nodes.get(node_id)
@@ -174,14 +181,14 @@ class Peers:
     # --- replicas --------------------------------------------------------------------------------
 
     def set_replica(self, group_id: int, replica_id: int, node_id: int) -> None:
-        """A replica id belongs to one node for ever."""
+        """Records a replica's node. A replica id is bound to one node permanently."""
         is_there = self.replica_is_on(group_id, replica_id, node_id)
         assert is_there, (
             f"replica {replica_id} is on node {self.node_of(replica_id)}, not {node_id}"
         )
 
     def replica_is_on(self, group_id: int, replica_id: int, node_id: int) -> bool:
-        """False if the replica is known to be elsewhere; learns it if it was unknown."""
+        """Returns False if the replica is known to be on another node. Records it if unknown."""
         known = self._node_of_replica.get(replica_id)
         if known is None:
             self._node_of_replica[replica_id] = known = node_id
@@ -189,47 +196,47 @@ class Peers:
         return known == node_id
 
     def node_of(self, replica_id: int) -> int:
-        """0 if unknown."""
+        """Returns the node id of a replica, or 0 if it is unknown."""
         return self._node_of_replica.get(replica_id, 0)
 
     def is_away(self, replica_id: int) -> bool:
-        """Its node is known, and not heard of just now."""
+        """Returns whether the replica's node is known and currently silent."""
         node_id = self._node_of_replica.get(replica_id, self.node_id)
         return node_id != self.node_id and not self.is_alive(node_id)
 
     # --- leaders ---------------------------------------------------------------------------------
 
     def leader_of(self, group_id: int) -> tuple[int, int] | None:
-        """(node id, term), None while nobody is known to lead."""
+        """Returns (node id, term) of the group's leader, or None if none is known."""
         term, node_id = self._leaders.get(group_id, (0, 0))
         return (node_id, term) if node_id else None
 
     def leader_node(self, group_id: int) -> int:
-        """0 while nobody is known to lead."""
+        """Returns the node id of the group's leader, or 0 if none is known."""
         return self._leaders.get(group_id, (0, 0))[1]
 
     def observe(self, group_id: int, *, term: int, node_id: int, leads_here: bool) -> None:
-        """What this node's own replica knows, for routing here and on the peers. `leads_here`: it
-        leads and is ready to serve."""
+        """Records the local replica's view of the leader, for routing here and on peers.
+        `leads_here` means that it leads and is ready to serve."""
         led_term = term if leads_here else 0
         if self._my_leads.get(group_id, 0) != led_term:
             self._lead_changed(group_id, led_term)
         if node_id == self.node_id and not leads_here:
-            node_id = 0  # elected, not ready to serve yet
+            node_id = 0  # elected, but not ready to serve yet
         if self._leaders.get(group_id) != (term, node_id):
-            self._note(group_id, term, node_id)
+            self._record_leader(group_id, term, node_id)
 
-    def _note(self, group_id: int, term: int, node_id: int) -> None:
+    def _record_leader(self, group_id: int, term: int, node_id: int) -> None:
         known = self._leaders.get(group_id, (0, 0))
         if (term, node_id) == known or term < known[0]:
             return
         if not node_id and term == known[0] and known[1] != self.node_id:
-            return  # a replica that has not heard of the leader does not unseat it
+            return  # a replica that has not heard from the leader does not invalidate it
         self._leaders[group_id] = (term, node_id)
-        self._tell(group_id)
+        self._notify_watchers(group_id)
 
     def _lead_changed(self, group_id: int, term: int) -> None:
-        """This node leads the group in the term; 0 = no more."""
+        """Records that this node leads the group in `term`, or no longer does if `term` is 0."""
         if term:
             self._my_leads[group_id] = term
         else:
@@ -243,69 +250,72 @@ class Peers:
         self._lead_changes.pop(group_id, None)
         self._lead_changes[group_id] = self._leads_version
 
-    def _take_leads(self, node_id: int, state: PeerState, leads: Leads) -> None:
+    def _apply_leads(self, node_id: int, state: PeerState, leads: Leads) -> None:
         if not leads.since:
             state.leads_known = True
             now = dict(leads.groups)
             for group_id, (term, leader) in list(self._leaders.items()):
                 if leader == node_id and group_id not in now:
-                    self._unseat(group_id, term)
+                    self._clear_leader(group_id, term)
         elif leads.since != state.leads_version:
-            state.leads_known = False  # something before it was lost: all of it is asked for
+            state.leads_known = False  # an earlier delta was lost, so request the complete list
             return
         state.leads_version = leads.version
         for group_id, term in leads.groups:
             if term:
-                self._note(group_id, term, node_id)
+                self._record_leader(group_id, term, node_id)
             elif (known := self._leaders.get(group_id, (0, 0)))[1] == node_id:
-                self._unseat(group_id, known[0])
+                self._clear_leader(group_id, known[0])
 
     def forget_leads_of(self, node_id: int) -> None:
-        """The node is gone: requests for what it led wait for the next leader."""
+        """Clears a failed node's leaderships, so that requests wait for the next leaders."""
         for group_id, (term, leader) in list(self._leaders.items()):
             if leader == node_id:
                 self.forget_leader(group_id, node_id=leader, term=term)
 
     def forget_leader(self, group_id: int, *, node_id: int, term: int) -> None:
-        """The node said, or showed by being gone, that it does not lead. It is asked again: it may
-        have stood still for a while, lead on, and have no news to tell by itself."""
+        """Clears a leader that has denied leading or gone silent, and requests its list again. It
+        may only have paused; if it still leads, it has no change to report by itself."""
         if self._leaders.get(group_id) == (term, node_id):
-            self._unseat(group_id, term)
+            self._clear_leader(group_id, term)
             if node_id in self._nodes:
                 self._nodes[node_id].leads_known = False
 
     def replica_gone(self, group_id: int) -> None:
-        """The group has no replica at work here any more. Another node may lead it on, and requests
-        for it still come here."""
+        """Records that the local replica has stopped or been removed. Another node may still lead
+        the group, and this node still routes requests for it."""
         if group_id in self._my_leads:
             self._lead_changed(group_id, 0)
         term, leader = self._leaders.get(group_id, (0, 0))
         if leader == self.node_id:
-            self._unseat(group_id, term)
+            self._clear_leader(group_id, term)
 
-    def _unseat(self, group_id: int, term: int) -> None:
-        """Nobody is known to lead. Of a group without replicas not even the term is kept: it was
-        deleted, and its leader's node had not heard of that yet."""
+    def _clear_leader(self, group_id: int, term: int) -> None:
+        """Records that the group has no known leader.
+
+        A group without replicas is forgotten entirely: it was deleted, and its leader's node had
+        not learned that yet.
+        """
         if group_id in self._replicas:
             self._leaders[group_id] = (term, 0)
         else:
             self._leaders.pop(group_id, None)
-        self._tell(group_id)
+        self._notify_watchers(group_id)
 
     @property
     def groups(self) -> list[int]:
-        """Those of which a replica is known."""
+        """The groups with at least one known replica."""
         return list(self._replicas)
 
     def group_gone(self, group_id: int) -> None:
-        """There is no such group any more."""
+        """Forgets a deleted group."""
         for replica_id in self._replicas.pop(group_id, ()):
             del self._node_of_replica[replica_id]
         self._leaders.pop(group_id, None)
-        self._tell(group_id, gone=True)
+        self._notify_watchers(group_id, gone=True)
 
     def leads_for(self, node_id: int) -> Leads | None:
-        """What to tell a peer in the next beat: None if it knows."""
+        """Returns the leaderships to send in the next heartbeat, or None if the peer has them."""
         state, version = self._nodes[node_id], self._leads_version
         since, state.leads_version_sent = state.leads_version_sent, version
         if since == version:
@@ -327,11 +337,11 @@ class Peers:
         return tuple(changed)
 
     def asks_leads(self, node_id: int) -> bool:
-        """Whether to ask the peer in the next beat what it leads."""
+        """Returns whether the next heartbeat should request the peer's complete list."""
         return not self._nodes[node_id].leads_known
 
     def leads_unsent(self) -> bool:
-        for state in self._nodes.values():  # asked every turn: no generator for two nodes
+        for state in self._nodes.values():  # runs every turn, so it avoids a generator
             if state.leads_version_sent != self._leads_version:
                 return True
         return False
@@ -341,15 +351,18 @@ class Peers:
             self._nodes[node_id].leads_version_sent = 0
 
     async def leader_change(self, group_id: int, seen: tuple[int, int] | None) -> None:
-        """Returns once leader_of(group_id) differs from `seen`, at once if it does already, or when
-        the group is deleted. It may be `seen` again by then: who was told NOT_LEADER asks again
-        when the leader is ready."""
+        """Waits until leader_of(group_id) differs from `seen` or the group is deleted.
+
+        It returns immediately if the leader already differs. The leader may equal `seen` again by
+        the time it returns, which lets a caller that got NOT_LEADER retry once that leader is
+        ready.
+        """
         while self.leader_of(group_id) == seen:
             future: asyncio.Future[tuple[int, int] | None]
             future = asyncio.get_running_loop().create_future()
             self._watchers.setdefault(group_id, []).append(future)
             try:
-                # What it is told is of that moment: more may have changed before this runs again.
+                # The future holds the leader at the time of the change, which may differ by now.
                 if await future != seen:
                     return
             finally:
@@ -360,12 +373,12 @@ class Peers:
                         del self._watchers[group_id]
 
     def watch_leaders(self, changed: Callable[[int], None]) -> None:
-        """Call it with the group's id after each change of `leader_of`."""
+        """Calls `changed(group_id)` after each change of `leader_of`."""
         self._leader_watchers.append(changed)
 
-    def _tell(self, group_id: int, *, gone: bool = False) -> None:
+    def _notify_watchers(self, group_id: int, *, gone: bool = False) -> None:
         for changed in self._leader_watchers:
             changed(group_id)
         for future in self._watchers.pop(group_id, ()):
             if not future.done():
-                future.set_result(_NOBODY if gone else self.leader_of(group_id))
+                future.set_result(_DELETED_GROUP_LEADER if gone else self.leader_of(group_id))

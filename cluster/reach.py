@@ -1,5 +1,7 @@
-"""Says so when this node reaches others, and none of them reaches it: then its own address, as it
-told it, is wrong or closed. The others look healthy from here, and their logs alone name the cause.
+"""Logs an error when this node can reach its peers but none of them reaches it.
+
+Its advertised address is then wrong or blocked. The peers look healthy from here, so without this
+message only their logs would show the cause.
 """
 
 from __future__ import annotations
@@ -12,27 +14,27 @@ from cluster.host import Host
 logger = logging.getLogger(__name__)
 
 _INTERVAL_S = 1.0
-_SURE_AFTER = 5  # looks: the others connect within a second
+_REPORT_AFTER_CHECKS = 5  # peers normally connect within a second
 
 
 async def watch_reach(host: Host, endpoint: str) -> None:
-    """`endpoint`: where this node says that others reach it. Until cancelled."""
+    """Runs until cancelled. `endpoint` is the address that this node advertises."""
     unheard = 0
     while True:
         await asyncio.sleep(_INTERVAL_S)
         nodes = host.peers.nodes
         answering = [node for node in nodes if host.transport.trouble(node) is None]
         if any(map(host.peers.is_alive, nodes)):
-            if unheard >= _SURE_AFTER:
+            if unheard >= _REPORT_AFTER_CHECKS:
                 logger.warning("other nodes reach this one again")
             unheard = 0
         elif answering:
             unheard += 1
-        if unheard == _SURE_AFTER:
+        if unheard == _REPORT_AFTER_CHECKS:
             logger.error(
                 "this node reaches node %d, but no other node reaches it at %s: it gets nothing"
                 " and leads nothing. Check peer_advertise, and whether others may connect to it",
                 answering[0],
                 endpoint,
             )
-            unheard += 1  # said once
+            unheard += 1  # log it only once

@@ -1,13 +1,13 @@
-"""A group that lost its majority for good goes on with what is left, when a person says so.
+"""Forced recovery of a group that has permanently lost its majority.
 
-Nothing does it unasked: whether a silent node ever comes back, only people know. What the lost
-replicas alone had is gone, acknowledged or not.
+It happens only on an operator's order, because only an operator can know that a silent node will
+never return. Entries that only the lost replicas had are gone, even if they were acknowledged.
 
-The replica that goes on is the one that would win an election among those that are left (Raft
-§5.4.1). So it has all that any of them knows to be committed. For that all must be asked: a node
-that does not answer has to come back, or to be removed from the cluster. A removed one also cannot
-go on with others that are lost, beside this replica. The controller's group is the exception:
-nobody can be removed without it, so there the lost nodes are named.
+The group continues with the replica that would win an election among the survivors (Raft §5.4.1),
+which has every entry that any of them knows to be committed. All members must therefore be asked,
+so a silent node has to come back or be removed from the cluster. Removal also prevents it from
+continuing the group separately with other lost replicas. The controller group is the exception: no
+node can be removed without it, so the operator names the lost nodes instead.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ _TIMEOUT_S = 2.0
 
 
 class RecoveryRefused(Exception):
-    """Why the group is left as it is, and what to do."""
+    """The group was left unchanged. The message says why, and what to do."""
 
 
 class Recovery:
-    """One per node."""
+    """Coordinates forced recoveries, and serves this node's part in those of other nodes."""
 
     def __init__(self, host: Host, catalog: Catalog) -> None:
         self._host = host
@@ -47,15 +47,17 @@ class Recovery:
         host.calls.serve(_GO_ON, self._go_on)
 
     async def choose(self, group_id: int, *, lost_nodes: Collection[int] = ()) -> int:
-        """The node whose replica has the most of what is left. `lost_nodes`: those that never come
-        back, for the controller's group. Raises RecoveryRefused."""
+        """Returns the node with the most up-to-date surviving replica. Raises RecoveryRefused.
+
+        `lost_nodes` lists the nodes that will never return, and applies to the controller group.
+        """
         row = self._catalog.group(group_id)
         if row is None:
             raise RecoveryRefused("the topic was deleted meanwhile")
         leader = self._host.peers.leader_of(group_id)
         if leader is not None:
             raise RecoveryRefused(f"node {leader[0]} leads it, so nothing is lost")
-        ends = await self._ends(row, lost_nodes)
+        ends = await self._log_ends(row, lost_nodes)
         stored = {node_id: end for node_id, end in ends.items() if end[1]}
         if not stored:
             raise RecoveryRefused("no replica of it is left: delete the topic and create it anew")
@@ -64,10 +66,10 @@ class Recovery:
             raise RecoveryRefused("a majority of its replicas is there: they will elect a leader")
         return max(stored, key=lambda node_id: (stored[node_id], -node_id))
 
-    async def _ends(
+    async def _log_ends(
         self, row: CatalogGroup, lost_nodes: Collection[int]
     ) -> dict[int, tuple[int, int]]:
-        """By node: term and index of the last entry that its replica has."""
+        """Returns the (term, index) of the last entry of each surviving replica, by node id."""
         is_controller = row.group_id == CONTROLLER_GROUP_ID
         request = pb.RecoveryRequest(group_id=row.group_id)
         ends: dict[int, tuple[int, int]] = {}
@@ -89,7 +91,7 @@ class Recovery:
         return ends
 
     async def go_on(self, group_id: int, node_id: int) -> None:
-        """The node's replica is the group's only one from now on. Raises RecoveryRefused."""
+        """Makes the node's replica the group's only member. Raises RecoveryRefused."""
         request = pb.RecoveryRequest(group_id=group_id)
         try:
             await self._ask(node_id, _GO_ON, request, self._go_on)
@@ -108,8 +110,9 @@ class Recovery:
         return await self._host.calls.ask(node_id, method, request, timeout_s=_TIMEOUT_S)
 
     async def _look(self, request: pb.RecoveryRequest) -> pb.LogEnd:
+        """Reports the end of the local replica's log."""
         group = self._group(request)
-        _forget_fetched(group)  # it may follow another one that goes on
+        _discard_staged_catch_up(group)  # it may end up following another survivor
         log = group.core.log
         return pb.LogEnd(term=log.last_term, index=log.last_index)
 
@@ -119,7 +122,7 @@ class Recovery:
             group.go_on_alone()
         except RaftRefused as error:
             raise PeerError("BUSY", str(error)) from error
-        _forget_fetched(group)
+        _discard_staged_catch_up(group)
         logger.critical(
             "group %d: replica %d goes on alone, as somebody ordered. Records that only lost"
             " replicas had are gone",
@@ -129,7 +132,7 @@ class Recovery:
         return Empty()
 
     def _group(self, request: pb.RecoveryRequest) -> Group:
-        """Raises PeerError."""
+        """Returns the running local replica. Raises PeerError if there is none."""
         group = self._host.groups.get(request.group_id)
         if group is None or group.failure is not None:
             why = "is not open" if group is None else f"stopped: {group.failure}"
@@ -137,9 +140,11 @@ class Recovery:
         return group
 
 
-def _forget_fetched(group: Group) -> None:
-    """What a catch-up that broke has left may be of records that are given up: their places go to
-    others. It is gone from the disk before any entry is there that this replica gets from now on.
+def _discard_staged_catch_up(group: Group) -> None:
+    """Deletes what an interrupted catch-up has staged.
+
+    It may include entries that the recovery abandons, whose indexes will be reused. The deletion is
+    written before any entry that this replica receives from now on.
     """
     batch = group.engine.new_batch()
     group.log.unstage(batch)

@@ -1,8 +1,7 @@
-"""What this node tells the catalog of itself: who it is, after every start. And how it notices that
-it was removed.
+"""Registers this node in the catalog after every start, and detects its removal.
 
-Only the cluster knows whether this incarnation still belongs to it, and a node that was removed is
-told so by nobody of its own accord: the others do not speak to it any more.
+Only the cluster knows whether this incarnation is still a member. A removed node has to ask,
+because the other nodes no longer contact it.
 """
 
 from __future__ import annotations
@@ -23,16 +22,16 @@ logger = logging.getLogger(__name__)
 _FOUND_RETRY_S = 0.1
 _REGISTER_RETRY_S = 1.0
 _REGISTER_TIMEOUT_S = 2.0
-_ESTRANGED_S = 3.0
+_LEADERLESS_TIMEOUT_S = 3.0
 
 
 class NotAMember(Exception):
-    """This incarnation of the node was removed or replaced, or it is of another cluster than its
-    initial peers."""
+    """This incarnation was removed or replaced, or belongs to a different cluster than its initial
+    peers."""
 
 
 class Registration:
-    """`failed` is told NotAMember or UnknownMachineVersion when the node has to stop."""
+    """`failed` receives NotAMember or UnknownMachineVersion when the node must stop."""
 
     def __init__(
         self,
@@ -48,8 +47,8 @@ class Registration:
         self._failed = failed
 
     async def run(self, membership: Membership) -> None:
-        """Found the catalog if this node leads the controller first; then say who is here. Until
-        cancelled."""
+        """Founds the catalog if this node is the first controller leader, and then registers this
+        node. Runs until cancelled."""
         catalog = self._controller.catalog
         while not catalog.cluster_id:
             if membership.founders and self._host.groups[CONTROLLER_GROUP_ID].is_leader:
@@ -69,15 +68,16 @@ class Registration:
                 break
             await asyncio.sleep(_REGISTER_RETRY_S)
         self._end_if_refused(reply)
-        await self._notice_removal(registration)
+        await self._watch_for_removal(registration)
 
-    async def _notice_removal(self, registration: c.RegisterMember) -> None:
-        """A node that hears of no controller for long asks whether it still belongs there."""
+    async def _watch_for_removal(self, registration: c.RegisterMember) -> None:
+        """Asks whether this node is still a member whenever it knows no controller leader for
+        long."""
         host = self._host
         while True:
             known = host.peers.leader_of(CONTROLLER_GROUP_ID)
             try:
-                async with asyncio.timeout(None if known else _ESTRANGED_S):
+                async with asyncio.timeout(None if known else _LEADERLESS_TIMEOUT_S):
                     await host.peers.leader_change(CONTROLLER_GROUP_ID, known)
             except TimeoutError:
                 self._end_if_refused(await self._register_through_peers(registration))
@@ -93,7 +93,7 @@ class Registration:
     async def _propose(
         self, command: c.CatalogCommand, *, timeout_ms: int = 10_000
     ) -> c.CatalogReply | None:
-        """None if the controller did not answer."""
+        """Returns the reply, or None if the controller did not answer."""
         try:
             reply = await self._controller.propose(command, timeout_ms=timeout_ms)
         except ControllerUnavailable as error:
@@ -106,8 +106,8 @@ class Registration:
     async def _register_through_peers(
         self, registration: c.RegisterMember
     ) -> c.CatalogReply | None:
-        """A node that was removed is told by nobody who leads the controller; it may ask all the
-        same. The first answer, None if no peer has one."""
+        """Registers through any peer, because a removed node is not told who leads the controller.
+        Returns the first reply, or None if there is none."""
         for node_id in self._host.peers.nodes:
             try:
                 return await self._host.calls.ask(

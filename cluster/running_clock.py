@@ -1,16 +1,18 @@
-"""The time for which this process ran."""
+"""A clock that excludes the time for which this process was paused."""
 
 from __future__ import annotations
 
 from cluster.interfaces import Clock
 
-_STALL_TICKS = 5  # a busy loop is late by less, and loses no time
+_STALL_TICKS = 5  # a busy event loop is delayed by less than this, so it loses no time
 
 
 class RunningClock:
-    """A Clock whose monotonic time stands still while the process does. Nobody can reach a paused
-    leader to extend a lease, so its pause counts as little as time without a leader. The owner
-    calls `tick` every `tick_ms`."""
+    """A Clock whose monotonic time stops while the process is paused.
+
+    Consumers cannot reach a paused leader to extend their leases, so a pause must not count against
+    them, just as time without a leader does not. The owner calls `tick` every `tick_ms`.
+    """
 
     def __init__(self, clock: Clock, *, tick_ms: int) -> None:
         self._clock = clock
@@ -22,7 +24,7 @@ class RunningClock:
         return self._clock.wall_ms()
 
     def monotonic_ms(self) -> int:
-        # Bounded here too: after a pause, other timers may ring before the tick.
+        # The bound applies here too, because other timers may fire before the tick after a pause.
         return self._ran_ms + min(self._clock.monotonic_ms() - self._ticked_at_ms, self._gap_ms_max)
 
     def tick(self) -> None:

@@ -1,9 +1,12 @@
-"""Catch-up: a checkpoint and the live entries that a replica lacks, fetched from another replica.
+"""Catch-up: fetches a checkpoint and the missing live entries from another replica.
 
-The receiver pulls: the leader only tells it to (InstallSnapshot). Entries are staged as they come,
-so that a fetch that broke goes on where it stopped, from the same replica or another one: committed
-entries are the same everywhere. The checkpoint's segments are staged too, anew with each fetch.
-When all is there one batch switches log, checkpoint and machine over (house §4.3, rule R10).
+The leader only requests it with InstallSnapshot; the lagging replica pulls the data. Entries are
+staged as they arrive. Committed entries are identical everywhere, so an interrupted fetch resumes
+where it stopped, from any replica. The checkpoint's segments are staged too, but each attempt
+fetches them again.
+
+When everything has arrived, one batch switches the log, the checkpoint and the machine, so a crash
+leaves either the old replica or the new one. A failed fetch is retried.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing
 from itertools import islice, takewhile
 
-from cluster.checkpointer import room_to_write
+from cluster.checkpointer import yield_until_writable
 from cluster.group import OF_ONE_GROUP, Group
 from cluster.interfaces import (
     CatchUpChunk,
@@ -34,14 +37,18 @@ from cluster.tasks import TaskGroup
 
 logger = logging.getLogger(__name__)
 
-_SLICE_S = 0.005  # entries are read for so long before the loop gets its turn
-_FULL_PAUSE_S = 1.0  # between two looks whether a full disk has room again
-_ROWS_AT_ONCE = 256  # a read between two rows costs a search for the place of the second
+_SLICE_S = 0.005  # time spent reading entries before yielding to the event loop
+_FULL_PAUSE_S = 1.0  # between checks whether a full disk has space again
+# Rows are read ahead, because an entry read between two rows forces a new seek.
+_ROWS_PER_READ = 256
 
 
 class CatchUpServer:
-    """Serves at most `served_max` catch-ups at a time; more are refused with BUSY. `repair`: see
-    cluster/entry_repair.py. `renew`: write a damaged checkpoint anew."""
+    """Serves up to `served_max` catch-ups at a time, and rejects further ones with BUSY.
+
+    `repair` fixes a corrupt entry or rows (cluster/entry_repair.py). `renew` rewrites a corrupt
+    checkpoint.
+    """
 
     def __init__(
         self,
@@ -60,8 +67,8 @@ class CatchUpServer:
         self._serving = 0
 
     async def serve(self, group: Group, request: CatchUpRequest) -> AsyncIterator[CatchUpChunk]:
-        """Read through one snapshot of the engine; the log is pinned meanwhile, so that the
-        receiver can go on from the checkpoint with ordinary appends."""
+        """Streams a catch-up from one snapshot of the engine. The log is pinned meanwhile, so that
+        the receiver can continue from the checkpoint with ordinary appends."""
         if self._serving >= self._served_max:
             raise PeerError("BUSY", f"{self._serving} catch-ups are being served")
         meta = group.snapshots.meta()
@@ -83,7 +90,7 @@ class CatchUpServer:
                 await asyncio.sleep(0)
             yield CatchUpChunk(done=True)
         except CorruptRow as error:
-            await self._repair(group, 0)  # for the next try: the snapshot stays as it is
+            await self._repair(group, 0)  # for the next attempt; this snapshot does not change
             raise PeerError("CORRUPT", f"group {group.group_id}: {error}") from error
         finally:
             self._serving -= 1
@@ -93,15 +100,15 @@ class CatchUpServer:
     async def _entry_chunks(
         self, group: Group, snapshot: EngineSnapshot, above: int, last: int
     ) -> AsyncGenerator[CatchUpChunk, None]:
-        """Entries that hold live records, each with its derived row. What comes after the
-        checkpoint's `last` one is appended as ever. Raises CorruptRow."""
+        """Yields the entries with live records, each with its derived row, up to the checkpoint
+        index `last`. Later entries arrive as ordinary appends. Raises CorruptRow."""
         loop = asyncio.get_running_loop()
         slice_ends = loop.time() + _SLICE_S
         entries: list[Entry] = []
         rows: list[tuple[bytes, bytes]] = []
         size = 0
         history = takewhile(lambda row: row[0] <= last, group.machine.history(snapshot, above))
-        while found := list(islice(history, _ROWS_AT_ONCE)):
+        while found := list(islice(history, _ROWS_PER_READ)):
             for index, key, value in found:
                 entry = await self._entry(group, snapshot, index)
                 entries.append(entry)
@@ -117,19 +124,20 @@ class CatchUpServer:
             yield CatchUpChunk(entries=entries, rows=rows)
 
     async def _entry(self, group: Group, snapshot: EngineSnapshot, index: int) -> Entry:
-        """Raises PeerError when it is damaged and no replica has it."""
+        """Reads an entry. Raises PeerError if it is corrupt and no replica can supply it."""
         try:
             entry = group.log.entry(index, snapshot)
         except CorruptEntry:
             entry = None
         if entry is None and await self._repair(group, index):
-            entry = group.log.entry(index)  # what was repaired now is not in the snapshot
+            entry = group.log.entry(index)  # the repaired entry is not in the snapshot
         if entry is None:
             raise PeerError("CORRUPT", f"group {group.group_id}: live entry {index} is damaged")
         return entry
 
     def _segment_chunks(self, group: Group, snapshot: EngineSnapshot) -> Iterator[CatchUpChunk]:
-        """Raises PeerError when one is damaged: the next try finds them written anew."""
+        """Yields the checkpoint's segments. If one is corrupt, it starts a rewrite for the next
+        attempt and raises PeerError."""
         part: list[tuple[bytes, bytes]] = []
         size = 0
         try:
@@ -147,9 +155,12 @@ class CatchUpServer:
 
 
 class CatchUpFetcher:
-    """Fetches what the leaders of this node's replicas told them to, `fetched_max` at a time. A
-    fetch is tried again, with a growing pause, as long as the replica still wants it. `has_room`:
-    whether the disk takes much of a group. `failed`: a replica can not go on, and stops alone."""
+    """Fetches the checkpoints that leaders request for this node's replicas.
+
+    At most `fetched_max` fetches run at a time. Each is retried with backoff while its replica
+    still needs it. `has_room` reports whether a group may write bulk data. `failed` stops a replica
+    that cannot continue.
+    """
 
     def __init__(
         self,
@@ -174,29 +185,29 @@ class CatchUpFetcher:
         self._running: dict[Group, asyncio.Task[None]] = {}
 
     def fetch(self, group: Group) -> None:
-        """The group's core has an `install` order. At most one fetch per replica: one that replaces
-        another here does not wait for the other's."""
+        """Starts fetching for the core's `install` request, unless this replica is already
+        fetching. A replica does not wait for the fetch of the local replica that it replaces."""
         running = self._running.get(group)
         if running is None or running.done():
             task = self._tasks.start(self._fetch(group), name=f"catch-up-{group.group_id}")
             self._running[group] = task
-            task.add_done_callback(lambda task: self._ended(group, task))
+            task.add_done_callback(lambda task: self._fetch_ended(group, task))
 
-    def _ended(self, group: Group, task: asyncio.Task[None]) -> None:
-        if self._running.get(group) is task:  # else the next one has begun
+    def _fetch_ended(self, group: Group, task: asyncio.Task[None]) -> None:
+        if self._running.get(group) is task:  # otherwise the next fetch has already started
             del self._running[group]
 
     async def _fetch(self, group: Group) -> None:
-        """Between two tries the slot is free: a replica whose sender is dead holds nobody up."""
+        """Releases its slot between attempts, so that a dead sender blocks no other replica."""
         pause_s = 0.1
-        while self._order(group) is not None:
+        while self._install_request(group) is not None:
             if not self._has_room(group.group_id):
                 await asyncio.sleep(_FULL_PAUSE_S)
                 continue
             try:
                 async with self._slots:
-                    if (order := self._order(group)) is not None:
-                        await self._fetch_once(group, order)
+                    if (install_request := self._install_request(group)) is not None:
+                        await self._fetch_once(group, install_request)
             except PeerError as error:
                 logger.warning("group %d: catch-up: %s", group.group_id, error)
                 await asyncio.sleep(pause_s)
@@ -204,25 +215,27 @@ class CatchUpFetcher:
             except OF_ONE_GROUP as error:
                 self._failed(group, error)
 
-    def _order(self, group: Group) -> InstallSnapshot | None:
+    def _install_request(self, group: Group) -> InstallSnapshot | None:
         return group.core.install if group.failure is None else None
 
-    async def _fetch_once(self, group: Group, order: InstallSnapshot) -> None:
+    async def _fetch_once(self, group: Group, install_request: InstallSnapshot) -> None:
         if group.checkpointing:
             raise PeerError("BUSY", "a checkpoint is being written here")
         group.checkpointing = True
         try:
-            await self._receive(group, order)
+            await self._receive(group, install_request)
         finally:
             group.checkpointing = False
 
-    async def _receive(self, group: Group, order: InstallSnapshot) -> None:
-        node_id = self._node_of(order.sender)
+    async def _receive(self, group: Group, install_request: InstallSnapshot) -> None:
+        node_id = self._node_of(install_request.sender)
         if not node_id:
-            raise PeerError("UNREACHABLE", f"nobody knows where replica {order.sender} is")
+            raise PeerError(
+                "UNREACHABLE", f"nobody knows where replica {install_request.sender} is"
+            )
         request = CatchUpRequest(
             group_id=group.group_id,
-            from_replica=order.sender,
+            from_replica=install_request.sender,
             to_replica=group.replica_id,
             applied_index=group.applied_index,
             staged_index=group.log.staged_index,
@@ -231,35 +244,37 @@ class CatchUpFetcher:
         staged_index = request.staged_index
         async with closing(self._transport.fetch_catch_up(node_id, request)) as chunks:
             async for chunk in chunks:
-                if self._order(group) is None:
-                    return  # it stopped, or another leader had all that was missing
+                if self._install_request(group) is None:
+                    return  # the replica stopped, or another leader supplied the entries
                 if group.log.staged_index != staged_index:  # see recovery.py
                     raise PeerError("STALE", "what was fetched before was given up")
                 if chunk.done:
-                    if meta is None or meta.index < order.snapshot_index:
-                        raise PeerError("STALE", f"checkpoint {meta} for {order}")
+                    if meta is None or meta.index < install_request.snapshot_index:
+                        raise PeerError("STALE", f"checkpoint {meta} for {install_request}")
                     self._switch(group, meta)
                     return
                 meta = chunk.meta or meta
                 self._stage(group, chunk)
                 staged_index = group.log.staged_index
-                if chunk.segments:  # what broke off now would begin anew
-                    await room_to_write(self._engine)
+                if chunk.segments:  # segments cannot resume, so wait rather than fail
+                    await yield_until_writable(self._engine)
                 else:
-                    await asyncio.sleep(0)  # the next chunk may be here already
+                    await asyncio.sleep(0)  # yield, because the next chunk may already be queued
         raise PeerError("BROKEN", "the catch-up ended before it was done")
 
     def _stage(self, group: Group, chunk: CatchUpChunk) -> None:
-        """Raises PeerError."""
+        """Writes a chunk to the staging area. Raises PeerError if the disk cannot take it."""
         if chunk.entries and self._engine.pressure >= 1.0:
             raise PeerError("BUSY", "the disk here is behind")
         if chunk.entries and not self._has_room(group.group_id):
             raise PeerError("BUSY", "the disk here is nearly full; it goes on when there is room")
         batch = self._engine.new_batch()
         if chunk.meta is not None:
-            group.snapshots.abandon(batch)  # of another fetch, maybe of another checkpoint
+            # Left by an earlier fetch, perhaps of another checkpoint.
+            group.snapshots.abandon(batch)
         if chunk.entries:
-            self._put_rows(group, batch, chunk.rows)  # first: the log counts on what it staged
+            # Before `stage`, whose in-memory state a failure here would not undo.
+            self._put_rows(group, batch, chunk.rows)
             group.log.stage(batch, chunk.entries)
         group.snapshots.stage(batch, chunk.segments)
         self._engine.write(batch)
@@ -267,9 +282,12 @@ class CatchUpFetcher:
     def _put_rows(
         self, group: Group, batch: WriteBatch, rows: Sequence[tuple[bytes, bytes]]
     ) -> None:
-        """Rows of committed entries are the same everywhere and lie beyond what this replica has
-        applied: nobody reads them before the switch. Other keys are none of the sender's business.
-        Raises PeerError."""
+        """Writes derived rows directly to their final keys.
+
+        This is safe because rows of committed entries are identical everywhere, and these lie
+        beyond the applied index, so nothing reads them before the switch. Raises PeerError if the
+        sender supplies a key outside the machine's row range.
+        """
         begin, end = group.machine.row_range()
         for key, value in rows:
             if not begin <= key < end:
@@ -277,7 +295,8 @@ class CatchUpFetcher:
             batch.put(key, value)
 
     def _switch(self, group: Group, meta: CheckpointMeta) -> None:
-        """Raises PeerError: nobody was promised what is staged, and the next try begins anew."""
+        """Installs the staged checkpoint. Raises PeerError if it is corrupt, which is safe: staged
+        data was never acknowledged, and the next attempt starts again."""
         batch = self._engine.new_batch()
         try:
             installed = group.install(batch, meta)

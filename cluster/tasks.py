@@ -1,8 +1,9 @@
-"""The owner of tasks: a group whose children are kept, joined and cancelled in creation order.
+"""A task group whose children are tracked, joined and cancelled in creation order.
 
-asyncio.TaskGroup keeps its children in a set and cancels them in the set's order, which differs
-from run to run (task hashes are addresses): a simulation with one seed would not repeat itself.
-This is the only file that creates tasks: every task has a group, every exception a reader.
+asyncio.TaskGroup keeps its children in a set and cancels them in the set's order. That order
+depends on memory addresses, so a simulation would not be reproducible from its seed.
+
+Only this file creates tasks, so every task has an owner and every exception is handled.
 """
 
 from __future__ import annotations
@@ -22,25 +23,26 @@ class TaskGroupClosing(RuntimeError):
 
 
 class TaskGroup:
-    """Owns tasks until they end. Two ways of use, by who reads an exception:
+    """Owns tasks until they end. It has two modes of handling their exceptions.
 
-    Without `on_failure` (a scope): the first failure cancels the siblings and the body of
-    `async with`, and is raised at the join. Later failures become notes on it.
+    Without `on_failure` it is a scope. The first failure cancels the other children and the body of
+    `async with`, and is raised by the join. Later failures become notes on that exception.
 
-    With `on_failure` (a long-lived owner, nobody at the join): it is called at once with the task's
-    name and each exception; the other children go on, and what to stop is the reader's decision.
+    With `on_failure` it suits a long-lived owner that is not waiting in a join. The callback
+    immediately receives the task's name and exception, and decides what to stop. The other children
+    keep running.
 
-    A cancelled child is no failure. One event loop only; not for use from another thread.
+    A cancelled child is not a failure. A group belongs to one event loop and is not thread-safe.
     """
 
     def __init__(self, name: str, *, on_failure: FailureReader | None = None) -> None:
         self.name = name
         self._on_failure = on_failure
-        self._children: dict[asyncio.Task[Any], None] = {}  # creation order
+        self._children: dict[asyncio.Task[Any], None] = {}  # in creation order
         self._failure: BaseException | None = None
-        self._closed = False  # no new children
+        self._closed = False  # rejects new children
         self._cancelling = False
-        self._idle: asyncio.Future[None] | None = None  # the joiner waits on it
+        self._idle: asyncio.Future[None] | None = None  # awaited by the joining task
         self._body: asyncio.Task[Any] | None = None
         self._body_cancelled = False
 
@@ -48,7 +50,7 @@ class TaskGroup:
         return len(self._children)
 
     def start(self, coro: Coroutine[Any, Any, T], *, name: str) -> asyncio.Task[T]:
-        """Run `coro` as a child. Raises TaskGroupClosing once the group is closing."""
+        """Runs `coro` as a child. Raises TaskGroupClosing once the group is closing."""
         if self._closed or self._cancelling:
             coro.close()
             raise TaskGroupClosing(f"task group {self.name} is closing: {name} not started")
@@ -59,21 +61,23 @@ class TaskGroup:
         return task
 
     def cancel(self) -> None:
-        """Ask every child to stop, oldest first; no new ones from here on."""
+        """Cancels every child, oldest first, and rejects new ones."""
         self._cancelling = True
         for task in list(self._children):
             task.cancel()
 
     async def join(self) -> None:
-        """Wait until every child has ended, then raise the first failure, if nobody read it.
-        Children may still be started meanwhile. A cancelled join cancels the children, waits for
-        them, and is cancelled then."""
+        """Waits until every child has ended, and then raises the first unhandled failure.
+
+        Children may still be started during the wait. If the join is cancelled, it cancels the
+        children and waits for them before propagating the cancellation.
+        """
         await self._drain()
         self._closed = True
         self._raise_failure()
 
     async def cancel_and_wait(self) -> None:
-        """Cancel all children and wait for their end. Raises the first failure as `join` does."""
+        """Cancels all children and waits for them. Raises the first failure, as `join` does."""
         assert asyncio.current_task() not in self._children, f"{self.name} would wait for itself"
         self.cancel()
         await self.join()
@@ -93,8 +97,8 @@ class TaskGroup:
         assert body is not None
         cancelled_by_us = False
         if self._body_cancelled:
-            # The cancellation a failed child asked for is used up here; one that came from outside
-            # as well still counts and must not be swallowed (same rule as asyncio.TaskGroup).
+            # Consume the cancellation that a failed child caused. An additional one from outside
+            # must still propagate, as in asyncio.TaskGroup.
             cancelled_by_us = body.uncancel() == 0
         if kind is not None:
             self.cancel()
@@ -132,8 +136,8 @@ class TaskGroup:
             self._body.cancel()
 
     async def _drain(self) -> None:
-        """Returns when there are no children. Cancelled meanwhile: passes it on to the children,
-        and raises it when they have ended."""
+        """Waits until there are no children. If cancelled, it cancels the children and raises the
+        cancellation after they have ended."""
         cancelled: asyncio.CancelledError | None = None
         while self._children:
             self._idle = asyncio.get_running_loop().create_future()
@@ -154,7 +158,7 @@ class TaskGroup:
             raise failure
 
     def _note_unraised(self, carrier: BaseException | None) -> None:
-        """Another exception leaves the group: our failure travels on it instead of vanishing."""
+        """Attaches an unraised failure as a note to another exception that is leaving the group."""
         failure, self._failure = self._failure, None
         if failure is not None and carrier is not None and failure is not carrier:
             carrier.add_note(f"task group {self.name} had failed before: {failure!r}")

@@ -1,13 +1,13 @@
 """The sending half of the transport: cluster.interfaces.Transport over frames (frames.py).
 
-One connection per peer carries our envelopes (the peer's come back on one of its own, see
-peer_server.py). A stream that breaks, and one that gets too far behind, lose what they held: the
-receiver is told by `peer_lost`, and by `peer_connected` when the next stream is up. In between,
-`send` drops. Nothing is kept for later: Raft sends again, and fresher.
+One connection per peer, the Raft stream, carries this node's envelopes. The peer's envelopes arrive
+on a separate connection (peer_server.py). A stream that breaks or falls too far behind loses its
+queued data. The receiver is notified by `peer_lost`, and by `peer_connected` once the next stream
+is up. In between, `send` drops envelopes, because Raft resends more recent ones.
 
-Calls take a connection each and give it back; a call that is left closes it, which cancels it.
-Streams of services share one more (multiplexer.py). The stream to a peer is the one that watches
-whether the peer lives: when it breaks, all others to that peer are closed with it.
+Each call borrows a connection from a pool. An abandoned call closes its connection, which cancels
+it on the peer. Service streams share one further connection (multiplexer.py). Only the Raft stream
+monitors the peer's liveness; when it breaks, all other connections to that peer are closed.
 """
 
 from __future__ import annotations
@@ -33,25 +33,27 @@ from cluster.wire import decode_chunk, encode_catch_up_request, encode_envelopes
 
 logger = logging.getLogger(__name__)
 
-QUEUE_BYTES_MAX = 64 << 20  # a peer; above what Raft keeps in flight, else every burst is a break
-IDLE_CALL_CONNECTIONS_MAX = 4  # a peer; those of more calls at a time are closed after them
-STREAM_CONNECT_TIMEOUT_S = 0.5  # and at once again: TCP sends a lost first packet after 1 s
+# Per peer; it must exceed Raft's in-flight limit, or every burst would break the stream.
+QUEUE_BYTES_MAX = 64 << 20
+IDLE_CALL_CONNECTIONS_MAX = 4  # per peer; further connections are closed after their calls
+STREAM_CONNECT_TIMEOUT_S = 0.5  # then retry, since TCP would resend a lost SYN only after 1 s
 CONNECT_TIMEOUT_S = 3.0
 ACCEPT_TIMEOUT_S = 5.0
 CHUNK_TIMEOUT_S = 30.0
 CATCH_UP_QUEUE_BYTES_MAX = 4 << 20
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.02, 0.2
 REFUSED_BACKOFF_S = 1.0
-# A stream is asked for a sign of life so often, and given up when none came for so long.
+# The interval between keepalives on a stream, and the silence after which it is closed.
 SIGN_S, SILENCE_S = 0.5, 2.0
 
 
 class TcpTransport:
-    """Implements cluster.interfaces.Transport. `on_failure` hears of a task that died of a bug,
-    `on_damage` of each connection that ended because a frame arrived damaged.
+    """Implements cluster.interfaces.Transport.
 
-    Streams begin once `identity.cluster_id` is known; calls work before. `close` within the loop
-    that it was made in."""
+    `on_failure` is called when a task fails because of a bug, and `on_damage` when a corrupt frame
+    closes a connection. Streams start once `identity.cluster_id` is known, but calls work earlier.
+    `close` must run on the event loop that created the transport.
+    """
 
     def __init__(
         self,
@@ -76,7 +78,7 @@ class TcpTransport:
         self.closed = False
 
     def set_peer(self, node_id: int, endpoint: str | None) -> None:
-        """A changed endpoint ends the old stream, as a break does."""
+        """Sets a node's address. Changing it closes the old stream, as if it had broken."""
         link = self._links.get(node_id)
         if self.closed or (link is not None and link.endpoint == endpoint):
             return
@@ -87,7 +89,7 @@ class TcpTransport:
             self._links[node_id] = _PeerLink(self, node_id, endpoint)
 
     def send(self, node_id: int, envelope: Envelope) -> None:
-        """Drops it when there is no stream to the node."""
+        """Sends an envelope, or drops it if there is no stream to the node."""
         link = self._links.get(node_id)
         if link is None or (frames := link.frames) is None:
             return
@@ -106,11 +108,11 @@ class TcpTransport:
     async def call(
         self, node_id: int, method: str, request: bytes, *, timeout_ms: int, endpoint: str = ""
     ) -> bytes:
-        """Raises PeerError. Fails at once when the peer refuses connections."""
+        """Makes a unary call. Raises PeerError, immediately if the peer refuses connections."""
         link = None if endpoint else self._link(node_id)
         body = pb.CallRequest(method=method, body=request).SerializeToString()
-        told = self.identity.cluster_id
-        frames = None if link is None else link.idle_call_connection(told)
+        announced_cluster_id = self.identity.cluster_id
+        frames = None if link is None else link.idle_call_connection(announced_cluster_id)
         answer = None
         try:
             async with asyncio.timeout(timeout_ms / 1000):
@@ -126,7 +128,7 @@ class TcpTransport:
             raise PeerError("UNREACHABLE", f"node {node_id}: {error}") from None
         finally:
             if frames is not None and (
-                answer is None or link is None or not link.keep(frames, told)
+                answer is None or link is None or not link.keep(frames, announced_cluster_id)
             ):
                 frames.abort()
         body = answer_of(answer)
@@ -137,8 +139,11 @@ class TcpTransport:
     async def fetch_catch_up(
         self, node_id: int, request: CatchUpRequest
     ) -> AsyncIterator[CatchUpChunk]:
-        """Raises PeerError, also midway. Over a connection of its own; read no faster than the
-        caller takes chunks. Close it (contextlib.aclosing) when leaving early."""
+        """Streams a catch-up over a dedicated connection, reading only as fast as the caller.
+
+        Raises PeerError, possibly in mid-stream. A caller that stops early must close the iterator
+        (contextlib.aclosing).
+        """
         frames = await self._link(node_id).connect(pb.PURPOSE_CATCH_UP)
         frames.queued_bytes_max = CATCH_UP_QUEUE_BYTES_MAX
         try:
@@ -160,17 +165,16 @@ class TcpTransport:
             frames.abort()
 
     async def services(self, node_id: int) -> Multiplexer:
-        """The connection on which the node serves streams, one for all of them. Raises
-        PeerError."""
+        """Returns the connection that all service streams to the node share. Raises PeerError."""
         return await self._link(node_id).services()
 
     def trouble(self, node_id: int) -> PeerError | None:
-        """Why there is no stream to a known node; None while there is one, or none was tried."""
+        """Returns why a known node has no stream, or None if it has one or none was attempted."""
         link = self._links.get(node_id)
         return link.trouble if link is not None and link.frames is None else None
 
     async def close(self) -> None:
-        """Ends streams, calls and connections. No callback comes after it. Idempotent."""
+        """Closes all streams, calls and connections. No callback follows. It is idempotent."""
         self.closed = True
         for link in self._links.values():
             link.stop()
@@ -178,7 +182,7 @@ class TcpTransport:
         await self.tasks.cancel_and_wait()
 
     async def connect(self, endpoint: str, node_id: int, purpose: pb.Purpose) -> Frames:
-        """A connection that has said hello. Raises PeerError UNREACHABLE or WRONG_NODE."""
+        """Connects and sends the Hello. Raises PeerError UNREACHABLE or WRONG_NODE."""
         is_stream = purpose == pb.PURPOSE_STREAM
         timeout_s = STREAM_CONNECT_TIMEOUT_S if is_stream else CONNECT_TIMEOUT_S
         try:
@@ -203,7 +207,7 @@ class TcpTransport:
         return frames
 
     def _link(self, node_id: int) -> _PeerLink:
-        """Raises PeerError."""
+        """Returns the link to a node. Raises PeerError if its address is unknown."""
         link = self._links.get(node_id)
         if link is None:
             raise PeerError("UNREACHABLE", f"nobody told where node {node_id} is")
@@ -223,19 +227,21 @@ def _greeter_of(greeting: bytes) -> int:
 
 
 class _PeerLink:
-    """The stream to one peer, and the connections of calls to it that are idle. `frames`: the
-    stream, None at once when it breaks or gets too far behind; the receiver hears of it soon
-    after."""
+    """The connections to one peer: its Raft stream, its services and idle call connections.
+
+    `frames` is the stream. It becomes None as soon as the stream breaks or falls too far behind,
+    and the receiver is notified shortly afterwards.
+    """
 
     def __init__(self, transport: TcpTransport, node_id: int, endpoint: str) -> None:
         self.node_id = node_id
         self.endpoint = endpoint
         self.frames: Frames | None = None
-        self.trouble: PeerError | None = None  # why the latest attempt did not get a stream
+        self.trouble: PeerError | None = None  # why the latest attempt to open a stream failed
         self._transport = transport
         self._stopped = False
-        self._connections: dict[Frames, None] = {}  # all to the peer
-        self._idle: dict[Frames, str] = {}  # of calls, and the cluster id that was told
+        self._connections: dict[Frames, None] = {}  # all connections to the peer
+        self._idle: dict[Frames, str] = {}  # call connections, with the cluster id in their Hello
         self._services: Multiplexer | None = None
         self._connecting: asyncio.Task[Multiplexer | PeerError] | None = None
         self._task = transport.tasks.start(self._run(), name=f"link-{node_id}")
@@ -247,8 +253,8 @@ class _PeerLink:
         self._abort_all()
 
     async def connect(self, purpose: pb.Purpose) -> Frames:
-        """A connection that has said hello, closed with the others to the peer. Raises PeerError
-        UNREACHABLE."""
+        """Opens a connection that is closed together with the peer's others, and sends the Hello.
+        Raises PeerError UNREACHABLE."""
         frames = await self._transport.connect(self.endpoint, self.node_id, purpose)
         if self._stopped or frames.lost:
             frames.abort()
@@ -258,7 +264,7 @@ class _PeerLink:
         return frames
 
     async def open(self, purpose: pb.Purpose) -> Frames:
-        """The same when the peer has accepted it. Raises PeerError."""
+        """Like `connect`, but also waits for the peer to accept. Raises PeerError."""
         frames = await self.connect(purpose)
         accepted = False
         try:
@@ -285,31 +291,31 @@ class _PeerLink:
         for frames in list(self._connections):
             frames.abort()
 
-    # --- connections of calls --------------------------------------------------------------------
+    # --- call connections ------------------------------------------------------------------------
 
-    def idle_call_connection(self, told: str) -> Frames | None:
-        """One on which this node said that it is of the cluster `told`."""
+    def idle_call_connection(self, announced_cluster_id: str) -> Frames | None:
+        """Returns an idle connection whose Hello named this cluster id, or None."""
         while self._idle:
             frames, cluster_id = self._idle.popitem()
-            if not frames.lost and cluster_id == told:
+            if not frames.lost and cluster_id == announced_cluster_id:
                 return frames
             frames.abort()
         return None
 
-    def keep(self, frames: Frames, told: str) -> bool:
-        """For the next call. False if it is not kept."""
+    def keep(self, frames: Frames, announced_cluster_id: str) -> bool:
+        """Pools a connection for the next call. Returns False if it was not kept."""
         if self._stopped or frames.lost or len(self._idle) >= IDLE_CALL_CONNECTIONS_MAX:
             return False
-        self._idle[frames] = told
+        self._idle[frames] = announced_cluster_id
         return True
 
-    # --- the connection of services --------------------------------------------------------------
+    # --- the service connection ------------------------------------------------------------------
 
     async def services(self) -> Multiplexer:
-        """Made when it is first needed, and again after a break. Raises PeerError."""
+        """Returns the service connection, opening it if necessary. Raises PeerError."""
         if self._services is not None and not self._services.frames.lost:
             return self._services
-        if self._connecting is None:  # one attempt for all who ask meanwhile
+        if self._connecting is None:  # concurrent callers share one attempt
             try:
                 self._connecting = self._transport.tasks.start(
                     self._connect_services(), name=f"services-{self.node_id}"
@@ -317,7 +323,7 @@ class _PeerLink:
             except RuntimeError as error:  # the transport is closing
                 raise PeerError("UNREACHABLE", str(error)) from None
         connecting = self._connecting
-        await asyncio.wait([connecting])  # goes on for the others when this one is cancelled
+        await asyncio.wait([connecting])  # if this caller is cancelled, the attempt continues
         if connecting.cancelled():
             raise PeerError("UNREACHABLE", f"node {self.node_id} is not spoken to any more")
         outcome = connecting.result()
@@ -336,13 +342,13 @@ class _PeerLink:
         self._services = Multiplexer(frames)
         return self._services
 
-    # --- the stream ------------------------------------------------------------------------------
+    # --- the Raft stream -------------------------------------------------------------------------
 
     async def _run(self) -> None:
         await self._transport.identity.has_cluster.wait()
         pause_s = BACKOFF_S_MIN
         while True:
-            trouble = await self._stream()
+            trouble = await self._connect_stream()
             if trouble is None:
                 pause_s = BACKOFF_S_MIN
             elif trouble.code in ("UNREACHABLE", "CLOSED") and not isinstance(
@@ -351,40 +357,43 @@ class _PeerLink:
                 pause_s = min(2 * pause_s, BACKOFF_S_MAX)
             else:
                 pause_s = REFUSED_BACKOFF_S
-            self._note(trouble)
+            self._record_trouble(trouble)
             await asyncio.sleep(pause_s * self._transport.randomness.uniform(0.5, 1.0))
 
-    async def _stream(self) -> PeerError | None:
-        """One stream from its opening to its end. None if it was up, else what kept it down."""
+    async def _connect_stream(self) -> PeerError | None:
+        """Opens a stream and runs it to its end. Returns the error if it could not be opened."""
         try:
             frames = await self.open(pb.PURPOSE_STREAM)
         except PeerError as error:
             return error
         try:
-            await self._use(frames)
+            await self._run_stream(frames)
         finally:
             frames.abort()
         return None
 
-    async def _use(self, frames: Frames) -> None:
-        """Returns when the stream breaks. The receiver hears of the begin and of the end."""
+    async def _run_stream(self, frames: Frames) -> None:
+        """Returns when the stream breaks. Notifies the receiver of its start and its end."""
         receiver = self._transport.receiver
         self.frames = frames
         try:
             receiver.peer_connected(self.node_id)
-            await self._watch(frames)
+            await self._watch_liveness(frames)
         finally:
             self.frames = None
             self._abort_all()
             if not self._transport.closed:
                 receiver.peer_lost(self.node_id)
 
-    async def _watch(self, frames: Frames) -> None:
-        """Returns when the connection is over, refused, or the peer was silent for SILENCE_S: said
-        nothing, and took nothing in. The answers come behind all that was sent before, which may
-        take long on a slow network; and that a kernel takes in a little more tells nothing for long
-        of a process that hangs."""
-        silent_s, taken_bytes = 0.0, 0
+    async def _watch_liveness(self, frames: Frames) -> None:
+        """Sends keepalives until the connection ends, is refused or is silent for SILENCE_S.
+
+        The peer is silent if it neither responds nor accepts queued data. Accepting data counts
+        because a keepalive waits behind everything sent before it, which can take long on a slow
+        network. The kernel of a hung process accepts only a little more, so a hang is still
+        detected.
+        """
+        silent_s, delivered_bytes = 0.0, 0
         while silent_s < SILENCE_S and self.frames is frames:
             frames.send(b"")
             try:
@@ -394,14 +403,15 @@ class _PeerLink:
                         silent_s = 0.0
             except TimeoutError:
                 waiting = frames.unsent_bytes + frames.unacknowledged_bytes()
-                taken_before, taken_bytes = taken_bytes, frames.wire_bytes - waiting
-                is_taking = waiting > 0 and taken_bytes > taken_before
-                silent_s = 0.0 if is_taking else silent_s + SIGN_S
+                delivered_before, delivered_bytes = delivered_bytes, frames.wire_bytes - waiting
+                is_draining = waiting > 0 and delivered_bytes > delivered_before
+                silent_s = 0.0 if is_draining else silent_s + SIGN_S
             except (ConnectionError, PeerError):
                 return
 
     def overflow(self, frames: Frames) -> None:
-        """The peer takes less than we send. Break with it: Raft then probes instead of pouring."""
+        """Breaks the stream to a peer that reads too slowly, which makes Raft probe it instead of
+        pipelining."""
         logger.warning(
             "node %d: %d bytes wait to be sent: the connection is closed",
             self.node_id,
@@ -410,8 +420,8 @@ class _PeerLink:
         self.frames = None
         frames.abort()
 
-    def _note(self, trouble: PeerError | None) -> None:
-        """Says once, not at every attempt, why there is no stream."""
+    def _record_trouble(self, trouble: PeerError | None) -> None:
+        """Records why there is no stream, and logs it only when the cause changes."""
         known, self.trouble = self.trouble, trouble
         if trouble is not None and (known is None or _cause_of(known) != _cause_of(trouble)):
             logger.warning(

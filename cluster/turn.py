@@ -1,9 +1,9 @@
-"""What all groups of a node write and send in one turn: one batch, and one envelope for each peer.
+"""Combines the output of all groups in one turn into one write batch and one envelope per peer.
 
-Writes are kept apart by group until the turn is over: of a group that fails half-way nothing may be
-written, and of all others everything. RocksDB's save points would do it, but its Python binding has
-none. Rejected: a write batch for each group, which costs 3 us a group and turn; to keep a row apart
-costs 0.1 us.
+Writes are buffered per group until the turn ends, so that those of a group that fails midway can be
+discarded without affecting the others. RocksDB's save points would serve, but its Python binding
+lacks them. A write batch per group would cost 3 us per group and turn, while buffering a row costs
+0.1 us.
 """
 
 from __future__ import annotations
@@ -14,24 +14,26 @@ from cluster.peers import Peers
 from cluster.raft.messages import AppendEntries, Message
 from cluster.wire import data_bytes
 
-# (key, value, None) is a put, (key, None, None) a delete, (begin, None, end) one of a range.
+# (key, value, None) is a put, (key, None, None) a delete, and (begin, None, end) a range delete.
 _Write = tuple[bytes, bytes | None, bytes | None]
-# A row takes as much time as so many bytes do (measured: about 10 us, and 2 to 3 ms for a MiB).
+# The fixed cost of a row, expressed in bytes. Measured: about 10 us per row, and 2 to 3 ms per MiB.
 ROW_BYTES = 4 << 10
-GROUP_BYTES = 12 << 10  # to look at a group, and to tell the others what it says: 30 us
+GROUP_BYTES = 12 << 10  # the fixed cost of processing a group and sending its messages: 30 us
 
 
 class TurnBatch:
-    """cluster.interfaces.WriteBatch, one and the same for all groups of the turn. `work_bytes`: how
-    much was written, and read from the disk, in the turn: what takes its time."""
+    """The cluster.interfaces.WriteBatch that all groups share in a turn.
+
+    `work_bytes` counts the bytes written and read in the turn, as an estimate of its duration.
+    """
 
     def __init__(self) -> None:
         self.work_bytes = 0
         self._parts: dict[Group, list[_Write]] = {}
         self._part: list[_Write] = []
 
-    def part_of(self, group: Group) -> None:
-        """What is written from now on is the group's."""
+    def select_group(self, group: Group) -> None:
+        """Attributes subsequent writes to `group`."""
         self._part = self._parts.setdefault(group, [])
 
     def put(self, key: bytes, value: bytes) -> None:
@@ -45,7 +47,7 @@ class TurnBatch:
         self._part.append((begin, None, end))
 
     def move_to(self, batch: WriteBatch) -> None:
-        """All parts but those of groups that stopped. Nothing is kept here."""
+        """Moves the writes to `batch`, discarding those of groups that have stopped."""
         put = batch.put
         for group, part in self._parts.items():
             if group.failure is not None:
@@ -61,8 +63,10 @@ class TurnBatch:
 
 
 class Outbox:
-    """One envelope for each peer, with what the node says of itself. `posted_bytes_max`: see
-    HostOptions. `avoids_leadership` is told in every beat."""
+    """Builds one envelope per peer from the groups' messages and the node's heartbeat.
+
+    HostOptions describes `posted_bytes_max`. Every heartbeat carries `avoids_leadership`.
+    """
 
     def __init__(
         self, peers: Peers, transport: Transport, clock: Clock, *, posted_bytes_max: int
@@ -72,19 +76,19 @@ class Outbox:
         self._transport = transport
         self._clock = clock
         self._posted_bytes_max = posted_bytes_max
-        self._messages: dict[int, list[tuple[int, Message]]] = {}  # by node
-        self._posted_bytes: dict[int, int] = {}  # of entries among them
+        self._messages: dict[int, list[tuple[int, Message]]] = {}  # by node id
+        self._posted_bytes: dict[int, int] = {}  # entry bytes in those messages
 
     @property
     def is_empty(self) -> bool:
         return not self._messages
 
     def post(self, group: Group, messages: list[Message]) -> None:
-        held: dict[int, None] = {}  # replicas that get no more entries of these messages
+        held: dict[int, None] = {}  # replicas whose remaining appends are dropped
         for message in messages:
             node_id = self._peers.node_of(message.to)
             if not node_id:
-                continue  # not told yet where it is; Raft sends again
+                continue  # the replica's node is not known yet; Raft will resend
             if isinstance(message, AppendEntries) and (size := data_bytes(message)):
                 if message.to in held:
                     continue
@@ -99,13 +103,15 @@ class Outbox:
 
     def send(self, *, beat: bool = False) -> None:
         outbox, self._messages, self._posted_bytes = self._messages, {}, {}
-        tells = beat or self._peers.leads_unsent()
-        for node_id in self._peers.nodes if tells else list(outbox):
+        includes_beat = beat or self._peers.leads_unsent()
+        for node_id in self._peers.nodes if includes_beat else list(outbox):
             messages = outbox.get(node_id, [])
-            sign = None
-            if tells:
+            node_beat = None
+            if includes_beat:
                 leads = self._peers.leads_for(node_id)
                 asks = self._peers.asks_leads(node_id)
                 full = self._peers.node_id in self._peers.full
-                sign = NodeBeat(self._clock.wall_ms(), leads, self.avoids_leadership, asks, full)
-            self._transport.send(node_id, Envelope(sign, messages))
+                node_beat = NodeBeat(
+                    self._clock.wall_ms(), leads, self.avoids_leadership, asks, full
+                )
+            self._transport.send(node_id, Envelope(node_beat, messages))

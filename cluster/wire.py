@@ -1,16 +1,16 @@
-"""What nodes say to each other, as bytes and back. The only file that knows both the messages of
+"""Encodes and decodes peer traffic. It is the only module that knows both the messages of
 cluster/raft and the protobuf of proto/cluster/v1.
 
     encode_envelope(s), decode_stream_request    Envelopes on a peer stream
     encode_chunk, decode_chunk                   one CatchUpChunk
     encode_catch_up_request, decode_catch_up_request
 
-Decoding raises ValueError for whatever is not a whole message; that it is the one that was sent is
-frames.py's to say. An entry's CRC is looked at all the same: it was made when the entry was, and
-tells of damage on the sender's disk or in its memory (rule R14). An unknown kind is an error too:
-a node that does not understand a message must not act on the rest of it.
+Decoding raises ValueError for anything that is not a complete message. frames.py detects corruption
+in transit, but each entry's CRC is verified too: it dates from the entry's creation, so it also
+reveals corruption on the sender's disk or in its memory. An unknown message kind is an error,
+because a node must not act on part of an input that it does not understand.
 
-Order: a group's messages keep their order. Between groups only the heartbeats move ahead.
+The messages of a group keep their order. Across groups, only heartbeats move ahead.
 """
 
 from __future__ import annotations
@@ -48,14 +48,17 @@ from cluster.raft.messages import (
 )
 from cluster.v1 import peer_pb2 as pb
 
-# Where a message stands in an encoded envelope; decoding yields them in this order.
+# The sections of an encoded envelope. Decoding yields messages in this order.
 _HEARTBEATS, _REPLIES, _MESSAGES = 0, 1, 2
 _COLUMNS: dict[type[Message], int] = {Heartbeat: _HEARTBEATS, HeartbeatReply: _REPLIES}
 
 
 class _Shape:
-    """How one kind of message lies in a GroupMessage: the protobuf names of its fields, after those
-    of sender, to and term, in the constructor's order. `attrgetter` reads them all in C."""
+    """Maps one kind of message to a GroupMessage.
+
+    `names` lists the protobuf fields that follow sender, to and term, in the order of the
+    constructor's arguments. `attrgetter` reads them all in C.
+    """
 
     def __init__(self, kind: pb.MessageKind, message: type[Message], *names: str) -> None:
         self.kind = kind
@@ -71,7 +74,7 @@ _SHAPES = (
     _Shape(pb.MESSAGE_KIND_PRE_VOTE_REPLY, PreVoteReply, "flag"),
     _Shape(pb.MESSAGE_KIND_REQUEST_VOTE, RequestVote, "index", "log_term", "flag"),
     _Shape(pb.MESSAGE_KIND_REQUEST_VOTE_REPLY, RequestVoteReply, "flag"),
-    # and its entries, which need more than a copy
+    # Its entries are encoded separately.
     _Shape(pb.MESSAGE_KIND_APPEND_ENTRIES, AppendEntries, "index", "log_term", "leader_commit"),
     _Shape(
         pb.MESSAGE_KIND_APPEND_ENTRIES_REPLY,
@@ -93,7 +96,7 @@ _MESSAGE_TAG = bytes((2 << 3 | 2,))  # Envelope.messages
 _ENTRY_TAG = bytes((12 << 3 | 2,))  # GroupMessage.entries
 _INDEX_MAX = (1 << 64) - 1
 _PIECE_BYTES_MAX = 1 << 20
-_JOINED_BYTES_MAX = 16 << 10  # copying less takes less time than sending it apart
+_JOINED_BYTES_MAX = 16 << 10  # below this, copying is faster than sending a separate buffer
 _SMALL_VARINTS = [bytes((number,)) for number in range(0x80)]
 
 _SHAPE_OF_MESSAGE = {shape.message: shape for shape in _SHAPES}
@@ -101,12 +104,15 @@ _SHAPE_OF_KIND = {int(shape.kind): shape for shape in _SHAPES}
 
 
 def encode_envelope(envelope: Envelope) -> list[bytes]:
-    """A StreamRequest of one envelope, in parts: large entries are the very bytes of the log, the
-    same for all peers. Several of these joined are one StreamRequest.
+    """Encodes a StreamRequest with one envelope, as a list of buffers.
 
-    What is around messages and entries is written by hand: protobuf would copy an entry's data
-    three times on its way (measured at 256 KiB: 270 us against 10)."""
-    parts: list[bytes] = [b""]  # the columns' place
+    Large entries are not copied: the buffers are the log's own bytes, shared by all peers.
+    Concatenating several results yields one valid StreamRequest.
+
+    The framing around messages and entries is written by hand, because protobuf would copy an
+    entry's data three times (measured at 256 KiB: 270 us against 10).
+    """
+    parts: list[bytes] = [b""]  # reserved for the beat and the heartbeat columns
     head = None if envelope.beat is None else pb.Envelope(beat=_encode_beat(envelope.beat))
     messages = envelope.messages
     if len(messages) == 1 and type(messages[0][1]) not in _COLUMNS:
@@ -118,10 +124,10 @@ def encode_envelope(envelope: Envelope) -> list[bytes]:
         parts[0] = head.SerializeToString()
     size = sum(map(len, parts))
     parts[:0] = (_ENVELOPE_TAG, _varint(size))
-    return [b"".join(parts)] if size <= _JOINED_BYTES_MAX else _joined_but_large(parts)
+    return [b"".join(parts)] if size <= _JOINED_BYTES_MAX else _join_small_parts(parts)
 
 
-def _joined_but_large(parts: list[bytes]) -> list[bytes]:
+def _join_small_parts(parts: list[bytes]) -> list[bytes]:
     joined: list[bytes] = []
     small: list[bytes] = []
     for part in parts:
@@ -134,9 +140,11 @@ def _joined_but_large(parts: list[bytes]) -> list[bytes]:
 
 
 def encode_envelopes(envelope: Envelope) -> list[list[bytes]]:
-    """As several StreamRequests if the entries in it are many: the first are acted on while the
-    others are still on their way. Order is kept, the beat comes last; a single message stays
-    whole."""
+    """Encodes an envelope, splitting a large one into several StreamRequests.
+
+    The peer can then process the first while the rest are in transit. Order is preserved, the beat
+    comes last, and a single message is never split.
+    """
     if len(envelope.messages) <= 1:
         return [encode_envelope(envelope)]
     pieces: list[list[bytes]] = []
@@ -153,14 +161,14 @@ def encode_envelopes(envelope: Envelope) -> list[list[bytes]]:
 
 
 def data_bytes(message: Message) -> int:
-    """Of the entries that it carries."""
+    """Returns the size of the data of the entries in a message."""
     if type(message) is not AppendEntries:
         return 0
     return sum([entry.size for entry in message.entries])
 
 
 def decode_stream_request(data: bytes) -> list[Envelope]:
-    """Raises ValueError."""
+    """Decodes a StreamRequest. Raises ValueError."""
     try:
         request = pb.StreamRequest.FromString(data)
     except DecodeError as error:
@@ -188,7 +196,7 @@ def decode_stream_request(data: bytes) -> list[Envelope]:
 
 
 def encode_chunk(chunk: CatchUpChunk) -> bytes:
-    """A CatchUpResponse."""
+    """Encodes a chunk as a CatchUpResponse."""
     _check_chunk(chunk)
     response = pb.CatchUpResponse(done=chunk.done)
     if (meta := chunk.meta) is not None:
@@ -207,7 +215,7 @@ def encode_chunk(chunk: CatchUpChunk) -> bytes:
 
 
 def decode_chunk(data: bytes) -> CatchUpChunk:
-    """Raises ValueError."""
+    """Decodes a CatchUpResponse. Raises ValueError."""
     try:
         response = pb.CatchUpResponse.FromString(data)
     except DecodeError as error:
@@ -240,7 +248,7 @@ def encode_catch_up_request(request: CatchUpRequest) -> bytes:
 
 
 def decode_catch_up_request(data: bytes) -> CatchUpRequest:
-    """Raises ValueError."""
+    """Decodes a CatchUpRequest. Raises ValueError."""
     try:
         request = pb.CatchUpRequest.FromString(data)
     except DecodeError as error:
@@ -272,17 +280,17 @@ def _put_messages(
     head: pb.Envelope, parts: list[bytes], messages: Sequence[tuple[int, Message]]
 ) -> None:
     columns: tuple[list[tuple[int, Message]], list[tuple[int, Message]]] = ([], [])
-    reached: dict[int, int] = {}  # group -> the place of its latest message
+    latest_section: dict[int, int] = {}  # by group id
     for group_id, message in messages:
-        place = _COLUMNS.get(type(message), _MESSAGES)
-        if (after := reached.get(group_id, _HEARTBEATS)) > place:
-            place = _MESSAGES  # a column comes too early for it
-        if place != after:
-            reached[group_id] = place
-        if place == _MESSAGES:
+        section = _COLUMNS.get(type(message), _MESSAGES)
+        if (after := latest_section.get(group_id, _HEARTBEATS)) > section:
+            section = _MESSAGES  # in a column it would overtake an earlier message
+        if section != after:
+            latest_section[group_id] = section
+        if section == _MESSAGES:
             _put_message(parts, group_id, message)
         else:
-            columns[place].append((group_id, message))
+            columns[section].append((group_id, message))
     if columns[_HEARTBEATS]:
         _fill_heartbeats(head.heartbeats, columns[_HEARTBEATS])
     if columns[_REPLIES]:
@@ -384,7 +392,7 @@ def _decode_beat(wire: pb.NodeBeat) -> NodeBeat:
 def _decode_meta(wire: pb.CheckpointMeta) -> CheckpointMeta:
     try:
         configuration = Configuration.decode(wire.configuration)
-    except AssertionError as error:  # ids unsorted or in two roles: bad bytes, not our bug
+    except AssertionError as error:  # unsorted ids or ids in two roles: bad input, not a bug
         raise ValueError(f"checkpoint {wire.index}: {error}") from error
     return CheckpointMeta(wire.index, wire.term, configuration, wire.live_index)
 

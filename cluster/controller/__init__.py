@@ -1,11 +1,11 @@
-"""Cluster metadata: members, groups, replica sets, leader balance.
+"""The controller: the replicated catalog of members, groups and replica sets, and its reconcilers.
 
-model.py              what the catalog holds; tables.py and table.py: its rows, and looking them up
-commands.py           what can be asked of it; carried out in catalog.py by apply_*.py
-machine.py            the catalog as the state machine of the controller's group
-access.py             the controller from any node
-reconciler.py         what its leader commands next (plan.py, plan_operations.py, placement.py)
-partition_driver.py   how each group's own leader makes that real
-leader_balance.py     which node leads what
-losses.py             what goes with a node that is given up
+model.py              the rows of the catalog; tables.py and table.py store and index them
+commands.py           its commands and replies; catalog.py dispatches them to apply_*.py
+machine.py            the catalog as the state machine of the controller group
+access.py             access to the controller from any node
+reconciler.py         the controller leader's loop (plan.py, plan_operations.py, placement.py)
+partition_driver.py   membership changes, carried out by each group's own leader
+leader_balance.py     the distribution of leaderships over nodes
+losses.py             the consequences of removing a node
 """

@@ -1,8 +1,8 @@
-"""The controller from any node: propose a command to whoever leads it, see the catalog change.
+"""Access to the controller from any node: proposing commands and waiting for catalog changes.
 
-Every node applies the controller's log, so reading is local (`machine.catalog`); only writing goes
-to the leader, over the peers' own call. A command whose outcome is unknown is sent again: every
-command of the catalog is idempotent or harmless when repeated (commands.py says which).
+Every node applies the controller's log, so reads are local (`machine.catalog`). Writes are
+forwarded to the leader in a peer call. A command with an unknown outcome is resent, which is safe
+because every command is idempotent or harmless when repeated (see commands.py).
 """
 
 from __future__ import annotations
@@ -34,23 +34,26 @@ Propose = Callable[[c.CatalogCommand], Awaitable[c.CatalogReply]]  # ControllerA
 
 
 class ControllerUnavailable(Exception):
-    """No leader of the controller answered in time. The command may still take effect."""
+    """No controller leader answered in time. The command may still take effect."""
 
 
 class ControllerAccess:
-    """One per node. Needs the controller's replica on the host before `propose` can succeed here;
-    other nodes' replicas do as well."""
+    """A node's client of the controller, and the server for commands that other nodes forward.
+
+    `propose` succeeds only once the host has its controller replica, and the other nodes have
+    theirs.
+    """
 
     def __init__(self, host: Host, machine: CatalogMachine) -> None:
         self._host = host
         self._machine = machine
-        self._proposing = machine.codec.command_method("controller.propose")
-        self._base_log_ms = 0  # log time and monotonic time when this replica began to lead
+        self._propose_method = machine.codec.command_method("controller.propose")
+        self._base_log_ms = 0  # log time and monotonic time when this replica became leader
         self._base_monotonic_ms = 0
         self._version_waiters: list[tuple[int, asyncio.Future[None]]] = []
         machine.on_leadership(self._leadership_changed)
         machine.on_change(self._catalog_changed)
-        host.calls.serve(self._proposing, self._serve)
+        host.calls.serve(self._propose_method, self._serve)
         host.calls.serve(_VERSION, self._serve_version)
 
     @property
@@ -59,18 +62,20 @@ class ControllerAccess:
 
     @property
     def leader_node(self) -> int:
-        """Node id of the controller's leader, 0 while none is known."""
+        """The node id of the controller leader, or 0 if none is known."""
         return self._host.peers.leader_node(CONTROLLER_GROUP_ID)
 
     async def propose(
         self, command: c.CatalogCommand, *, timeout_ms: int = 10_000
     ) -> c.CatalogReply:
-        """The catalog's reply, which may be CatalogRefused. Waits through changes of leader.
-        Returns when this node's own catalog shows what the command did. Raises
-        ControllerUnavailable."""
+        """Proposes a command, retrying across leader changes, and returns the reply.
+
+        The reply may be CatalogRefused. On return, the local catalog includes the command's effect.
+        Raises ControllerUnavailable.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_ms / 1000
-        trouble = _NO_LEADER
+        last_error = _NO_LEADER
         while (left := deadline - loop.time()) > 0:
             known = self._host.peers.leader_of(CONTROLLER_GROUP_ID)
             try:
@@ -78,32 +83,36 @@ class ControllerAccess:
                     async with asyncio.timeout(left):
                         await self._host.peers.leader_change(CONTROLLER_GROUP_ID, None)
                     continue
-                reply = await self._ask(known[0], command, min(left, _ATTEMPT_MS_MAX / 1000))
+                reply = await self._send_to_leader(
+                    known[0], command, min(left, _ATTEMPT_MS_MAX / 1000)
+                )
                 if (
                     isinstance(reply, c.CatalogRefused)
                     and reply.reason == c.CatalogReason.MEMBER_GONE
                 ):
-                    return reply  # the catalog here is told of nothing any more
+                    return reply  # this node's catalog receives no more updates
                 async with asyncio.timeout_at(deadline):
                     await self.shows(reply.version)
                 return reply
             except (PeerError, RaftRefused, ProposalLost, ProposalOutcomeUnknown) as error:
-                trouble = str(error)
+                last_error = str(error)
                 await asyncio.sleep(min(_PAUSE_S, left))
             except TimeoutError:
-                trouble = f"{trouble}; the time ran out"
-        raise ControllerUnavailable(f"the controller did not answer: {trouble}")
+                last_error = f"{last_error}; the time ran out"
+        raise ControllerUnavailable(f"the controller did not answer: {last_error}")
 
-    async def _ask(
+    async def _send_to_leader(
         self, node_id: int, command: c.CatalogCommand, timeout_s: float
     ) -> c.CatalogReply:
         if node_id == self._host.node_id:
             async with asyncio.timeout(timeout_s):
                 return await self._propose_here(command)
-        return await self._host.calls.ask(node_id, self._proposing, command, timeout_s=timeout_s)
+        return await self._host.calls.ask(
+            node_id, self._propose_method, command, timeout_s=timeout_s
+        )
 
     async def _serve(self, command: c.CatalogCommand) -> c.CatalogReply:
-        """Raises PeerError."""
+        """Serves a command forwarded by another node. Raises PeerError."""
         try:
             return await self._propose_here(command)
         except RaftRefused as error:
@@ -116,24 +125,28 @@ class ControllerAccess:
         if group is None:
             raise PeerError("NOT_LEADER", "the controller has no replica here")
         if isinstance(command, c.RegisterMember) and group.is_leader:
-            refused = self._refuse_double(command.member)
+            refused = self._refuse_duplicate_id(command.member)
             if refused is not None:
                 return refused
         reply = await group.propose(self._machine.codec.encode_command(command, self._stamp()))
         assert isinstance(reply, c.CatalogReply), f"{reply!r} is not a reply of the catalog"
         return reply
 
-    def _refuse_double(self, announced: c.Announcement) -> c.CatalogRefused | None:
-        """An empty node that comes with a member's id is that member without its disk, and takes
-        its place. It may also be another machine, or have started before its disk was mounted: then
-        this would end a healthy member that merely restarts. So it waits as long as a removal does,
-        and where data would be lost, for somebody to decide. Only the leader can tell."""
+    def _refuse_duplicate_id(self, announced: c.Announcement) -> c.CatalogRefused | None:
+        """Rejects an empty node with an existing member's id, unless it may replace that member.
+
+        Normally it is that member after losing its disk. It could also be another machine, or have
+        started before its disk was mounted; replacing the member would then destroy a healthy node
+        that is merely restarting. The node therefore waits as long as a removal would, and for an
+        operator's decision if data would be lost. Only the leader can make this check, because
+        liveness is not replicated state.
+        """
         member = self.catalog.member(announced.node_id)
         if member is None or member.incarnation == announced.incarnation:
             return None
         if self.catalog.is_gone(announced.node_id, announced.incarnation):
-            return None  # to be told so by the catalog
-        why = self._why_not_replaced(member)
+            return None  # the catalog will reject it as gone
+        why = self._replacement_blocker(member)
         if not why:
             return None
         return c.CatalogRefused(
@@ -144,8 +157,8 @@ class ControllerAccess:
             " machine, give it another node_id; if its disk is not mounted, stop it and mount that",
         )
 
-    def _why_not_replaced(self, member: Member) -> str:
-        """What an empty node waits for that wants the member's place; "" if it may have it."""
+    def _replacement_blocker(self, member: Member) -> str:
+        """Returns why an empty node may not replace the member yet, or "" if it may."""
         host, catalog, node_id = self._host, self.catalog, member.node_id
         silent_ms = host.peers.silent_ticks(node_id) * host.options.tick_ms
         if silent_ms < host.options.dead_after_ms:
@@ -164,7 +177,9 @@ class ControllerAccess:
         )
 
     def _stamp(self) -> c.CatalogStamp:
-        """The wall time is the nodes' median. That of one wrong clock would stay: no time falls."""
+        """Returns the times for a command. The wall time is the median of the nodes' clocks:
+        catalog time never decreases, so a single clock running ahead would have a lasting effect.
+        """
         clock, peers = self._host.clock, self._host.peers
         elapsed = clock.monotonic_ms() - self._base_monotonic_ms
         wall_ms = clock.wall_ms() - peers.clock_ahead_ms(peers.node_id)
@@ -175,12 +190,12 @@ class ControllerAccess:
             self._base_log_ms = self.catalog.counters.log_time_ms
             self._base_monotonic_ms = self._host.clock.monotonic_ms()
 
-    # --- seeing changes --------------------------------------------------------------------------
+    # --- waiting for changes ---------------------------------------------------------------------
 
     async def refresh(self, *, timeout_ms: int = 10_000) -> None:
-        """Returns when the catalog here shows everything that was committed before this call, the
-        founding of the cluster at least. Raises ControllerUnavailable."""
-        trouble = _NO_LEADER
+        """Waits until the local catalog includes everything committed before this call, and at
+        least the founding of the cluster. Raises ControllerUnavailable."""
+        last_error = _NO_LEADER
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 while True:
@@ -188,10 +203,10 @@ class ControllerAccess:
                         await self.shows(max(1, await self._leaders_version(timeout_ms)))
                         return
                     except (PeerError, RaftRefused) as error:
-                        trouble = str(error)
+                        last_error = str(error)
                         await asyncio.sleep(_PAUSE_S)
         except TimeoutError:
-            raise ControllerUnavailable(f"the controller did not answer: {trouble}") from None
+            raise ControllerUnavailable(f"the controller did not answer: {last_error}") from None
 
     async def _leaders_version(self, timeout_ms: int) -> int:
         known = self._host.peers.leader_of(CONTROLLER_GROUP_ID)
@@ -205,7 +220,7 @@ class ControllerAccess:
         return answer.version
 
     async def _serve_version(self, _request: Empty) -> pb.CatalogVersion:
-        """Raises PeerError."""
+        """Returns the leader's catalog version to another node. Raises PeerError."""
         try:
             return pb.CatalogVersion(version=await self._version_here())
         except RaftRefused as error:
@@ -219,7 +234,7 @@ class ControllerAccess:
         return self.catalog.version
 
     async def shows(self, version: int) -> None:
-        """Returns when the catalog here is at least at `version`."""
+        """Waits until the local catalog has reached `version`."""
         if self.catalog.version >= version:
             return
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -1,13 +1,14 @@
-"""Replica sets: what is desired, what is real, and when a replica may be dropped. Pure.
+"""Pure handlers for the desired and observed replica sets, and the rule for dropping a replica.
 
-A desired state changes here and is numbered by `generation`; the group's own leader makes it real
-by Raft configuration changes (partition_driver.py) and reports. A replica that is no longer
-desired is dropped, and its data deleted, only by a report that (a) knows the present desired state
-and (b) does not contain it. The leader confirms its leadership after it has seen that desired
-state and before it reports, and asks here for the desired state before each change; so no leader
-can still be adding what was dropped: it would have had to ask before the desired state changed,
-and then its own addition is in the report; or a newer leader asked after it, and was told of the
-new desired state.
+Each change of a group's desired state increments its `generation`. The group's own leader carries
+it out through Raft configuration changes (partition_driver.py) and reports the result. A replica
+that is no longer desired is dropped, and its data deleted, only after a report that has the current
+generation and does not contain it.
+
+This guarantees that no leader can still be adding a dropped replica. A leader confirms its
+leadership after reading the desired state and before reporting, and it fetches the desired state
+from the catalog before each change. If it fetched before the desired state changed, its addition is
+in the report. Any leader that fetches later receives the new desired state.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from cluster.controller.tables import Tables
 def refuse_groups(
     tables: Tables, *, partitions: int, replication_factor: int, assignment: tuple[int, ...]
 ) -> CatalogRefused | None:
-    """What is wrong with `create_groups`, None if nothing is."""
+    """Validates the arguments of `create_groups`. Returns the rejection, or None."""
     if tables.partition_count + partitions > PARTITIONS_MAX:
         return _refused(
             CatalogReason.QUOTA, f"the cluster can have {PARTITIONS_MAX} partitions at most"
@@ -63,7 +64,7 @@ def refuse_groups(
 
 
 def refuse_replication(tables: Tables, factor: int, *, added: int) -> CatalogRefused | None:
-    """`added`: how many more replicas there would be."""
+    """Validates a replication factor that would create `added` more replicas."""
     if not 1 <= factor <= REPLICATION_FACTOR_MAX:
         return _refused(
             CatalogReason.BAD_CONFIG,
@@ -86,9 +87,12 @@ def create_groups(
     assignment: tuple[int, ...],
     first_partition: int = 0,
 ) -> tuple[int, ...]:
-    """`assignment`: node ids, replication_factor for each group in order; in each the
-    first is the preferred leader. Answers the groups' ids. Part of the command that puts their
-    owner, which has asked `refuse_groups`."""
+    """Creates an owner's groups and returns their ids.
+
+    `assignment` lists `replication_factor` node ids for each group in order, with the preferred
+    leader first. The caller is the command that stores the owner, and must have checked
+    `refuse_groups`.
+    """
     partitions = len(assignment) // replication_factor
     first_group = tables.take_number("next_group_id", partitions)
     first_replica = tables.take_number("next_replica_id", len(assignment))
@@ -120,7 +124,8 @@ def create_groups(
 
 
 def delete_groups(tables: Tables, owner: GroupOwner) -> None:
-    """Their nodes delete what they have of them. Part of the command that drops the owner."""
+    """Deletes an owner's groups, as part of the command that drops it. Their nodes then delete the
+    replicas."""
     for group_id in owner.group_ids:
         group = tables.group(group_id)
         assert group is not None, f"{owner.name} lacks group {group_id}"
@@ -137,9 +142,9 @@ def set_desired_replicas(tables: Tables, command: SetDesiredReplicas) -> Catalog
         return _refused(
             CatalogReason.STALE, f"group {group.group_id} is at generation {group.generation}"
         )
-    wrong = _wrong_in(tables, group, command)
-    if wrong is not None:
-        return wrong
+    rejection = _refuse_desired_state(tables, group, command)
+    if rejection is not None:
+        return rejection
     group = _with_desired_state(tables, group, command.node_ids, command.learner_node_ids)
     return desired_replicas(group)
 
@@ -151,7 +156,7 @@ def report_configuration(tables: Tables, command: ReportConfiguration) -> Catalo
     if not command.voters:
         return _refused(CatalogReason.BAD_REQUEST, "a configuration has voters")
     if command.index < group.observed.index:
-        return desired_replicas(group)  # an older leader's report, overtaken
+        return desired_replicas(group)  # a superseded report from an earlier leader
     observed = ObservedReplicas(
         index=command.index,
         term=command.term,
@@ -160,11 +165,12 @@ def report_configuration(tables: Tables, command: ReportConfiguration) -> Catalo
         voters_outgoing=command.voters_outgoing,
         learners=command.learners,
     )
-    if not _same_but_for_place(observed, group.observed):
+    if not _same_except_position(observed, group.observed):
         group = replace(group, observed=observed)
         tables.put(group)
     elif tables.counters.machine_version < features.RECOVERED_REPORTS:
-        return desired_replicas(group)  # even if only now the leader knows the desired state
+        # Older machine versions stop here, even if only this report knows the desired state.
+        return desired_replicas(group)
     if command.generation == group.generation:
         drop_unneeded(tables, group)
     return desired_replicas(group)
@@ -176,7 +182,7 @@ def note_recovery(tables: Tables, command: NoteRecovery) -> CatalogReply:
         return _refused(CatalogReason.GROUP_NOT_FOUND, f"no group {command.group_id}")
     observed = group.observed
     if tables.counters.machine_version >= features.RECOVERED_REPORTS:
-        # What goes on may have fewer entries and terms than the lost ones had, and reports of them.
+        # The surviving replica may have a lower index and term than the lost ones last reported.
         observed = replace(observed, index=0, term=0)
     tables.put(replace(group, recovered_at_ms=tables.counters.wall_ms, observed=observed))
     return Done()
@@ -206,8 +212,8 @@ def _incarnation(tables: Tables, node_id: int) -> str:
 
 
 def replace_gone_replicas(tables: Tables, node_id: int, incarnation: str) -> dict[int, int]:
-    """Every desired replica on the node that is not of this incarnation gets a successor that is,
-    in the same place. Answers {replica_id: its successor's}."""
+    """Replaces each desired replica on an earlier incarnation of the node with a new one in the
+    same position. Returns a map from the old replica ids to the new."""
     replaced: dict[int, int] = {}
     for group in tables.groups_on(node_id):
         desired = (*group.desired, *group.desired_learners)
@@ -238,8 +244,8 @@ def replace_gone_replicas(tables: Tables, node_id: int, incarnation: str) -> dic
 
 
 def drop_unneeded(tables: Tables, group: CatalogGroup) -> None:
-    """Drop replicas that are neither desired nor real. Only after a report that knew the desired
-    state."""
+    """Drops the replicas that are neither desired nor observed. This is safe only after a report
+    with the current generation."""
     dropped = group.unneeded()
     if not dropped:
         return
@@ -253,8 +259,7 @@ def _with_desired_state(
     node_ids: tuple[int, ...],
     learner_node_ids: tuple[int, ...],
 ) -> CatalogGroup:
-    """Put the desired state; replicas that exist on the nodes, leaving ones too, are taken as they
-    are."""
+    """Stores a new desired state. It reuses the nodes' existing replicas, even departing ones."""
     current = {
         replica.node_id: replica.replica_id
         for replica in group.replicas
@@ -283,7 +288,7 @@ def _with_desired_state(
     return group
 
 
-def _wrong_in(
+def _refuse_desired_state(
     tables: Tables, group: CatalogGroup, command: SetDesiredReplicas
 ) -> CatalogRefused | None:
     voters, learners = command.node_ids, command.learner_node_ids
@@ -317,7 +322,7 @@ def _nodes_of(group: CatalogGroup) -> tuple[tuple[int, ...], tuple[int, ...]]:
     return group.desired_nodes(), tuple(group.node_of(r) for r in group.desired_learners)
 
 
-def _same_but_for_place(new: ObservedReplicas, old: ObservedReplicas) -> bool:
+def _same_except_position(new: ObservedReplicas, old: ObservedReplicas) -> bool:
     return replace(new, index=old.index, term=old.term) == old
 
 

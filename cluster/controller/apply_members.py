@@ -1,4 +1,4 @@
-"""Members: founding, joining, coming back without data, draining, leaving. Pure."""
+"""Pure handlers for the commands that found the cluster and add, replace, drain or remove nodes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from cluster.controller.model import (
 )
 from cluster.controller.tables import Tables
 
-_MOVES: dict[MemberState, tuple[MemberState, ...]] = {
+_TRANSITIONS: dict[MemberState, tuple[MemberState, ...]] = {
     MemberState.ACTIVE: (MemberState.DRAINING,),
     MemberState.DRAINING: (MemberState.DRAINED, MemberState.ACTIVE),
     MemberState.DRAINED: (MemberState.ACTIVE, MemberState.DRAINING),
@@ -54,9 +54,9 @@ def found(tables: Tables, command: Found) -> CatalogReply:
     if node_ids != sorted(set(node_ids)):
         return _refused(CatalogReason.BAD_REQUEST, f"node ids not rising: {node_ids}")
     for announcement in command.members:
-        wrong = _wrong_in(announcement)
-        if wrong:
-            return _refused(CatalogReason.BAD_REQUEST, wrong)
+        problem = _validation_error(announcement)
+        if problem:
+            return _refused(CatalogReason.BAD_REQUEST, problem)
     common = min(member.machine_version_max for member in command.members)
     tables.put(
         replace(
@@ -92,19 +92,19 @@ def found(tables: Tables, command: Found) -> CatalogReply:
 
 def register_member(tables: Tables, command: RegisterMember) -> CatalogReply:
     announced = command.member
-    wrong = _wrong_in(announced)
-    if wrong:
-        return _refused(CatalogReason.BAD_REQUEST, wrong)
+    problem = _validation_error(announced)
+    if problem:
+        return _refused(CatalogReason.BAD_REQUEST, problem)
     if tables.is_gone(announced.node_id, announced.incarnation):
         return _refused(
             CatalogReason.MEMBER_GONE,
             f"node {announced.node_id} incarnation {announced.incarnation} was removed or replaced",
         )
-    in_force = tables.counters.machine_version
-    if not announced.machine_version_min <= in_force <= announced.machine_version_max:
+    active_version = tables.counters.machine_version
+    if not announced.machine_version_min <= active_version <= announced.machine_version_max:
         return _refused(
             CatalogReason.MACHINE_VERSION,
-            f"the cluster is at machine version {in_force}, node {announced.node_id} knows"
+            f"the cluster is at machine version {active_version}, node {announced.node_id} knows"
             f" {announced.machine_version_min} to {announced.machine_version_max}",
         )
     level = tables.counters.feature_level
@@ -122,7 +122,7 @@ def register_member(tables: Tables, command: RegisterMember) -> CatalogReply:
             )
         return _join(tables, announced)
     if old.incarnation != announced.incarnation:
-        return _come_back(tables, old, announced)
+        return _rejoin_empty(tables, old, announced)
     member = _member(tables, announced, old.controller_replica_id, old.state)
     member = replace(member, joined_at_ms=old.joined_at_ms)
     if member != old:
@@ -136,7 +136,7 @@ def set_member_state(tables: Tables, command: SetMemberState) -> CatalogReply:
         return _refused(CatalogReason.NODE_NOT_FOUND, f"the cluster has no node {command.node_id}")
     if member.state == command.state:
         return Done()
-    if command.state not in _MOVES[member.state]:
+    if command.state not in _TRANSITIONS[member.state]:
         return _refused(
             CatalogReason.OPERATION_CONFLICT,
             f"node {member.node_id} is {member.state.name}, and cannot become {command.state.name}",
@@ -169,7 +169,7 @@ def remove_member(tables: Tables, command: RemoveMember) -> CatalogReply:
                 CatalogReason.OPERATION_CONFLICT, f"node {member.node_id} holds replicas"
             )
     tables.drop(member)
-    bury(tables, member, removed=True)
+    add_tombstone(tables, member, removed=True)
     controller = tables.group(CONTROLLER_GROUP_ID)
     assert controller is not None, "a founded cluster has its controller group"
     mine = member.controller_replica_id
@@ -177,8 +177,8 @@ def remove_member(tables: Tables, command: RemoveMember) -> CatalogReply:
     learners = tuple(r for r in controller.desired_learners if r != mine)
     if not voters:
         voters, learners = learners[:1], learners[1:]
-    # Its partition replicas stay desired until the reconciler found other places for them; the
-    # controller needs no place found: every node has a replica of it already.
+    # Its partition replicas stay desired until the reconciler has placed them elsewhere. Its
+    # controller replica needs no replacement, because every node already has one.
     tables.put(
         replace(
             controller,
@@ -228,12 +228,12 @@ def set_feature_level(tables: Tables, command: SetFeatureLevel) -> CatalogReply:
 
 
 def holds_partitions(tables: Tables, node_id: int) -> bool:
-    """A replica of a partition is desired or real on the node, whichever its incarnation."""
+    """Returns whether any incarnation of the node has a desired or observed partition replica."""
     return any(group.group_id != CONTROLLER_GROUP_ID for group in tables.groups_on(node_id))
 
 
-def bury(tables: Tables, member: Member, *, removed: bool) -> None:
-    """This incarnation is gone for good."""
+def add_tombstone(tables: Tables, member: Member, *, removed: bool) -> None:
+    """Records that this incarnation is permanently gone."""
     tables.put(
         GoneMember(
             number=tables.take_number("next_gone"),
@@ -246,7 +246,7 @@ def bury(tables: Tables, member: Member, *, removed: bool) -> None:
 
 
 def _join(tables: Tables, announced: Announcement) -> CatalogReply:
-    """A node id that is no member: new, or removed before and back as somebody else."""
+    """Adds a node id that is not a member: a new node, or a removed one with a new incarnation."""
     replace_gone_replicas(tables, announced.node_id, announced.incarnation)
     replica_id = tables.take_number("next_replica_id")
     member = _member(tables, announced, replica_id, MemberState.ACTIVE)
@@ -264,14 +264,14 @@ def _join(tables: Tables, announced: Announcement) -> CatalogReply:
     return _registered(tables, member, joined=True)
 
 
-def _come_back(tables: Tables, old: Member, announced: Announcement) -> CatalogReply:
-    """The node lost its disk. Each replica it had gets a successor in the same place."""
+def _rejoin_empty(tables: Tables, old: Member, announced: Announcement) -> CatalogReply:
+    """Handles a member that has lost its data, by replacing each of its replicas with a new one."""
     replaced = replace_gone_replicas(tables, announced.node_id, announced.incarnation)
     replica_id = replaced.get(old.controller_replica_id, 0)
     assert replica_id, f"controller replica {old.controller_replica_id} was not desired"
     member = _member(tables, announced, replica_id, old.state)
     tables.put(member)
-    bury(tables, old, removed=False)
+    add_tombstone(tables, old, removed=False)
     return _registered(tables, member, joined=True)
 
 
@@ -318,8 +318,8 @@ def _others_active(tables: Tables, node_id: int) -> bool:
     )
 
 
-def _wrong_in(announced: Announcement) -> str:
-    """What is wrong with it, "" if nothing is."""
+def _validation_error(announced: Announcement) -> str:
+    """Returns why the announcement is invalid, or "" if it is valid."""
     if not 1 <= announced.node_id <= NODE_ID_MAX:
         return f"node_id {announced.node_id} is not in 1..{NODE_ID_MAX}"
     if not 1 <= len(announced.incarnation) <= 64:

@@ -1,7 +1,7 @@
-"""Operations: what takes its time, can be watched, and survives changes of leader. Pure.
+"""Pure handlers for operations: long-running, observable tasks that survive leader changes.
 
-An operation is a note about a desired state, which itself stands in the member or the group. The
-reconciler works from the desired states, and tells here how far it is.
+An operation only tracks progress toward a desired state, which is stored in the member or group.
+The reconciler works from the desired states and records its progress in the operation.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ def start_operation(tables: Tables, command: StartOperation) -> CatalogReply:
     for running in tables.running_operations():
         if _is_same(tables, running, command):
             return OperationStarted(operation_id=running.operation_id, already_running=True)
-    refused = _refuse_room(tables)
+    refused = _refuse_over_quota(tables)
     if refused is not None:
         return refused
     if command.kind in EMPTYING:
-        return _start_emptying(tables, command)
+        return _start_drain_or_removal(tables, command)
     if command.kind == OperationKind.MOVE_REPLICA:
         return _start_move(tables, command)
     if command.kind == OperationKind.REDRIVE:
@@ -104,10 +104,12 @@ def finish_operation(tables: Tables, command: FinishOperation) -> CatalogReply:
 def start_replication_change(
     tables: Tables, owner: GroupOwner, factor: int
 ) -> OperationStarted | CatalogRefused:
-    """Part of the command that puts the owner with this factor; not if it is refused. A running
-    change is ended: the new factor replaces it."""
+    """Starts an operation that tracks a new replication factor, cancelling any earlier one.
+
+    It is part of the command that stores the owner, which must not store it if this is rejected.
+    """
     added = (factor - owner.replication_factor) * len(owner.group_ids)
-    refused = refuse_replication(tables, factor, added=added) or _refuse_room(tables)
+    refused = refuse_replication(tables, factor, added=added) or _refuse_over_quota(tables)
     if refused is not None:
         return refused
     for running in tables.running_operations():
@@ -117,10 +119,10 @@ def start_replication_change(
     return _started(_put(tables, command))
 
 
-def _start_emptying(tables: Tables, command: StartOperation) -> CatalogReply:
+def _start_drain_or_removal(tables: Tables, command: StartOperation) -> CatalogReply:
     if tables.is_gone(command.node_id, command.incarnation):
         for operation in tables.operations():
-            if _has_removed(operation, command):  # asked again, since the answer was lost
+            if _has_removed(operation, command):  # a retry after a lost reply
                 return _started(operation)
     member = tables.member(command.node_id)
     if member is None:
@@ -131,16 +133,16 @@ def _start_emptying(tables: Tables, command: StartOperation) -> CatalogReply:
             f"node {member.node_id} came back meanwhile, as a new one: it was left as it is",
         )
     removes = command.kind == OperationKind.REMOVE_NODE
-    overtaken = [
+    superseded = [
         running
         for running in tables.running_operations()
         if running.kind in EMPTYING and running.node_id == member.node_id
     ]
-    if overtaken and not removes:
-        # A removal overtakes a drain; a drain of what is being removed makes no sense.
+    if superseded and not removes:
+        # A removal supersedes a drain, but a node that is being removed cannot be drained.
         return _refused(
             CatalogReason.OPERATION_CONFLICT,
-            f"{overtaken[0].operation_id} removes node {member.node_id}",
+            f"{superseded[0].operation_id} removes node {member.node_id}",
         )
     if removes and command.force:
         done: CatalogReply = remove_member(tables, RemoveMember(node_id=member.node_id, force=True))
@@ -152,7 +154,7 @@ def _start_emptying(tables: Tables, command: StartOperation) -> CatalogReply:
         )
     if isinstance(done, CatalogRefused):
         return done
-    for running in overtaken:
+    for running in superseded:
         _end(tables, running, OperationState.CANCELLED, message="overtaken by a removal")
     operation = _put(tables, command, incarnation=member.incarnation)
     if not removes and member.state == MemberState.DRAINED:
@@ -194,7 +196,7 @@ def _start_move(tables: Tables, command: StartOperation) -> CatalogReply:
 
 
 def _start_redrive(tables: Tables, command: StartOperation) -> CatalogReply:
-    """One at a time for an owner: its groups remember the last one only."""
+    """Allows one redrive per owner at a time, because its groups remember only the latest."""
     owner = tables.owner(command.owner)
     if owner is None:
         return _refused(CatalogReason.GROUP_NOT_FOUND, f"there is no owner {command.owner}")
@@ -212,7 +214,7 @@ def _put(tables: Tables, command: StartOperation, *, incarnation: str = "") -> O
     owner = tables.owner(command.owner)
     operations = tables.operations()
     if len(operations) >= OPERATIONS_MAX:
-        oldest = _oldest_forgettable(tables, operations)
+        oldest = _oldest_expired(tables, operations)
         assert oldest is not None, "no room for an operation: to be refused before"
         tables.drop(oldest)
     number = tables.take_number("next_operation")
@@ -260,14 +262,14 @@ def _end(
     )
 
 
-def _refuse_room(tables: Tables) -> CatalogRefused | None:
+def _refuse_over_quota(tables: Tables) -> CatalogRefused | None:
     operations = tables.operations()
     running = sum(row.state == OperationState.RUNNING for row in operations)
     if running >= RUNNING_OPERATIONS_MAX:
         return _refused(
             CatalogReason.QUOTA, f"{RUNNING_OPERATIONS_MAX} operations are running, the maximum"
         )
-    if len(operations) >= OPERATIONS_MAX and _oldest_forgettable(tables, operations) is None:
+    if len(operations) >= OPERATIONS_MAX and _oldest_expired(tables, operations) is None:
         return _refused(
             CatalogReason.QUOTA,
             f"the list of operations is full: {OPERATIONS_MAX} are kept for a day",
@@ -275,7 +277,7 @@ def _refuse_room(tables: Tables) -> CatalogRefused | None:
     return None
 
 
-def _oldest_forgettable(tables: Tables, operations: list[Operation]) -> Operation | None:
+def _oldest_expired(tables: Tables, operations: list[Operation]) -> Operation | None:
     before = tables.counters.wall_ms - OPERATION_KEPT_MS
     for row in operations:
         if row.state != OperationState.RUNNING and row.ended_at_ms <= before:
@@ -285,7 +287,7 @@ def _oldest_forgettable(tables: Tables, operations: list[Operation]) -> Operatio
 
 def _is_same(tables: Tables, running: Operation, command: StartOperation) -> bool:
     if command.kind in EMPTYING:
-        # A forced removal must not be answered by the patient one that it is to overtake.
+        # A forced removal is not a repeat of the graceful one that it supersedes.
         forced = command.force and tables.member(command.node_id) is not None
         return (running.kind, running.node_id) == (command.kind, command.node_id) and not forced
     return (
@@ -306,7 +308,7 @@ def _is_same(tables: Tables, running: Operation, command: StartOperation) -> boo
 
 
 def _has_removed(operation: Operation, command: StartOperation) -> bool:
-    """The very node that is meant."""
+    """Returns whether `operation` removed the exact incarnation that `command` names."""
     return (
         operation.kind,
         operation.node_id,

@@ -1,11 +1,12 @@
-"""The catalog: what the controller group agrees on. Pure and deterministic.
+"""The catalog: the state that the controller group replicates. It is pure and deterministic.
 
-Every node applies the controller's log and so has all of it: members, replica sets (desired and
-observed), operations. The lookups are those of Tables; `apply` is the only way to change anything.
-A refused command changes nothing but the times.
+Every node applies the controller's log, so each has all members, desired and observed replica sets,
+and operations. Tables provides the lookups, and `apply` is the only way to make a change. A
+rejected command changes nothing except the catalog's times.
 
-The catalog can hold more than the cluster itself needs: a subclass adds tables and handlers, and a
-Codec the stored forms. One command may change rows of both, as when something gets its groups.
+The catalog can be extended: a subclass adds tables and handlers, and a Codec adds their
+serialization. One command can change both kinds of rows atomically, such as an owner and its
+groups.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ from cluster.controller import apply_groups, apply_members, apply_operations
 from cluster.controller import commands as c
 from cluster.controller.tables import Tables
 
-# (catalog, command): checks first, then changes.
+# A handler takes (catalog, command), and must finish its checks before it changes anything.
 Handlers = Mapping[type[c.CatalogCommand], Callable[[Any, Any], c.CatalogReply]]
 
 
 class Catalog(Tables):
-    """Not for use from more than one thread."""
+    """Applies commands to the tables. It is not thread-safe."""
 
     handlers: ClassVar[Handlers] = {
         c.Found: apply_members.found,
@@ -41,7 +42,7 @@ class Catalog(Tables):
     }
 
     def apply(self, command: c.CatalogCommand, stamp: c.CatalogStamp) -> c.CatalogReply:
-        """One committed command. What it changed is in `take_changes` afterwards."""
+        """Applies one committed command. `take_changes` then reports what it changed."""
         self.stamp(log_time_ms=stamp.log_time_ms, wall_ms=stamp.wall_ms)
         self.changed = False
         if not self.cluster_id and not isinstance(command, c.Found):
@@ -58,11 +59,11 @@ class Catalog(Tables):
         return replace(reply, version=self.version)
 
     def take_segments(self) -> list[tuple[bytes, list[Any]]]:
-        """What changed since the last call: see Table.take_dirty."""
+        """Returns the segments changed since the last call; see Table.take_dirty."""
         return [segment for table in self.tables() for segment in table.take_dirty()]
 
     def restore(self, rows: Iterable[Any]) -> None:
-        """Replace everything by these rows; nothing is dirty, or to be told as changed, then."""
+        """Replaces all rows. Afterwards nothing is dirty and no changes are pending."""
         self._clear()
         for row in rows:
             self._tables[type(row)].load(row)

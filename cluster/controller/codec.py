@@ -1,8 +1,8 @@
-"""Stored and sent forms of what the catalog is told, answers and keeps; see catalog.proto.
+"""Serializes the catalog's commands, replies and rows; see catalog.proto.
 
-Dataclasses and messages have the same names and fields, so one rule serves all: it is worked out
-once per class, and asserts there that both sides have the same fields. Fields that are absent on
-the wire get the proto's zero value, which is also what the dataclasses mean by "absent".
+Each dataclass has a protobuf message with the same name and fields, so one generic mapping serves
+all. It is computed once per class, and asserts that the fields match. A field that is absent on the
+wire gets its protobuf zero value, which also means "absent" in the dataclasses.
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ _BASES = (c.CatalogCommand, c.CatalogReply, m.GroupOwner)  # only their subclass
 
 
 class Codec:
-    """For the cluster's own dataclasses, and those of these modules, each with the module that has
-    their messages."""
+    """Converts the cluster's own dataclasses and those of any extensions.
+
+    Each argument pairs a module of dataclasses with the module of their protobuf messages.
+    """
 
     def __init__(self, *modules: tuple[types.ModuleType, types.ModuleType]) -> None:
         self._messages: dict[Any, type[Message]] = {
@@ -43,14 +45,14 @@ class Codec:
         self._plans = {cls: self._plan(cls) for cls in self._messages}
 
     def encode_command(self, command: c.CatalogCommand, stamp: c.CatalogStamp | None) -> bytes:
-        """`stamp` None: on its way to the controller's leader, who sets it."""
+        """`stamp` is None while a command travels to the controller leader, which sets it."""
         message = pb.CatalogCommand(kind=type(command).__name__, body=self._encode(command))
         if stamp is not None:
             self._write(message.stamp, stamp)
         return message.SerializeToString(deterministic=True)
 
     def decode_command(self, data: bytes) -> tuple[c.CatalogCommand, c.CatalogStamp | None]:
-        """Raises ValueError when it is no command, or one that is not known here."""
+        """Raises ValueError if the command is malformed or of an unknown kind."""
         message = _parse(pb.CatalogCommand, data)
         command = self._decode(message.kind, message.body, c.CatalogCommand)
         if not message.HasField("stamp"):
@@ -62,13 +64,13 @@ class Codec:
         return message.SerializeToString(deterministic=True)
 
     def decode_reply(self, data: bytes) -> c.CatalogReply:
-        """Raises ValueError when it is no reply, or one that is not known here."""
+        """Raises ValueError if the reply is malformed or of an unknown kind."""
         message = _parse(pb.CatalogReply, data)
         reply: c.CatalogReply = self._decode(message.kind, message.body, c.CatalogReply)
         return reply
 
     def command_method(self, name: str) -> PeerMethod[c.CatalogCommand, c.CatalogReply]:
-        """A call between nodes that asks for a command of the catalog."""
+        """Returns a peer call that carries a catalog command and its reply."""
         return PeerMethod(
             name,
             lambda command: self.encode_command(command, None),
@@ -78,12 +80,12 @@ class Codec:
         )
 
     def encode_segment(self, rows: Sequence[Any]) -> bytes:
-        """Of rows of one table, at least one."""
+        """Encodes one or more rows of the same table."""
         message = pb.CatalogSegment(kind=type(rows[0]).__name__, rows=map(self._encode, rows))
         return message.SerializeToString(deterministic=True)
 
     def decode_segment(self, data: bytes) -> list[Any]:
-        """Raises ValueError when it is no segment, or one of rows that are not known here."""
+        """Raises ValueError if the segment is malformed or its rows are of an unknown kind."""
         message = _parse(pb.CatalogSegment, data)
         return [self._decode(message.kind, row, object) for row in message.rows]
 
@@ -97,7 +99,7 @@ class Codec:
         """Reverses `message_of`. Raises ValueError for an unknown value of an enum."""
         return self._read(self._classes[message.DESCRIPTOR.name], message)
 
-    # --- the one rule ----------------------------------------------------------------------------
+    # --- the generic mapping ---------------------------------------------------------------------
 
     def _encode(self, value: Any) -> bytes:
         message: Message = self.message_of(value)
@@ -129,7 +131,7 @@ class Codec:
         return plan
 
     def _write(self, message: Any, value: Any) -> None:
-        message.SetInParent()  # an empty submessage must show on the wire: it may be a row
+        message.SetInParent()  # an empty submessage may be a row, so it must appear on the wire
         for name, how, _ in self._plans[type(value)]:
             part = getattr(value, name)
             if how == "list":
@@ -154,7 +156,7 @@ class Codec:
             elif how == "one":
                 parts[name] = self._read(kind, part)
             elif how == "enum":
-                parts[name] = kind(part)  # an unknown value is a ValueError, as it should be
+                parts[name] = kind(part)  # raises ValueError for an unknown value, as intended
             else:
                 parts[name] = part
         return cls(**parts)
@@ -167,5 +169,5 @@ def _parse(message_type: type[M], data: bytes) -> M:
         raise ValueError(f"not a {message_type.DESCRIPTOR.name}: {error}") from error
 
 
-# What every node understands, whatever else it keeps in the catalog.
+# The codec for the cluster's own types, which every node understands regardless of extensions.
 CODEC = Codec()

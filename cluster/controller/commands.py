@@ -1,8 +1,8 @@
-"""What can be asked of the catalog, and what it answers. codec.py gives these their stored form;
-field names here and in proto/cluster/v1/catalog.proto are the same.
+"""The commands and replies of the catalog. codec.py serializes them as the messages of
+proto/cluster/v1/catalog.proto, which have the same field names.
 
-Absent values are 0, "" or (). A command that may be sent again after an unknown outcome is either
-idempotent (said below: "again: ...") or harmless when repeated.
+An absent value is 0, "" or (). A command may be resent after an unknown outcome, so each is either
+idempotent, as its docstring notes, or harmless when repeated.
 """
 
 from __future__ import annotations
@@ -15,8 +15,11 @@ from cluster.controller.model import MemberState, OperationKind, OperationState
 
 
 class CatalogReason(StrEnum):
-    """Why a command was refused. Those up to OPERATION_NOT_FOUND are reasons of the public errors;
-    the last five are for the node that asked. Commands of others have reasons of their own."""
+    """The reason for rejecting a command.
+
+    Those up to OPERATION_NOT_FOUND appear in public errors. The last five are handled by the
+    requesting node. Commands that extend the catalog define further reasons.
+    """
 
     BAD_REQUEST = "BAD_REQUEST"
     BAD_CONFIG = "BAD_CONFIG"
@@ -26,17 +29,20 @@ class CatalogReason(StrEnum):
     OPERATION_CONFLICT = "OPERATION_CONFLICT"
     NODE_NOT_FOUND = "NODE_NOT_FOUND"
     OPERATION_NOT_FOUND = "OPERATION_NOT_FOUND"
-    GROUP_NOT_FOUND = "GROUP_NOT_FOUND"  # deleted meanwhile
+    GROUP_NOT_FOUND = "GROUP_NOT_FOUND"  # the group has been deleted
     NOT_FOUNDED = "NOT_FOUNDED"  # the catalog is empty
     MEMBER_GONE = "MEMBER_GONE"  # this incarnation was removed or replaced
-    MACHINE_VERSION = "MACHINE_VERSION"  # the node lacks what is in force
-    STALE = "STALE"  # decided from an older state: look again, ask again
+    MACHINE_VERSION = "MACHINE_VERSION"  # the node does not support the active version
+    STALE = "STALE"  # based on outdated state: read again and retry
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CatalogStamp:
-    """The two times of a command (house rule of time): the controller leader's log time and its
-    wall time, both milliseconds. The catalog's own never fall."""
+    """The log time and wall time that the controller leader assigns to a command.
+
+    Replicas use these instead of their own clocks, so that applying is deterministic. The catalog's
+    times never decrease.
+    """
 
     log_time_ms: int
     wall_ms: int
@@ -52,7 +58,7 @@ class CatalogCommand:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Announcement:
-    """What a node says of itself when it founds or joins."""
+    """A node's description of itself when it founds or joins a cluster."""
 
     node_id: int
     incarnation: str
@@ -68,8 +74,11 @@ class Announcement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Found(CatalogCommand):
-    """The first command. Members in rising order of node ids; their controller replicas are
-    1, 2, ... in that order, all voters. Again with the same cluster_id: the same answer."""
+    """Founds the cluster. It is the first command, and is idempotent for the same `cluster_id`.
+
+    Members are in ascending order of node id. Their controller replicas are numbered 1, 2, ... in
+    that order, and all are voters.
+    """
 
     cluster_id: str
     members: tuple[Announcement, ...]
@@ -77,16 +86,18 @@ class Found(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RegisterMember(CatalogCommand):
-    """A node joins; or shows changed endpoints or versions; or, with a new incarnation, comes back
-    without its data: then every replica it had is replaced by a new one on the new incarnation.
-    Again: no change."""
+    """Adds a node, or updates its endpoints and versions. It is idempotent.
+
+    A new incarnation means that the node has lost its data. Each of its replicas is then replaced
+    by a new one on that incarnation.
+    """
 
     member: Announcement
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetMemberState(CatalogCommand):
-    """See the table in apply_members.py. Again: no change."""
+    """Changes a member's state, as the transitions in apply_members.py allow. It is idempotent."""
 
     node_id: int
     state: MemberState
@@ -94,8 +105,11 @@ class SetMemberState(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveMember(CatalogCommand):
-    """Take a node out. Unless `force`, it must be DRAINED and hold nothing. `incarnation` guards
-    against removing a successor, "" = whichever. Again: OK if it is gone."""
+    """Removes a node, which must be DRAINED and empty unless `force` is set.
+
+    `incarnation` guards against removing a successor, and "" matches any. A repeat succeeds if that
+    incarnation is already gone.
+    """
 
     node_id: int
     incarnation: str = ""
@@ -104,9 +118,12 @@ class RemoveMember(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetDesiredReplicas(CatalogCommand):
-    """The desired state for a group: voters in order, the preferred leader first; learners for the
-    controller group only. Decided at `generation`, STALE if that is no more the group's (0 =
-    whichever). A node that keeps its place keeps its replica. Again: no change."""
+    """Sets a group's desired state. It is idempotent.
+
+    `node_ids` lists the voters, with the preferred leader first. Only the controller group may have
+    learners. The command is rejected as STALE unless `generation` is the group's current one or 0.
+    A node that stays in the group keeps its replica.
+    """
 
     group_id: int
     generation: int
@@ -116,16 +133,18 @@ class SetDesiredReplicas(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NoteRecovery(CatalogCommand):
-    """The group is about to go on without its majority: records may be missing from now on."""
+    """Records that a group is about to be recovered without its majority, and may lose records."""
 
     group_id: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportConfiguration(CatalogCommand):
-    """The group's leader says what is: the configuration committed at `index` (its commit index)
-    in its term, and the `generation` of the desired state it knew before it confirmed its
-    leadership. An older report (smaller index) changes nothing."""
+    """A group leader's report of the configuration committed at `index`, its commit index.
+
+    `generation` identifies the desired state that the leader knew before confirming its leadership
+    in `term`. A report with a lower index than the previous one is ignored.
+    """
 
     group_id: int
     index: int
@@ -138,25 +157,29 @@ class ReportConfiguration(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetCatalogMachineVersion(CatalogCommand):
-    """Raise the machine version in force; every member must announce it. Again: no change."""
+    """Raises the active machine version, which every member must support. It is idempotent."""
 
     version: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetFeatureLevel(CatalogCommand):
-    """Raise the cluster's feature level; every member must announce it. Again: no change."""
+    """Raises the cluster's feature level, which every member must support. It is idempotent."""
 
     level: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartOperation(CatalogCommand):
-    """Begin what DrainNode, RemoveNode, MoveReplica ... ask for, its first step included:
-    DRAIN_NODE and REMOVE_NODE set the node DRAINING, MOVE_REPLICA changes the desired state. Again
-    while it runs: the running one. `force`: REMOVE_NODE of a dead node takes it out at once.
-    `incarnation`: of the node that is meant; another one that took its place since is left alone,
-    and one that was removed already is answered with that removal. "" = any."""
+    """Starts an operation, such as DrainNode, RemoveNode or MoveReplica, and takes its first step.
+
+    DRAIN_NODE and REMOVE_NODE set the node to DRAINING, and MOVE_REPLICA changes the desired state.
+    With `force`, REMOVE_NODE removes a dead node immediately. A repeat while the operation runs
+    returns the running operation.
+
+    `incarnation` identifies the intended node, and "" matches any. A successor is left alone. If
+    that incarnation has already been removed, the reply refers to its removal.
+    """
 
     kind: OperationKind
     node_id: int = 0
@@ -171,7 +194,7 @@ class StartOperation(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateOperation(CatalogCommand):
-    """Ignored once it has ended."""
+    """Updates an operation's progress. It is ignored once the operation has ended."""
 
     operation_id: str
     steps_done: int
@@ -181,7 +204,7 @@ class UpdateOperation(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FinishOperation(CatalogCommand):
-    """CANCELLED of a drain or removal makes the node ACTIVE again. Again: no change."""
+    """Ends an operation. Cancelling a drain or removal makes the node ACTIVE. It is idempotent."""
 
     operation_id: str
     state: OperationState
@@ -194,16 +217,19 @@ class FinishOperation(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CatalogReply:
-    """`version`: of the catalog that shows what the command did; whoever wants to see it on another
-    node waits until that node's catalog has at least this version."""
+    """`version` is the catalog version that includes the command's effect. To observe that effect
+    on another node, wait until its catalog has reached this version."""
 
     version: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CatalogRefused(CatalogReply):
-    """Nothing was changed. `reason`: a CatalogReason, or what others have beside it. It comes as a
-    plain string from other nodes: compare it with ==."""
+    """The command was rejected and changed nothing.
+
+    `reason` is a CatalogReason or a reason defined by an extension. It arrives from other nodes as
+    a plain string, so compare it with ==.
+    """
 
     reason: str
     message: str
@@ -224,12 +250,12 @@ class MemberRegistered(CatalogReply):
     cluster_id: str
     node_id: int
     controller_replica_id: int
-    joined: bool  # new here, or in a new incarnation
+    joined: bool  # the node, or this incarnation of it, is new
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DesiredReplicas(CatalogReply):
-    """Answer to SetDesiredReplicas and ReportConfiguration: the desired state that holds."""
+    """The current desired state, in reply to SetDesiredReplicas and ReportConfiguration."""
 
     group_id: int
     generation: int

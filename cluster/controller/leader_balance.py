@@ -1,9 +1,10 @@
-"""The controller's leader spreads the leaderships of partitions over the nodes: away from those
-that should not lead, home to one that came back, and evenly.
+"""Balances partition leaderships: it moves them off nodes that should not lead, returns them to
+nodes that have come back, and evens them out.
 
-One task on every node; it acts only while this node leads the controller. It looks only when
-something has changed since it found nothing to do, and at some groups at a time. Groups that came
-since the last look do not count yet: their first leaders are still being elected.
+Every node runs the task, but it acts only while that node leads the controller. It plans only if
+something has changed since it last found nothing to do, and it examines the groups in slices.
+Groups created since the previous round are skipped, because they are still electing their first
+leaders.
 """
 
 from __future__ import annotations
@@ -22,19 +23,22 @@ from cluster.tasks import TaskGroup
 
 logger = logging.getLogger(__name__)
 
-# (node that leads, group id, node that should): may raise PeerError.
+# Takes (leader's node, group id, target node), and may raise PeerError.
 AskTransfer = Callable[[int, int, int], Awaitable[None]]
 
-_SLICE = 250  # groups: about 2 ms
-_HANDED_OVER_S = 1.0
-_PAUSE_S = 0.04  # after each of them, so that an idle cluster stays calm, too
+_SLICE_GROUPS = 250  # about 2 ms of work
+_TRANSFER_TIMEOUT_S = 1.0
+_PAUSE_S = 0.04  # after each transfer, which limits the rate in an idle cluster too
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BalanceOptions:
-    """look_s          between two looks
-    moves_max       planned at a time
-    under_way_max   handed over at a time: under load each takes longer, and fewer are moved"""
+    """The pace of leader balancing.
+
+    look_s          interval between rounds
+    moves_max       transfers planned in one round
+    under_way_max   concurrent transfers; each takes longer under load, so balancing slows down
+    """
 
     look_s: float = 5.0
     moves_max: int = 1_000
@@ -44,8 +48,11 @@ class BalanceOptions:
 def led_groups(
     groups: Iterable[CatalogGroup], *, leader_of: Callable[[int], int], usable: Iterable[int]
 ) -> list[LedGroup]:
-    """Those whose leadership can be moved. `leader_of`: a group's leader's node, 0 if none is
-    known. `usable`: the nodes that may lead."""
+    """Returns the groups whose leadership can be moved.
+
+    `leader_of` returns the node of a group's leader, or 0 if none is known. `usable` lists the
+    nodes that may lead.
+    """
     usable = frozenset(usable)
     led = []
     for group in groups:
@@ -75,53 +82,53 @@ class LeaderBalance:
         self._catalog = machine.catalog
         self._ask_transfer = ask_transfer
         self._options = options
-        self._changed = True  # the catalog or a leader, since there was nothing to do
+        self._changed = True  # the catalog or a leader changed since the last idle round
         self._usable_before: list[int] = []
-        self._new_from = 0  # groups from this id on were created since the last look
+        self._first_new_group_id = 0  # groups from this id on were created since the last round
         machine.on_change(self._something_changed)
         machine.on_leadership(self._leadership_changed)
         host.peers.watch_leaders(self._something_changed)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Runs until cancelled."""
         while True:
             await asyncio.sleep(self._options.look_s)
-            while await self._look():
+            while await self._round():
                 pass
 
-    async def _look(self) -> bool:
-        """Move what should be. Whether there may be more than is planned at a time."""
+    async def _round(self) -> bool:
+        """Plans and makes transfers. Returns whether the plan was full, so that more may remain."""
         usable = self._usable()
         if not self._machine.is_leader or not (self._changed or usable != self._usable_before):
             return False
         self._changed, self._usable_before = False, usable
         moves = await self._plan(usable)
         await self._move_all(moves)
-        self._changed |= bool(moves)  # also if none of them came to anything
+        self._changed |= bool(moves)  # check again even if every transfer failed
         return len(moves) == self._options.moves_max
 
     def _something_changed(self, _what: object) -> None:
         self._changed = True
 
     def _leadership_changed(self, term: int, is_leader: bool) -> None:
-        self._new_from = 0  # a new controller gives leaders a moment to come up everywhere
+        self._first_new_group_id = 0  # a new controller leader first lets elections finish
         self._changed = True
 
     async def _plan(self, usable: list[int]) -> list[tuple[int, int]]:
-        """(group, node that should lead it)."""
-        known = [row for row in self._catalog.groups() if row.group_id < self._new_from]
+        """Returns (group id, new leader's node) for each transfer to make."""
+        known = [row for row in self._catalog.groups() if row.group_id < self._first_new_group_id]
         next_group_id = self._catalog.counters.next_group_id
-        if self._new_from < next_group_id:
-            self._new_from, self._changed = next_group_id, True
+        if self._first_new_group_id < next_group_id:
+            self._first_new_group_id, self._changed = next_group_id, True
         led: list[LedGroup] = []
-        for first in range(0, len(known), _SLICE):
-            groups = known[first : first + _SLICE]
+        for first in range(0, len(known), _SLICE_GROUPS):
+            groups = known[first : first + _SLICE_GROUPS]
             led += led_groups(groups, leader_of=self._host.peers.leader_node, usable=usable)
             await asyncio.sleep(0)
         return leader_moves(led, moves_max=self._options.moves_max)
 
     def _usable(self) -> list[int]:
-        """Nodes that may lead."""
+        """Returns the nodes that may lead."""
         return [
             member.node_id
             for member in self._catalog.members()
@@ -142,13 +149,13 @@ class LeaderBalance:
                 tasks.start(move_some(), name=str(number))
 
     async def _move(self, group_id: int, to_node: int) -> None:
-        """Returns when it has left its leader, or has not for long."""
+        """Requests a transfer and waits until the leader changes or the timeout expires."""
         leadership = self._host.peers.leader_of(group_id)
         if leadership is None or leadership[0] == to_node:
-            return  # or it went there by itself since this was planned
+            return  # the leadership has already changed since planning
         try:
             await self._ask_transfer(leadership[0], group_id, to_node)
-            async with asyncio.timeout(_HANDED_OVER_S):
+            async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
                 await self._host.peers.leader_change(group_id, leadership)
         except (PeerError, TimeoutError) as error:
             logger.info(

@@ -1,8 +1,8 @@
-"""What is lost for good with a node, and when it may be given up. Pure.
+"""Pure functions that determine what would be lost with a node, and whether it may be removed.
 
-A group goes on, and can change its members, as long as a majority of its voters live; and every
-such majority has each committed record. So one question answers both: is there a majority without
-the node?
+A group stays available and can change its members while a majority of its voters is alive, and
+every majority holds each committed record. Availability and durability therefore come down to one
+question: is there a majority without the node?
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ def lost_with(
     *,
     is_led: Callable[[int], bool] = lambda _group_id: True,
 ) -> list[CatalogGroup]:
-    """Groups with a replica on the node whose voters on other live nodes are no majority. The node
-    may be no member any more. One that is not led counts too, where that can be told: a replica may
-    have stopped alone, on a node that lives."""
+    """Returns the groups with a replica on the node that have no live majority without it.
+
+    The node need not be a member any more. A group that `is_led` reports as leaderless is included
+    too, because one of its replicas may have stopped on a live node.
+    """
     others = alive - {node_id}
     return [
         group
@@ -37,31 +39,33 @@ def lost_with(
 def loss_of(
     catalog: Catalog, groups: list[CatalogGroup], node_id: int, alive: frozenset[int]
 ) -> str:
-    """For people: what becomes of these groups (lost_with) if the node is removed."""
+    """Describes for an operator what removing the node would do to the groups from `lost_with`."""
     gone: list[CatalogGroup] = []
-    hurt: list[CatalogGroup] = []
+    recoverable: list[CatalogGroup] = []
     for group in groups:
-        has_copy = _live(catalog, group, group.observed.voters, alive - {node_id}) > 0
-        (hurt if has_copy else gone).append(group)
+        has_copy = _live_voter_count(catalog, group, group.observed.voters, alive - {node_id}) > 0
+        (recoverable if has_copy else gone).append(group)
     parts = []
     if gone:
         parts.append(f"lost for good: {names_of(catalog, gone)}")
-    if hurt:
-        parts.append(f"to be recovered by hand, perhaps with losses: {names_of(catalog, hurt)}")
+    if recoverable:
+        parts.append(
+            f"to be recovered by hand, perhaps with losses: {names_of(catalog, recoverable)}"
+        )
     return "; ".join(parts) or "nothing is lost"
 
 
 def is_lost(
     catalog: Catalog, group: CatalogGroup, *, without: frozenset[int] = frozenset()
 ) -> bool:
-    """Whether too few of its voters are on members to ever be a majority again, if these nodes do
-    not come back."""
+    """Returns whether the group can never regain a majority, because too few of its voters are on
+    current members. The nodes in `without` are assumed never to return."""
     nodes = frozenset(replica.node_id for replica in group.replicas) - without
     return not _is_majority(catalog, group, group.observed.voters, nodes)
 
 
 def leaves_controller_able(catalog: Catalog, node_id: int, alive: frozenset[int]) -> bool:
-    """Whether those who stay can go on when this node, which takes part till then, has left."""
+    """Returns whether the controller keeps a live majority after this running node has left."""
     group = catalog.group(CONTROLLER_GROUP_ID)
     assert group is not None, "a founded cluster has its controller group"
     staying = tuple(r for r in group.observed.voters if group.node_of(r) != node_id)
@@ -69,7 +73,7 @@ def leaves_controller_able(catalog: Catalog, node_id: int, alive: frozenset[int]
 
 
 def names_of(catalog: Catalog, groups: list[CatalogGroup]) -> str:
-    """For people: "default/orders 0, default/orders 2 and 40 more"."""
+    """Formats groups for display: "default/orders 0, default/orders 2 and 40 more"."""
     names = []
     for group in groups[:_NAMED_MAX]:
         owner = catalog.owner(group.owner)
@@ -81,14 +85,14 @@ def names_of(catalog: Catalog, groups: list[CatalogGroup]) -> str:
 def _is_majority(
     catalog: Catalog, group: CatalogGroup, voters: tuple[int, ...], alive: frozenset[int]
 ) -> bool:
-    return 2 * _live(catalog, group, voters, alive) > len(voters)
+    return 2 * _live_voter_count(catalog, group, voters, alive) > len(voters)
 
 
-def _live(
+def _live_voter_count(
     catalog: Catalog, group: CatalogGroup, voters: tuple[int, ...], alive: frozenset[int]
 ) -> int:
-    """How many of the voters live. One whose node has lost its disk since does not: what is on that
-    node now is a successor with another id."""
+    """Counts the live voters. A voter whose node has since lost its disk does not count, because
+    that node now holds a successor with another replica id."""
     return sum(
         replica.replica_id in voters
         and replica.node_id in alive

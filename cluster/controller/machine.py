@@ -17,13 +17,13 @@ LeadershipListener = Callable[[int, bool], None]
 
 
 class FrozenCatalog:
-    """Rows as they were at `applied_index`; serialised as the iterator is advanced."""
+    """The changed rows as of `applied_index`, serialized as the iterator advances."""
 
     def __init__(
         self, applied_index: int, segments: list[tuple[bytes, list[Any]]], codec: Codec
     ) -> None:
         self.applied_index = applied_index
-        # The catalog is wholly in its checkpoint: no entry it is made of is needed any more.
+        # The checkpoint holds the whole catalog, so no applied entry is needed any more.
         self.live_index = applied_index + 1
         self._segments = segments
         self._codec = codec
@@ -34,8 +34,11 @@ class FrozenCatalog:
 
 
 class CatalogMachine:
-    """Implements Machine. Listeners are called on the loop, after the entries handed over together
-    have all been applied, and must not suspend or propose."""
+    """Implements Machine for the catalog.
+
+    Listeners run on the event loop after a whole batch of entries has been applied. They must not
+    suspend or propose.
+    """
 
     def __init__(self, catalog: Catalog, codec: Codec) -> None:
         self.catalog = catalog
@@ -47,11 +50,11 @@ class CatalogMachine:
         self._on_leadership: list[LeadershipListener] = []
 
     def on_change(self, listener: ChangeListener) -> None:
-        """Told once for each run of entries that changed anything, and after a restore."""
+        """Calls `listener` after each batch that changed the catalog, and after a restore."""
         self._on_change.append(listener)
 
     def on_leadership(self, listener: LeadershipListener) -> None:
-        """Told (term, is_leader), as Machine.leadership_changed is."""
+        """Calls `listener(term, is_leader)` on each Machine.leadership_changed."""
         self._on_leadership.append(listener)
 
     def apply(self, entries: Sequence[Entry], batch: WriteBatch) -> list[object]:
@@ -62,7 +65,7 @@ class CatalogMachine:
             replies.append(self._apply(entry) if entry.kind == EntryKind.COMMAND else None)
         changes = self.catalog.take_changes()
         if changes is not None:
-            self._tell(changes)
+            self._notify(changes)
         return replies
 
     def freeze(self) -> FrozenCatalog:
@@ -76,11 +79,11 @@ class CatalogMachine:
         return self.applied_index + 1
 
     def history(self, reader: EngineReader, above: int) -> Iterator[tuple[int, bytes, bytes]]:
-        """Nothing: the checkpoint holds the whole catalog."""
+        """Yields nothing, because the checkpoint holds the whole catalog."""
         return iter(())
 
     def take_finished(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
-        """None: all entries below the checkpoint go."""
+        """Returns nothing, because `live_index` already frees all checkpointed entries."""
         return []
 
     def finished_bytes(self, below: int) -> int:
@@ -96,12 +99,12 @@ class CatalogMachine:
         rows: list[Any] = []
         for _, data in sorted(segments):
             rows += self.codec.decode_segment(data)
-            # In the order of names the counters are first: what newer rules wrote is not read.
+            # The counters sort first, so rows of an unknown machine version are never decoded.
             if isinstance(rows[0], Counters):
                 known_machine_version(rows[0].machine_version)
         self.applied_index = 0 if meta is None else meta.index
         self.catalog.restore(rows)
-        self._tell(Changes(version=self.catalog.version, everything=True))
+        self._notify(Changes(version=self.catalog.version, everything=True))
 
     def leadership_changed(self, *, term: int, is_leader: bool) -> None:
         self.term, self.is_leader = term, is_leader
@@ -109,12 +112,12 @@ class CatalogMachine:
             listener(term, is_leader)
 
     def _apply(self, entry: Entry) -> object:
-        # A committed command that cannot be read is one of a newer version or a bug: the replica
-        # must stop (house rule: asserts), for going on would make it differ from the others.
+        # A committed command that cannot be decoded means a newer version or a bug. The error must
+        # stop the replica, because skipping the command would make its state diverge.
         command, stamp = self.codec.decode_command(bytes(entry.data))
         assert stamp is not None, f"entry {entry.index} of the controller carries no stamp"
         return self.catalog.apply(command, stamp)
 
-    def _tell(self, changes: Changes) -> None:
+    def _notify(self, changes: Changes) -> None:
         for listener in self._on_change:
             listener(changes)

@@ -1,8 +1,8 @@
-"""What the catalog holds: the rows of its tables, the limits, and small rules about single rows.
+"""The rows of the catalog's tables, its limits, and simple rules about single rows.
 
-Rows are frozen: a change puts a new row in the place of the old one, so a checkpoint under way can
-keep the rows it began with while the catalog goes on. Numbers that identify (group, replica,
-operation) come from counters and are never given twice.
+Rows are immutable. A change replaces a row, so a checkpoint in progress keeps a consistent view
+while the catalog advances. Group, replica and operation numbers come from counters and are never
+reused.
 """
 
 from __future__ import annotations
@@ -15,31 +15,31 @@ from cluster import features
 
 CONTROLLER_GROUP_ID = 1
 
-# Limits. They decide what a command is refused for, so every replica must have the same ones: they
-# are constants of the machine version, not settings of a node. When full: refused with QUOTA.
+# These limits decide whether a command is rejected with QUOTA, so all replicas must agree on them.
+# They are constants of the machine version, not node settings.
 MEMBERS_MAX = 64
-PARTITIONS_MAX = 20_000  # groups but the controller's
+PARTITIONS_MAX = 20_000  # groups, excluding the controller
 REPLICATION_FACTOR_MAX = 7
-REPLICAS_MAX = 100_000  # of all groups
+REPLICAS_MAX = 100_000  # over all groups
 OPERATIONS_MAX = 1000
 RUNNING_OPERATIONS_MAX = 100
-# A row that ended later than this ago is kept even if that means refusing a new one.
+# A finished operation is kept for at least this long, even if new ones must then be rejected.
 OPERATION_KEPT_MS = 24 * 3600 * 1000
-GONE_MEMBERS_MAX = 4096  # beyond it the oldest is forgotten
-ENDPOINT_CHARS_MAX = 255  # `advertised` too
+GONE_MEMBERS_MAX = 4096  # beyond this, the oldest tombstone is dropped
+ENDPOINT_CHARS_MAX = 255  # also applies to `advertised`
 ZONE_CHARS_MAX = 100
 MESSAGE_CHARS_MAX = 1000
 NODE_ID_MAX = 2**31 - 1
 
 
 class UnknownMachineVersion(Exception):
-    """The cluster applies its logs by rules that this code does not know. Going on would make what
-    is here differ from the others: the node must stop until it runs another version."""
+    """The cluster uses a machine version that this release does not implement. Continuing would
+    make this node's state diverge, so it must stop until it runs a suitable release."""
 
 
 def known_machine_version(version: int) -> int:
-    """The version, which is in force from now on: others have agreed on it, so there is no refusing
-    it here. Raises UnknownMachineVersion."""
+    """Returns `version` if this release implements it, and raises UnknownMachineVersion otherwise.
+    The version is already committed, so this replica cannot merely reject the command."""
     if not features.MACHINE_VERSION_MIN <= version <= features.MACHINE_VERSION:
         raise UnknownMachineVersion(
             f"the cluster is at machine version {version}, this software knows"
@@ -49,14 +49,16 @@ def known_machine_version(version: int) -> int:
 
 
 def identity(kind: str, *, cluster_id: str, number: int) -> str:
-    """The public identity of the `number`-th row of a kind, which is a letter. The number keeps it
-    unique in its cluster; the digest keeps ids of two clusters apart."""
+    """Returns the public id of row `number` of a kind, which is one letter.
+
+    The number makes the id unique within the cluster, and the digest distinguishes clusters.
+    """
     digest = hashlib.blake2b(f"{cluster_id}/{kind}/{number}".encode(), digest_size=6).hexdigest()
     return f"{kind}{number:x}-{digest}"
 
 
 def number_of(identity: str) -> int:
-    """The number that `identity` was made of, 0 if it is none."""
+    """Returns the row number in a public id, or 0 if the id is malformed."""
     try:
         return int(identity[1:].partition("-")[0], 16)
     except ValueError:
@@ -64,9 +66,9 @@ def number_of(identity: str) -> int:
 
 
 class MemberState(IntEnum):
-    ACTIVE = 1  # takes part
+    ACTIVE = 1  # may receive replicas
     DRAINING = 2  # its replicas are being moved away
-    DRAINED = 3  # holds no replica but the controller's, gets none
+    DRAINED = 3  # holds only its controller replica, and receives no others
 
 
 class OperationKind(IntEnum):
@@ -90,8 +92,11 @@ class OperationState(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Counters:
-    """The single row of counts. `version` rises with every change of the catalog; the `next_*` are
-    the numbers to be given next. The times are the highest stamps applied."""
+    """The catalog's single row of counters.
+
+    `version` increases with every change of the catalog. Each `next_*` field is the next number to
+    allocate. The times are the highest timestamps applied so far.
+    """
 
     cluster_id: str = ""
     version: int = 0
@@ -107,9 +112,12 @@ class Counters:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
-    """A node of the cluster, in its present incarnation. What it announces about itself: versions
-    of the catalog's and partitions' rules it can run, newest data format, highest feature level,
-    and what others should know that means nothing here (`advertised`)."""
+    """The current incarnation of a node, with what it has announced about itself.
+
+    It announces the machine versions that it supports for the catalog and partitions, its newest
+    data format and its highest feature level. `advertised` is passed to other nodes and is opaque
+    to this package.
+    """
 
     node_id: int
     incarnation: str
@@ -128,8 +136,11 @@ class Member:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GoneMember:
-    """Tombstone of one incarnation of a node: whoever shows it is refused. `removed`: taken out of
-    the cluster; else the node came back with an empty disk under a new incarnation."""
+    """The tombstone of a node's incarnation, which is rejected from then on.
+
+    `removed` is true if the node was removed from the cluster, and false if it returned with an
+    empty disk as a new incarnation.
+    """
 
     number: int
     node_id: int
@@ -140,7 +151,7 @@ class GoneMember:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replica:
-    """One copy of a group, for good bound to one incarnation of one node."""
+    """One replica of a group, permanently bound to one incarnation of one node."""
 
     replica_id: int
     node_id: int
@@ -149,12 +160,14 @@ class Replica:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedReplicas:
-    """The Raft configuration of a group as its leader last reported it, committed at `index`.
-    index 0: not reported yet, the founding replicas are the voters."""
+    """A group's Raft configuration as last reported by its leader, committed at `index`.
+
+    Until the first report, `index` is 0 and the founding replicas are the voters.
+    """
 
     index: int = 0
     term: int = 0
-    generation: int = 0  # of the desired state that the leader knew when it reported
+    generation: int = 0  # of the desired state known to the reporting leader
     voters: tuple[int, ...] = ()
     voters_outgoing: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()
@@ -165,16 +178,20 @@ class ObservedReplicas:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CatalogGroup:
-    """A Raft group. `desired` (voters, the first is the preferred leader) and `desired_learners`
-    are the desired state, `generation` counts its changes; `observed` is what is so. `replicas`
-    are all that are in either, in rising order of ids: those nodes create and keep. `founding`
-    start with the configuration of these voters, every other replica starts empty.
-    `machine_version`: by which the log's first entry is applied, now and whenever that is done
-    anew; a later entry may raise it.
-    `recovered_at_ms`: when it last went on without its majority (recovery.py), 0 = never."""
+    """A Raft group, with its desired and observed membership.
+
+    desired           the desired voters; the first is the preferred leader
+    desired_learners  the desired learners
+    generation        counts the changes of the desired state
+    observed          the actual configuration, as last reported
+    replicas          all desired or observed replicas by ascending id; nodes create and keep these
+    founding          the initial voters, which start with that configuration; others start empty
+    machine_version   the version at the log's first entry, also on replay; an entry may raise it
+    recovered_at_ms   when it was last recovered without its majority (recovery.py), or 0
+    """
 
     group_id: int
-    owner: int  # the owner's number, 0 = the controller
+    owner: int  # the owner's number, or 0 for the controller
     partition: int
     generation: int
     founding: tuple[int, ...]
@@ -192,21 +209,21 @@ class CatalogGroup:
         return None
 
     def node_of(self, replica_id: int) -> int:
-        """0 = not a replica of the group."""
+        """Returns a replica's node id, or 0 if it is not a replica of this group."""
         replica = self.replica(replica_id)
         return 0 if replica is None else replica.node_id
 
     def desired_nodes(self) -> tuple[int, ...]:
-        """Node ids of the desired voters, the preferred leader's first."""
+        """Returns the node ids of the desired voters, with the preferred leader first."""
         return tuple(self.node_of(replica_id) for replica_id in self.desired)
 
     def unneeded(self) -> tuple[Replica, ...]:
-        """Replicas that are neither desired nor, as last reported, real."""
+        """Returns the replicas that are neither desired nor observed."""
         needed = (*self.desired, *self.desired_learners, *self.observed.members())
         return tuple(r for r in self.replicas if r.replica_id not in needed)
 
     def is_settled(self) -> bool:
-        """What is observed is what is desired, as far as the catalog knows."""
+        """Returns whether the observed configuration equals the desired one."""
         real = self.observed
         return (
             not real.voters_outgoing
@@ -217,20 +234,26 @@ class CatalogGroup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupOwner:
-    """What groups are the partitions of, partition 0 first. What else it is means nothing here: its
-    row is of a subclass, in a table of whoever keeps it in the catalog."""
+    """An object whose partitions are groups, listed from partition 0 on.
+
+    This package knows nothing else about it. The code that extends the catalog stores a subclass in
+    a table of its own.
+    """
 
     number: int
-    name: str  # for people
+    name: str  # for display
     replication_factor: int
     group_ids: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """Something that takes its time and survives changes of leader. `version` rises with every
-    change. `node_id`, `owner`, `partition`, `to_node_id` say what it is about; owner 0 = none.
-    `arguments`: of a REDRIVE, which others carry out, opaque here."""
+    """A long-running administrative operation, which survives leader changes.
+
+    `version` increases with every change. `node_id`, `owner`, `partition` and `to_node_id` identify
+    its subject, and `owner` is 0 if there is none. `arguments` belongs to a REDRIVE, which other
+    code carries out, and is opaque here.
+    """
 
     number: int
     operation_id: str
@@ -240,7 +263,7 @@ class Operation:
     started_at_ms: int
     ended_at_ms: int = 0
     node_id: int = 0
-    incarnation: str = ""  # of node_id's member when it began
+    incarnation: str = ""  # of node `node_id` when the operation began
     to_node_id: int = 0
     owner: int = 0
     owner_name: str = ""

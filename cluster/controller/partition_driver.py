@@ -1,17 +1,18 @@
-"""Makes the desired state real: each group's own leader brings its Raft configuration to the
-catalog's desired state.
+"""Changes each group's Raft configuration, on its own leader, to the catalog's desired state.
 
-Every node runs one driver, for the groups that it leads. Level-triggered: it compares the desired
-state and configuration, takes one step, and looks again; a change of leader loses nothing. Steps:
+Every node runs one driver for the groups that it leads. The driver is level-triggered: it compares
+the configuration with the desired state, takes one step, and compares again. A new leader can
+therefore continue at any point. The steps are:
 
-    a replica to come is added as a learner        it counts for nothing yet (rule R9)
-    wait until all of them are near                 _LAG_ENTRIES_MAX
-    the leader is to go: hand over to a voter that stays
-    joint change to the desired voters              Raft leaves the joint state by itself
-    report                                          and the catalog drops what is needed no more
+1. Add each new replica as a learner. As a voter it would raise the quorum before it has any data.
+2. Wait until all of them are within _LAG_ENTRIES_MAX of the leader.
+3. If the leader is leaving, transfer the leadership to a voter that stays.
+4. Enter joint consensus with the desired voters. Raft leaves it automatically.
+5. Report the configuration, so that the catalog drops the replicas that are no longer needed.
 
-Before each change it (1) confirms its leadership, then (2) reports and is told the present desired
-state; apply_groups.py says why a replica that was dropped can then not be added again.
+Before each change, the driver first confirms its leadership, and then reports to the catalog, which
+returns the current desired state. apply_groups.py explains why this prevents a dropped replica from
+being added again.
 """
 
 from __future__ import annotations
@@ -42,12 +43,12 @@ logger = logging.getLogger(__name__)
 
 _TRANSFER = peer_method("leader.transfer", pb.TransferLeadershipRequest, Empty)
 _TRANSFER_TIMEOUT_S = 2.0
-_SLICE = 100  # groups looked at before the loop gets its turn
-_TICK_S = 0.2  # between two looks at the groups led here
-_DRIVES_MAX = 8  # groups that are changed at a time
-_LAG_ENTRIES_MAX = 128  # how far behind a learner may be and become a voter all the same
-_CONFIRM_S = 3.0  # longest wait for a confirmation of leadership
-_PAUSE_S = 1.0  # after a step that failed, before the group is tried again
+_SLICE_GROUPS = 100  # groups examined before yielding to the event loop
+_TICK_S = 0.2  # between scans of the groups led by this node
+_CONCURRENT_CHANGES_MAX = 8  # groups changed at the same time
+_LAG_ENTRIES_MAX = 128  # the largest lag at which a learner may become a voter
+_CONFIRM_TIMEOUT_S = 3.0  # for confirming leadership
+_RETRY_DELAY_S = 1.0  # before retrying a group after a failed step
 
 
 class StepKind(Enum):
@@ -60,7 +61,7 @@ class StepKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """`replicas`: the new learners, the new voters, or the one to hand over to."""
+    """`replicas` holds the new learners, the new voters or the transfer target."""
 
     kind: StepKind
     replicas: tuple[int, ...] = ()
@@ -74,8 +75,11 @@ def next_step(
     is_near: Callable[[int], bool],
     is_able: Callable[[int], bool],
 ) -> Step:
-    """What the leader `me` should do next under a committed configuration that is not joint.
-    `is_near`: a replica has about all, and takes more. `is_able`: it may lead."""
+    """Returns the next step for the leader `me`, whose configuration is committed and not joint.
+
+    `is_near` reports whether a replica has nearly caught up and accepts more entries. `is_able`
+    reports whether it may lead.
+    """
     assert not configuration.is_joint, f"a change is under way: {configuration}"
     voters, desired = configuration.voters, tuple(sorted(row.desired))
     coming = [replica for replica in desired if replica not in voters]
@@ -89,15 +93,16 @@ def next_step(
     if not all(is_near(replica) for replica in coming):
         return Step(StepKind.WAIT)
     if _can_commit(voters, is_near) and not _can_commit(desired, is_near):
-        return Step(StepKind.WAIT)  # the partition would stop, in the middle of this very change
+        return Step(StepKind.WAIT)  # the partition would stall in the middle of the change
     if me in desired:
         return Step(StepKind.VOTERS, desired)
-    heirs = [r for r in row.desired if r in voters and is_able(r) and is_near(r)]
-    if heirs:
-        return Step(StepKind.TRANSFER, (heirs[0],))
+    successors = [r for r in row.desired if r in voters and is_able(r) and is_near(r)]
+    if successors:
+        return Step(StepKind.TRANSFER, (successors[0],))
     if all(replica in voters for replica in desired):
-        return Step(StepKind.WAIT)  # all that stay are dead, behind or unwilling just now
-    # Nobody who stays votes yet: they join beside this leader, which hands over then and goes.
+        return Step(StepKind.WAIT)  # every remaining voter is down, lagging or avoiding leadership
+    # No desired replica can take over yet. Add them as voters beside this leader, which then
+    # transfers its leadership and is removed.
     return Step(StepKind.VOTERS, tuple(sorted({*desired, me})))
 
 
@@ -106,16 +111,19 @@ def _can_commit(voters: tuple[int, ...], is_near: Callable[[int], bool]) -> bool
 
 
 def report_is_due(row: CatalogGroup, configuration: Configuration) -> bool:
-    """The catalog does not know this configuration, or waits for a report to drop replicas."""
-    real = row.observed
-    if (real.voters, real.learners) != (configuration.voters, configuration.learners):
+    """Returns whether the catalog lacks this configuration, or needs a report to drop replicas."""
+    reported = row.observed
+    if (reported.voters, reported.learners) != (configuration.voters, configuration.learners):
         return True
-    return bool(real.voters_outgoing or row.unneeded())
+    return bool(reported.voters_outgoing or row.unneeded())
 
 
 class PartitionDriver:
-    """`propose` reaches the controller and returns when this node's catalog shows the result; it
-    raises ControllerUnavailable (cluster/controller/access.py)."""
+    """Reconciles the groups that this node leads, and serves requests to transfer them.
+
+    `propose` sends a command to the controller and returns once the local catalog includes its
+    effect, or raises ControllerUnavailable (cluster/controller/access.py).
+    """
 
     def __init__(self, host: Host, catalog: Catalog, propose: Propose) -> None:
         self._host = host
@@ -123,39 +131,39 @@ class PartitionDriver:
         self._propose = propose
         self._busy: dict[int, None] = {}
         self._not_before: dict[int, float] = {}
-        # Groups that may have something to be done: the catalog or their leader changed since they
-        # were found settled and reported.
+        # Groups that may need work: their catalog row or leader has changed since they were last
+        # found settled and reported.
         self._unsettled: dict[int, None] = {}
-        self._awake = asyncio.Event()
+        self._wakeup = asyncio.Event()
         host.peers.watch_leaders(self._leader_changed)
         host.calls.serve(_TRANSFER, self._serve_transfer)
 
     async def run(self) -> None:
-        """Until cancelled. A group's failure is that group's; anything unforeseen ends the run."""
+        """Runs until cancelled. Expected errors affect only their group; any other ends the run."""
         async with TaskGroup(f"driver-{self._host.node_id}") as tasks:
             while True:
-                await self._look(tasks)
+                await self._scan(tasks)
                 try:
                     async with asyncio.timeout(_TICK_S):
-                        await self._awake.wait()
+                        await self._wakeup.wait()
                 except TimeoutError:
                     pass
-                self._awake.clear()
+                self._wakeup.clear()
 
     def follow(self, changes: Changes) -> None:
-        """The catalog changed: look at once."""
+        """Schedules an immediate scan of the groups that a catalog change affects."""
         changed = list(self._host.groups) if changes.everything else changes.groups
         self._unsettled.update(dict.fromkeys(changed))
-        self._awake.set()
+        self._wakeup.set()
 
     def _leader_changed(self, group_id: int) -> None:
         leadership = self._host.peers.leader_of(group_id)
         if leadership is not None and leadership[0] == self._host.node_id:
             self._unsettled[group_id] = None
-            self._awake.set()
+            self._wakeup.set()
 
     async def ask_transfer(self, node_id: int, group_id: int, to_node: int) -> None:
-        """Ask the node that leads the group to hand it over. Raises PeerError."""
+        """Asks the node that leads the group to transfer it to `to_node`. Raises PeerError."""
         if node_id == self._host.node_id:
             self._transfer(group_id, to_node)
             return
@@ -173,7 +181,7 @@ class PartitionDriver:
         for replica_id in group.configuration.voters:
             if row.node_of(replica_id) != to_node:
                 continue
-            if not self._is_near(group, replica_id):
+            if not self._is_caught_up(group, replica_id):
                 raise PeerError("BUSY", f"replica {replica_id} is behind")
             try:
                 group.transfer_leadership(replica_id)
@@ -182,20 +190,20 @@ class PartitionDriver:
             return
         raise PeerError("NOT_FOUND", f"node {to_node} has no voter of group {group_id}")
 
-    # --- looking ---------------------------------------------------------------------------------
+    # --- scanning --------------------------------------------------------------------------------
 
-    async def _look(self, tasks: TaskGroup) -> None:
+    async def _scan(self, tasks: TaskGroup) -> None:
         now = asyncio.get_running_loop().time()
         for number, group_id in enumerate(list(self._unsettled), start=1):
-            if number % _SLICE == 0:
+            if number % _SLICE_GROUPS == 0:
                 await asyncio.sleep(0)
-            if len(self._busy) >= _DRIVES_MAX:
+            if len(self._busy) >= _CONCURRENT_CHANGES_MAX:
                 return
             if group_id in self._busy or now < self._not_before.get(group_id, 0.0):
                 continue
             group, row = self._host.groups.get(group_id), self._catalog.group(group_id)
             if group is None or row is None or not group.is_leader:
-                # Whoever leads it looks. If that is this node later, it comes again.
+                # Its leader is responsible. The group is queued again if this node becomes that.
                 self._unsettled.pop(group_id, None)
                 self._not_before.pop(group_id, None)
             elif self._has_work(group, row):
@@ -219,13 +227,13 @@ class PartitionDriver:
             configuration,
             me=group.replica_id,
             is_near=lambda replica_id: (
-                self._is_near(group, replica_id)
+                self._is_caught_up(group, replica_id)
                 and self._host.peers.has_room(row.node_of(replica_id))
             ),
             is_able=lambda replica_id: self._host.may_lead(row.node_of(replica_id)),
         )
 
-    def _is_near(self, group: Group, replica_id: int) -> bool:
+    def _is_caught_up(self, group: Group, replica_id: int) -> bool:
         match_index = group.match_index(replica_id)
         return 0 < match_index >= group.last_index - _LAG_ENTRIES_MAX
 
@@ -241,18 +249,18 @@ class PartitionDriver:
             del self._busy[group.group_id]
         if done or self._catalog.group(group.group_id) is None:
             self._not_before.pop(group.group_id, None)
-            self._awake.set()
+            self._wakeup.set()
         else:
-            pause = asyncio.get_running_loop().time() + _PAUSE_S
+            pause = asyncio.get_running_loop().time() + _RETRY_DELAY_S
             self._not_before[group.group_id] = pause
 
     async def _confirm_report_and_step(self, group: Group) -> bool:
-        """False if it should be tried again later, not at once."""
+        """Takes one step. Returns False if the next attempt should be delayed."""
         row = self._catalog.group(group.group_id)
         if row is None:
             return False
         term, generation = group.term, row.generation
-        async with asyncio.timeout(_CONFIRM_S):
+        async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
             await group.read_index()
         configuration = group.configuration
         if not group.is_leader or group.term != term or not _is_steady(group):
@@ -269,16 +277,16 @@ class PartitionDriver:
         )
         row = self._catalog.group(group.group_id)
         if not isinstance(reply, c.DesiredReplicas) or row is None:
-            return False  # the group was deleted meanwhile
-        # From here to the step nothing suspends. The desired state here is at least the one told
-        # just now.
+            return False  # the group has been deleted
+        # Nothing suspends from here to the step, and the local desired state is at least as recent
+        # as the reply.
         assert row.generation >= reply.generation, f"{row} is older than {reply}"
         if not group.is_leader or group.term != term or group.configuration is not configuration:
             return False
-        return self._take(group, self._step(group, row, configuration))
+        return self._take_step(group, self._step(group, row, configuration))
 
-    def _take(self, group: Group, step: Step) -> bool:
-        """Whether there was anything to do. Raises RaftRefused."""
+    def _take_step(self, group: Group, step: Step) -> bool:
+        """Carries out a step and returns whether it did anything. Raises RaftRefused."""
         if step.kind is StepKind.LEARNERS:
             group.change_learners(list(step.replicas))
         elif step.kind is StepKind.VOTERS:
@@ -298,7 +306,7 @@ class PartitionDriver:
 
 
 def _is_steady(group: Group) -> bool:
-    """No change of the configuration is under way, and no handing over."""
+    """Returns whether no configuration change or leadership transfer is in progress."""
     return (
         not group.configuration.is_joint
         and group.configuration_index <= group.commit_index

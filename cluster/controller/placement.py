@@ -1,10 +1,11 @@
-"""Which node should hold or lead what. Pure policy: the same question has the same answer, but
-nothing relies on that: an answer is put into the catalog as a desired state, and only the desired
-state counts.
+"""The placement policy: which nodes should hold and lead each group.
 
-Zones come first (replicas of a partition in different zones as far as there are zones), then an
-even number of replicas a node, then an even number of leaders. Nodes without a zone label count as
-one zone. What is settled already is moved only where that makes things better.
+The functions are deterministic, but correctness does not depend on that. A result takes effect only
+by being stored in the catalog as a desired state.
+
+The first priority is to spread a partition's replicas over as many zones as possible. The second is
+an even number of replicas per node, and the third an even number of leaders. Nodes without a zone
+label count as one zone. An existing placement changes only if that improves it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ CONTROLLER_VOTERS_MAX = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeLoad:
-    """A node that may be given replicas, with what it has already."""
+    """A node that may receive replicas, with its current load."""
 
     node_id: int
     zone: str = ""
@@ -28,7 +29,7 @@ class NodeLoad:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Move:
-    """Of one replica of the group."""
+    """A move of one replica of a group to another node."""
 
     group_id: int
     from_node: int
@@ -37,8 +38,11 @@ class Move:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LedGroup:
-    """A group, the node that leads it, and the nodes that may lead it: live, with a voter of it.
-    The leader's own is among them unless it should lead nothing (a draining node)."""
+    """A group with its current leader's node and the candidate nodes that may lead it.
+
+    A candidate is a live node with a voter of the group. The current leader is a candidate unless
+    its node should lead nothing, as when it is draining.
+    """
 
     group_id: int
     leader: int
@@ -48,7 +52,10 @@ class LedGroup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VoterCandidate:
-    """A member. `eligible`: ACTIVE. `alive`: heard of, or silent too shortly to matter."""
+    """A member that might vote in the controller group.
+
+    It is `eligible` if ACTIVE, and `alive` if it is responding or has been silent only briefly.
+    """
 
     node_id: int
     zone: str
@@ -59,9 +66,12 @@ class VoterCandidate:
 def assign(
     nodes: Sequence[NodeLoad], *, partitions: int, replication_factor: int, rotation: int
 ) -> tuple[tuple[int, ...], ...]:
-    """Node ids for each of some new groups, the preferred leader first. `rotation` (any number that
-    rises from call to call) decides between equals, so that single groups do not all begin on the
-    same node. Raises ValueError when there are fewer nodes than replicas."""
+    """Returns the node ids for each new group, with the preferred leader first.
+
+    `rotation` breaks ties, so that groups created one at a time do not all start on the same node.
+    It can be any number that increases from call to call. Raises ValueError if there are fewer
+    nodes than replicas.
+    """
     if replication_factor < 1 or len(nodes) < replication_factor:
         raise ValueError(f"{replication_factor} replicas on {len(nodes)} nodes")
     ring = sorted(nodes, key=lambda node: node.node_id)
@@ -70,12 +80,13 @@ def assign(
     sets: list[tuple[int, ...]] = []
     for partition in range(partitions):
         at = (rotation + partition) % len(ring)
-        turned = [*ring[at:], *ring[:at]]
-        chosen = _spread(turned, load, replication_factor)
+        rotated = [*ring[at:], *ring[:at]]
+        chosen = _choose_nodes(rotated, load, replication_factor)
         for node_id in chosen:
             load[node_id] += 1
         sets.append(tuple(chosen))
-    # They are of one topic, and get about as much traffic each. Those of others may get none.
+    # Balance the new leaders among themselves first. Partitions of one topic get similar traffic,
+    # while existing groups may be idle.
     new_leaders = dict.fromkeys(leaders, 0)
     first: list[int] = []
     for chosen_nodes in sets:
@@ -83,7 +94,7 @@ def assign(
         new_leaders[leader] += 1
         leaders[leader] += 1
         first.append(leader)
-    _even_out(first, sets, leaders, changes_max=partitions * replication_factor)
+    _balance_leaders(first, sets, leaders, changes_max=partitions * replication_factor)
     return tuple(
         (leader, *(node_id for node_id in chosen if node_id != leader))
         for leader, chosen in zip(first, sets, strict=True)
@@ -93,8 +104,11 @@ def assign(
 def replacement(
     staying: Sequence[int], nodes: Sequence[NodeLoad], zones: Mapping[int, str]
 ) -> int | None:
-    """The node to take one more replica of a group whose other replicas are on `staying`. `nodes`:
-    those that may be given replicas; `zones`: of every node. None if there is none."""
+    """Returns the best node for another replica of a group, or None if there is none.
+
+    `staying` holds the group's other replicas, `nodes` lists the nodes that may receive replicas,
+    and `zones` covers every node.
+    """
     used = [zones.get(node_id, "") for node_id in staying]
     candidates = [node for node in nodes if node.node_id not in staying]
     if not candidates:
@@ -104,8 +118,11 @@ def replacement(
 
 
 def surplus(node_ids: Sequence[int], nodes: Sequence[NodeLoad], zones: Mapping[int, str]) -> int:
-    """The node to give up a replica of a group that has too many: one that may be given none, else
-    where a zone has two, else not the preferred leader, else the most loaded."""
+    """Returns the node that should give up its replica when a group has too many.
+
+    In order, it prefers a node that may not receive replicas, a node in a zone with several, a node
+    other than the preferred leader, and the most loaded node.
+    """
     load = {node.node_id: node.replicas for node in nodes}
     used = [zones.get(node_id, "") for node_id in node_ids]
 
@@ -130,20 +147,25 @@ def rebalance_moves(
     moves_max: int,
     fixed: Iterable[int] = (),
 ) -> list[Move]:
-    """At most `moves_max` moves, of different groups, towards replicas spread over zones and then
-    evenly over the `eligible` nodes. `groups`: the desired nodes of each. Groups in `fixed` count
-    as load but are not moved (they are on the move already). Each move strictly improves the
-    spread, or keeps it and strictly improves the balance, so repeated calls come to an end."""
-    rebalancing = _Rebalancing(groups, eligible, zones, moves_max, fixed)
-    rebalancing.spread()
-    rebalancing.even_out()
-    return rebalancing.moves
+    """Returns up to `moves_max` moves, each of a different group, that spread replicas over zones
+    and then evenly over the `eligible` nodes.
+
+    `groups` maps each group to its desired nodes. Groups in `fixed` are already moving: they count
+    as load but are not moved. Each move strictly improves the zone spread, or preserves it and
+    strictly improves the balance, so repeated calls converge.
+    """
+    rebalancer = _Rebalancer(groups, eligible, zones, moves_max, fixed)
+    rebalancer.spread()
+    rebalancer.even_out()
+    return rebalancer.moves
 
 
 def leader_moves(groups: Sequence[LedGroup], *, moves_max: int) -> list[tuple[int, int]]:
-    """(group_id, node that should lead it), at most `moves_max`. First away from leaders that are
-    no candidates, then home to the preferred leader where that makes the balance no worse, then
-    whatever evens it out."""
+    """Returns up to `moves_max` leadership transfers as (group id, new leader's node).
+
+    It first moves leaderships off nodes that are not candidates, then returns them to their
+    preferred leaders where the balance does not suffer, and finally evens out the counts.
+    """
     leaders: dict[int, int] = {}
     for group in groups:
         for node_id in (group.leader, *group.candidates):
@@ -158,9 +180,9 @@ def leader_moves(groups: Sequence[LedGroup], *, moves_max: int) -> list[tuple[in
             leaders[group.leader] -= 1
             target[at] = to
             changes += 1
-    changes += _go_home(groups, target, leaders, changes_max=moves_max - changes)
+    changes += _restore_preferred_leaders(groups, target, leaders, changes_max=moves_max - changes)
     choices = [group.candidates for group in groups]
-    _even_out(target, choices, leaders, changes_max=moves_max - changes)
+    _balance_leaders(target, choices, leaders, changes_max=moves_max - changes)
     return [
         (group.group_id, node_id)
         for group, node_id in zip(groups, target, strict=True)
@@ -169,18 +191,24 @@ def leader_moves(groups: Sequence[LedGroup], *, moves_max: int) -> list[tuple[in
 
 
 def controller_voter_count(members: int) -> int:
-    """Odd, at most 5. Two members both vote: that survives no failure, as one voter would not
-    either, but a disk that is lost does not take the only copy of the catalog along."""
+    """Returns the number of controller voters, which is normally odd and at most 5.
+
+    In a cluster of two, both vote. That tolerates no failure, just like one voter, but losing a
+    disk does not destroy the only copy of the catalog.
+    """
     if members <= 3:
         return members
     return min(CONTROLLER_VOTERS_MAX, members if members % 2 else members - 1)
 
 
 def controller_voters(members: Sequence[VoterCandidate], current: Sequence[int]) -> tuple[int, ...]:
-    """Node ids that should vote in the controller group; those of `current` that stay come first,
-    in their order. Spread over zones; of equals who votes now goes on. A dead voter is replaced
-    when a live member can take its place. Nodes that are not eligible vote only where there would
-    be fewer than three voters without them: they can, as long as they are there."""
+    """Returns the node ids that should vote in the controller group.
+
+    Voters that remain from `current` come first, in their existing order. Voters are spread over
+    zones, and ties favor current voters. A dead voter is replaced if a live member is available.
+    Ineligible nodes vote only if there would otherwise be fewer than three voters, since they can
+    serve for as long as they are members.
+    """
     eligible = sum(member.eligible for member in members)
     count = min(controller_voter_count(len(members)), max(3, controller_voter_count(eligible)))
     chosen: list[VoterCandidate] = []
@@ -203,11 +231,11 @@ def controller_voters(members: Sequence[VoterCandidate], current: Sequence[int])
     return (*staying, *(node_id for node_id in node_ids if node_id not in staying))
 
 
-def _spread(turned: Sequence[NodeLoad], load: Mapping[int, int], count: int) -> list[int]:
-    """`count` nodes: the zone with the fewest of them so far, then the least loaded, then turn."""
+def _choose_nodes(rotated: Sequence[NodeLoad], load: Mapping[int, int], count: int) -> list[int]:
+    """Picks `count` nodes, preferring the least used zone, then the least load, then list order."""
     chosen: list[int] = []
     used: dict[str, int] = {}
-    rest = list(turned)
+    rest = list(rotated)
     for _ in range(count):
         best = rest[0]
         best_key = (used.get(best.zone, 0), load[best.node_id])
@@ -221,8 +249,8 @@ def _spread(turned: Sequence[NodeLoad], load: Mapping[int, int], count: int) -> 
     return chosen
 
 
-class _Rebalancing:
-    """The groups as they are after the `moves` so far."""
+class _Rebalancer:
+    """Plans replica moves, and tracks the placement that results from the `moves` so far."""
 
     def __init__(
         self,
@@ -244,7 +272,7 @@ class _Rebalancing:
         self._touched = dict.fromkeys(fixed)
 
     def spread(self) -> None:
-        """Two replicas in a zone while another zone has none: one of them goes there."""
+        """Moves a replica from a zone that has two of a group to a zone that has none."""
         load, zones = self._load, self._zones
         for group_id in sorted(self._sets):
             if len(self.moves) >= self._moves_max:
@@ -261,14 +289,14 @@ class _Rebalancing:
                 self._move(group_id, from_node, to_node)
 
     def even_out(self) -> None:
-        """From nodes with many replicas to those with few."""
+        """Moves replicas from heavily loaded nodes to lightly loaded ones."""
         on_node: dict[int, list[int]] = {node_id: [] for node_id in self._load}
         for group_id in sorted(self._sets):
             for node_id in self._sets[group_id]:
                 if node_id in on_node and group_id not in self._touched:
                     on_node[node_id].append(group_id)
         while len(self.moves) < self._moves_max:
-            found = self._evening_move(on_node)
+            found = self._balancing_move(on_node)
             if found is None:
                 return
             for node_id in self._sets[found[0]]:
@@ -276,8 +304,8 @@ class _Rebalancing:
                     on_node[node_id].remove(found[0])
             self._move(*found)
 
-    def _evening_move(self, on_node: dict[int, list[int]]) -> tuple[int, int, int] | None:
-        """(group, from, to) between the most different two nodes where any group may be moved."""
+    def _balancing_move(self, on_node: dict[int, list[int]]) -> tuple[int, int, int] | None:
+        """Returns (group, from, to) for the most unequal pair of nodes that allows a move."""
         load, zones = self._load, self._zones
         rising = sorted(load, key=lambda node_id: (load[node_id], node_id))
         for high in reversed(rising):
@@ -301,13 +329,17 @@ class _Rebalancing:
         self.moves.append(Move(group_id=group_id, from_node=from_node, to_node=to_node))
 
 
-def _go_home(
+def _restore_preferred_leaders(
     groups: Sequence[LedGroup], target: list[int], leaders: dict[int, int], *, changes_max: int
 ) -> int:
-    """Change `target` (the leader of each group) to the preferred leader, in chains of groups of
-    which each makes room for the one before. So one look is enough for all that can go home.
-    Returns how many changed."""
-    away: dict[int, dict[int, list[int]]] = {}  # by leader and home; of `groups`
+    """Sets entries of `target`, the leader of each group, to the preferred leaders. Returns the
+    number of changes.
+
+    Changes are made in chains, in which each transfer makes room for the one before it. One pass
+    therefore restores every leadership that can be restored.
+    """
+    # Positions in `groups`, by current and preferred leader.
+    away: dict[int, dict[int, list[int]]] = {}
     for at, group in enumerate(groups):
         home = group.preferred
         if target[at] == group.leader != home and home in group.candidates:
@@ -315,7 +347,9 @@ def _go_home(
     changes = 0
     while True:
         starts = sorted(away, key=lambda node_id: (-leaders[node_id], node_id))
-        chain = next(filter(None, (_chain_home(start, away, leaders) for start in starts)), [])
+        chain = next(
+            filter(None, (_chain_to_preferred(start, away, leaders) for start in starts)), []
+        )
         if not chain or changes + len(chain) - 1 > changes_max:
             return changes
         for node_id, home in pairwise(chain):
@@ -325,47 +359,53 @@ def _go_home(
         changes += len(chain) - 1
 
 
-def _chain_home(
+def _chain_to_preferred(
     start: int, away: Mapping[int, Mapping[int, Sequence[int]]], leaders: Mapping[int, int]
 ) -> list[int]:
-    """Nodes from `start` on, each with a group whose home is the next one. It ends at `start`, or
-    at a node that leads fewer: the balance gets no worse. [] if there is none."""
-    came: dict[int, int] = {}
+    """Returns a chain of nodes from `start`, each leading a group that prefers the next, or [].
+
+    The chain ends at `start` or at a node with fewer leaderships, so the balance gets no worse.
+    """
+    predecessors: dict[int, int] = {}
     queue = [start]
-    for node_id in queue:  # grows while it is walked
+    for node_id in queue:  # breadth-first: the queue grows during the loop
         for home, groups in away.get(node_id, {}).items():
-            if not groups or home in came:
+            if not groups or home in predecessors:
                 continue
-            came[home] = node_id
+            predecessors[home] = node_id
             if home == start or leaders[home] < leaders[start]:
                 chain = [home, node_id]
                 while chain[-1] != start:
-                    chain.append(came[chain[-1]])
+                    chain.append(predecessors[chain[-1]])
                 return chain[::-1]
             queue.append(home)
     return []
 
 
-def _even_out(
+def _balance_leaders(
     leader: list[int],
     choices: Sequence[Sequence[int]],
     leaders: dict[int, int],
     *,
     changes_max: int,
 ) -> None:
-    """Change `leader` (one per group, out of its `choices`) so that the counts in `leaders` differ
-    as little as they can, by at most `changes_max` changes. `leaders` may count other groups too.
-    Shortest augmenting paths: node a leads a group that b could lead, b one that c could, and c
-    leads at least two fewer than a; each path lowers the sum of squares, so it ends."""
+    """Reassigns `leader`, one node per group from its `choices`, so that the counts in `leaders`
+    are as even as possible. It makes at most `changes_max` changes. `leaders` may include other
+    groups.
+
+    It uses shortest augmenting paths: node a leads a group that b could lead, b leads one that c
+    could, and c leads at least two fewer than a. Each path lowers the sum of the squared counts, so
+    the loop terminates.
+    """
     led: dict[int, list[int]] = {}
     for at, node_id in enumerate(leader):
         led.setdefault(node_id, []).append(at)
-    # To find that there is no path takes 50 ms with 10,000 groups; mostly the counts tell it.
+    # Searching in vain takes 50 ms with 10,000 groups. The counts usually show that no path exists.
     while led and changes_max > 0 and max(leaders.values()) - min(leaders.values()) > 1:
         path: list[tuple[int, int]] = []
         for start in sorted(led, key=lambda node_id: (-leaders[node_id], node_id)):
-            path = _path(start, led, choices, leaders)
-            if 0 < len(path) <= changes_max:  # one that is too long must not hide a shorter one
+            path = _augmenting_path(start, led, choices, leaders)
+            if 0 < len(path) <= changes_max:  # a path that is too long must not hide a shorter one
                 break
         else:
             return
@@ -378,32 +418,36 @@ def _even_out(
             leaders[node_id] += 1
 
 
-def _path(
+def _augmenting_path(
     start: int,
     led: Mapping[int, Sequence[int]],
     choices: Sequence[Sequence[int]],
     leaders: Mapping[int, int],
 ) -> list[tuple[int, int]]:
-    """(group, its new leader) from `start` to a node that leads at least two fewer; [] if none."""
-    came: dict[int, tuple[int, int]] = {}  # node: (group that it would take over, from which node)
+    """Returns (group, new leader) steps from `start` to a node that leads at least two fewer
+    groups, or [] if there is no such path."""
+    # Node -> (group that it would take over, previous node).
+    predecessors: dict[int, tuple[int, int]] = {}
     queue = [start]
-    for node_id in queue:  # grows while it is walked
+    for node_id in queue:  # breadth-first: the queue grows during the loop
         for at in led.get(node_id, ()):
             for other in choices[at]:
-                if other == start or other in came:
+                if other == start or other in predecessors:
                     continue
-                came[other] = (at, node_id)
+                predecessors[other] = (at, node_id)
                 if leaders[other] <= leaders[start] - 2:
-                    return _walk_back(start, other, came)
+                    return _trace_path(start, other, predecessors)
                 queue.append(other)
     return []
 
 
-def _walk_back(start: int, end: int, came: Mapping[int, tuple[int, int]]) -> list[tuple[int, int]]:
+def _trace_path(
+    start: int, end: int, predecessors: Mapping[int, tuple[int, int]]
+) -> list[tuple[int, int]]:
     path: list[tuple[int, int]] = []
     node_id = end
     while node_id != start:
-        at, before = came[node_id]
+        at, before = predecessors[node_id]
         path.append((at, node_id))
         node_id = before
     return path[::-1]

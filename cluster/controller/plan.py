@@ -1,11 +1,14 @@
-"""What the controller's leader should command next, from the catalog and from what it sees. Pure.
+"""A pure function from the catalog and node liveness to the controller leader's next commands.
 
-Level-triggered: it looks at what is and at what should be, remembers nothing, and asks for little
-at a time. Commands that come of it are applied before it is asked again. Replicas are moved for
-these reasons, the first first:
+Planning is level-triggered. It compares the observed state with the desired state, keeps no state
+of its own, and plans a few changes at a time. The caller applies those commands before planning
+again. Replicas move for these reasons, in order of priority:
 
-    the node is no member any more; the node a replica is to come to died, or has a full disk;
-    there is another replication factor; the node is draining; a node was added
+1. Their node is no longer a member.
+2. The target node of a move has died or has a full disk.
+3. The replication factor has changed.
+4. Their node is draining.
+5. A node has been added.
 """
 
 from __future__ import annotations
@@ -33,16 +36,20 @@ from cluster.controller.placement import (
     surplus,
 )
 
-MOVES_MAX = 4  # groups whose replicas are on the move at a time
+MOVES_MAX = 4  # groups whose replicas may be moving at the same time
 
 _MemberTest = Callable[[Member | None], bool]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterView:
-    """What the controller's leader sees. `alive`: heard of just now, itself included. `dead`:
-    silent for so long that others should do its work. `full`: alive, with no disk room for more.
-    `leader_of`: a group's leader's node, 0 if none is known."""
+    """The controller leader's view of the nodes.
+
+    alive       nodes that are currently responding, including its own
+    dead        nodes that have been silent for so long that others should take over their work
+    full        live nodes without disk space for more data
+    leader_of   returns the node of a group's leader, or 0 if none is known
+    """
 
     alive: frozenset[int]
     dead: frozenset[int]
@@ -51,7 +58,7 @@ class ClusterView:
 
     @property
     def homes(self) -> frozenset[int]:
-        """Where a replica can come to, as far as can be seen."""
+        """The nodes that appear able to receive a replica."""
         return self.alive - self.full
 
 
@@ -64,10 +71,12 @@ def assign_groups(
     homes: frozenset[int],
     alive: frozenset[int],
 ) -> tuple[int, ...]:
-    """The `assignment` of new groups (apply_groups.create_groups). On `homes`, live nodes with disk
-    room, if there are enough; else on live ones; else on all active ones: a majority may be enough
-    to begin with. `rotation`: see placement.assign. Raises ValueError when there are too few
-    nodes."""
+    """Returns the `assignment` of new groups for apply_groups.create_groups.
+
+    It uses `homes`, the live nodes with disk space, if there are enough. Otherwise it falls back to
+    all live nodes and then to all active ones, since a group can start with only a majority. See
+    placement.assign for `rotation`. Raises ValueError if there are too few nodes.
+    """
     loads = node_loads(catalog)
     for wanted in (homes, alive):
         found = [load for load in loads if load.node_id in wanted]
@@ -84,7 +93,7 @@ def assign_groups(
 
 
 def node_loads(catalog: Catalog) -> list[NodeLoad]:
-    """Of the nodes that may be given replicas."""
+    """Returns the load of each node that may receive replicas."""
     return [
         NodeLoad(
             node_id=member.node_id,
@@ -98,22 +107,25 @@ def node_loads(catalog: Catalog) -> list[NodeLoad]:
 
 
 def plan(catalog: Catalog, view: ClusterView) -> list[c.CatalogCommand]:
-    """In the order in which to propose them; each one refused as STALE is for the next round."""
+    """Returns commands in proposal order. One rejected as STALE is planned again next round."""
     if not catalog.cluster_id:
         return []
     moves = Moves(catalog, view)
-    commands: list[c.CatalogCommand] = [*_versions(catalog), *_controller(catalog, view)]
+    commands: list[c.CatalogCommand] = [
+        *_plan_versions(catalog),
+        *_plan_controller_voters(catalog, view),
+    ]
     moves.leave_nodes(lambda member: member is None)
-    moves.leave_hopeless_targets()
+    moves.redirect_blocked_moves()
     moves.fit_replication()
     moves.leave_nodes(lambda member: member is not None and member.state != MemberState.ACTIVE)
     if any(row.kind == OperationKind.ADD_NODE for row in catalog.running_operations()):
         moves.rebalance()
-    return [*commands, *moves.commands, *_drained(catalog)]
+    return [*commands, *moves.commands, *_plan_drained_nodes(catalog)]
 
 
 class Moves:
-    """Wishes for partitions, as many as may be on the move at a time."""
+    """Plans new desired states for partitions, within the limit on concurrent moves."""
 
     def __init__(self, catalog: Catalog, view: ClusterView) -> None:
         self.commands: list[c.CatalogCommand] = []
@@ -124,32 +136,35 @@ class Moves:
             load.node_id: load for load in node_loads(catalog) if load.node_id in view.homes
         }
         self._touched: dict[int, None] = {}
-        moving = [group for group in catalog.unsettled_groups() if self._moves_on(group)]
-        self._free = MOVES_MAX - len(moving)
+        moving = [group for group in catalog.unsettled_groups() if self._is_progressing(group)]
+        self._free_slots = MOVES_MAX - len(moving)
 
     def leave_nodes(self, leaving: _MemberTest) -> None:
-        """Away from all nodes whose member (None if it is none) passes the test."""
+        """Moves replicas off each node for which `leaving(member)` is true. `member` is None for a
+        node that is no longer a member."""
         for node_id in self._catalog.nodes_with_replicas():
             if not leaving(self._catalog.member(node_id)):
                 continue
             for group in self._catalog.groups_on(node_id):
-                if self._free <= 0:
+                if self._free_slots <= 0:
                     return
-                if self._may_touch(group) and node_id in group.desired_nodes():
+                if self._may_move(group) and node_id in group.desired_nodes():
                     self._replace(group, node_id)
 
-    def leave_hopeless_targets(self) -> None:
-        """A replica that was to come to a node that died meanwhile, or has no room for it, goes
-        elsewhere: it holds nothing yet. One that is a voter stays desired if the change can do
-        without it: its node may come back with the data."""
+    def redirect_blocked_moves(self) -> None:
+        """Redirects moves whose target node has died or has no disk space.
+
+        The new replica holds nothing yet, so nothing is lost. A voter on such a node stays desired
+        if the change can proceed without it, because its node may return with the data.
+        """
         for group in self._catalog.unsettled_groups():
             if group.group_id == CONTROLLER_GROUP_ID:
                 continue
-            for node_id in self._waits_for(group):
+            for node_id in self._awaited_nodes(group):
                 member = self._catalog.member(node_id)
                 active = member is not None and member.state == MemberState.ACTIVE
-                hopeless = node_id in self._view.dead | self._view.full or not active
-                if hopeless and self._free > 0:
+                blocked = node_id in self._view.dead | self._view.full or not active
+                if blocked and self._free_slots > 0:
                     self._replace(group, node_id)
                     break
 
@@ -159,17 +174,17 @@ class Moves:
                 group = self._catalog.group(group_id)
                 assert group is not None, f"{owner.name} lacks group {group_id}"
                 difference = owner.replication_factor - len(group.desired)
-                if difference == 0 or self._free <= 0 or not self._may_touch(group):
+                if difference == 0 or self._free_slots <= 0 or not self._may_move(group):
                     continue
                 nodes = group.desired_nodes()
                 if difference < 0:
                     given_up = surplus(nodes, list(self._loads.values()), self._zones)
-                    self._desired_state(group, tuple(n for n in nodes if n != given_up))
+                    self._set_desired(group, tuple(n for n in nodes if n != given_up))
                 elif (added := self._target(nodes)) is not None:
-                    self._desired_state(group, (*nodes, added))
+                    self._set_desired(group, (*nodes, added))
 
     def rebalance(self) -> None:
-        if self._free <= 0:
+        if self._free_slots <= 0:
             return
         groups = {
             group.group_id: group.desired_nodes()
@@ -181,27 +196,27 @@ class Moves:
             groups,
             eligible=list(self._loads),
             zones=self._zones,
-            moves_max=self._free,
+            moves_max=self._free_slots,
             fixed=[*fixed, *self._touched],
         )
         for move in moves:
             group = self._catalog.group(move.group_id)
             assert group is not None, f"group {move.group_id} to be moved is not there"
             nodes = tuple(move.to_node if n == move.from_node else n for n in group.desired_nodes())
-            self._desired_state(group, nodes)
+            self._set_desired(group, nodes)
 
     def _replace(self, group: CatalogGroup, node_id: int) -> None:
         nodes = group.desired_nodes()
         target = self._target(tuple(n for n in nodes if n != node_id))
         if target is not None and target != node_id:
-            self._desired_state(group, tuple(target if n == node_id else n for n in nodes))
+            self._set_desired(group, tuple(target if n == node_id else n for n in nodes))
 
     def _target(self, staying: tuple[int, ...]) -> int | None:
         return replacement(staying, list(self._loads.values()), self._zones)
 
-    def _desired_state(self, group: CatalogGroup, node_ids: tuple[int, ...]) -> None:
+    def _set_desired(self, group: CatalogGroup, node_ids: tuple[int, ...]) -> None:
         self._touched[group.group_id] = None
-        self._free -= 1
+        self._free_slots -= 1
         for node_id in node_ids:
             if node_id in self._loads and node_id not in group.desired_nodes():
                 load = self._loads[node_id]
@@ -212,25 +227,28 @@ class Moves:
             )
         )
 
-    def _may_touch(self, group: CatalogGroup) -> bool:
+    def _may_move(self, group: CatalogGroup) -> bool:
         return (
             group.group_id != CONTROLLER_GROUP_ID
             and group.group_id not in self._touched
             and group.is_settled()
         )
 
-    def _moves_on(self, group: CatalogGroup) -> bool:
-        """It is on the move and nothing that can be seen holds it up; else its place is free for
-        others: a few stuck groups must not stop a drain."""
+    def _is_progressing(self, group: CatalogGroup) -> bool:
+        """Returns whether a group's move has no visible obstacle. A blocked move does not occupy a
+        slot, so that a few stuck groups cannot stall a drain."""
         return (
             group.group_id != CONTROLLER_GROUP_ID
             and self._view.leader_of(group.group_id) != 0
-            and all(node_id in self._view.homes for node_id in self._waits_for(group))
+            and all(node_id in self._view.homes for node_id in self._awaited_nodes(group))
         )
 
-    def _waits_for(self, group: CatalogGroup) -> list[int]:
-        """Nodes of desired replicas that are not voters yet. Those that are away or full, too, if
-        the others are no majority: the leader then changes no voters (partition_driver.py)."""
+    def _awaited_nodes(self, group: CatalogGroup) -> list[int]:
+        """Returns the nodes of the desired replicas that are not voters yet.
+
+        Nodes that are down or full are included too if the rest are not a majority, because the
+        leader then postpones the change of voters (partition_driver.py).
+        """
         coming = [
             group.node_of(replica_id)
             for replica_id in group.desired
@@ -242,7 +260,7 @@ class Moves:
         return coming
 
 
-def _controller(catalog: Catalog, view: ClusterView) -> list[c.CatalogCommand]:
+def _plan_controller_voters(catalog: Catalog, view: ClusterView) -> list[c.CatalogCommand]:
     group = catalog.group(CONTROLLER_GROUP_ID)
     assert group is not None, "a founded cluster has its controller group"
     members = catalog.members()
@@ -272,9 +290,9 @@ def _controller(catalog: Catalog, view: ClusterView) -> list[c.CatalogCommand]:
     ]
 
 
-def _versions(catalog: Catalog) -> list[c.CatalogCommand]:
-    """Machine version and feature level rise by themselves once every member has the next (house
-    rule: rolling upgrades never diverge)."""
+def _plan_versions(catalog: Catalog) -> list[c.CatalogCommand]:
+    """Raises the machine version and feature level once every member supports the higher one. Until
+    then, all releases in a rolling upgrade apply commands by the same rules and cannot diverge."""
     members, in_force = catalog.members(), catalog.counters
     commands: list[c.CatalogCommand] = []
     version = min(features.MACHINE_VERSION, *(member.machine_version_max for member in members))
@@ -286,7 +304,7 @@ def _versions(catalog: Catalog) -> list[c.CatalogCommand]:
     return commands
 
 
-def _drained(catalog: Catalog) -> list[c.CatalogCommand]:
+def _plan_drained_nodes(catalog: Catalog) -> list[c.CatalogCommand]:
     return [
         c.SetMemberState(node_id=member.node_id, state=MemberState.DRAINED)
         for member in catalog.members()

@@ -1,8 +1,8 @@
-"""How far each running operation is, and the step that ends it. Pure.
+"""Pure functions that compute the progress of running operations and decide when they end.
 
-The work itself comes of the desired states (plan.py); this only compares and tells. Progress is
-counted in replicas or groups: `steps_total` is what was seen at the beginning, or more if it grew
-since.
+The desired states drive the actual work (plan.py); this module only compares and reports. Progress
+is counted in replicas or groups. `steps_total` is the amount of work first seen, and grows if more
+appears.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from cluster.controller.model import (
 from cluster.controller.placement import rebalance_moves
 from cluster.controller.plan import ClusterView
 
-_Judge = Callable[[Catalog, ClusterView, Operation], list[c.CatalogCommand]]
+_Planner = Callable[[Catalog, ClusterView, Operation], list[c.CatalogCommand]]
 
 
 def plan_operations(catalog: Catalog, view: ClusterView) -> list[c.CatalogCommand]:
-    """Updates and ends of running operations, and removals of nodes that are empty by now."""
+    """Returns commands that update or finish operations, and that remove fully drained nodes."""
     commands: list[c.CatalogCommand] = []
     for operation in catalog.running_operations():
-        judge = _JUDGES.get(operation.kind)
-        if judge is not None:
-            commands += judge(catalog, view, operation)
+        planner = _PLANNERS.get(operation.kind)
+        if planner is not None:
+            commands += planner(catalog, view, operation)
     return commands
 
 
@@ -53,7 +53,7 @@ def _add_node(catalog: Catalog, view: ClusterView, operation: Operation) -> list
         for group in _partitions_on(catalog, operation.node_id)
         if not group.is_settled() and not is_lost(catalog, group)
     ]
-    left = len(coming) + _unbalanced(catalog, view)
+    left = len(coming) + _imbalance(catalog, view)
     if left:
         return _progress(operation, left=left, text=f"{left} replicas to move")
     text = "its disk has no room for more" if operation.node_id in view.full else ""
@@ -70,7 +70,7 @@ def _drain_node(
         return [_succeeded(operation)]
     if member.state == MemberState.ACTIVE:
         return [_failed(operation, "OPERATION_CONFLICT", "the node was made active")]
-    return _emptying(catalog, view, operation)
+    return _drain_progress(catalog, view, operation)
 
 
 def _remove_node(
@@ -85,14 +85,16 @@ def _remove_node(
             return [c.RemoveMember(node_id=member.node_id, incarnation=member.incarnation)]
         if member.state == MemberState.ACTIVE:
             return [_failed(operation, "OPERATION_CONFLICT", "the node was made active")]
-        return _emptying(catalog, view, operation)
-    return _make_anew(catalog, view, operation)
+        return _drain_progress(catalog, view, operation)
+    return _replace_removed_replicas(catalog, view, operation)
 
 
-def _make_anew(catalog: Catalog, view: ClusterView, operation: Operation) -> list[c.CatalogCommand]:
-    """The node is out. What it held is made anew elsewhere."""
+def _replace_removed_replicas(
+    catalog: Catalog, view: ClusterView, operation: Operation
+) -> list[c.CatalogCommand]:
+    """Tracks the re-creation of a removed node's replicas on other nodes."""
     node_id = operation.node_id
-    homeless = [
+    orphaned = [
         group
         for group in _partitions_on(catalog, node_id)
         if any(
@@ -100,24 +102,29 @@ def _make_anew(catalog: Catalog, view: ClusterView, operation: Operation) -> lis
             for replica in group.replicas
         )
     ]
-    left = _left_over(catalog, view, homeless)
+    left = _permanent_obstacles(catalog, view, orphaned)
     if left is None:
-        return _progress_of(catalog, view, operation, homeless)
+        return _progress_of(catalog, view, operation, orphaned)
     return [_succeeded(operation, left)]
 
 
-def _left_over(catalog: Catalog, view: ClusterView, undone: list[CatalogGroup]) -> str | None:
-    """For people: what keeps all these from going on. No operation waits for that, since nobody can
-    say how long: dead nodes may never come back, and are removed one by one. None while one of them
-    can go on."""
+def _permanent_obstacles(
+    catalog: Catalog, view: ClusterView, unfinished: list[CatalogGroup]
+) -> str | None:
+    """Returns None while any of the groups can make progress, and otherwise a message for the
+    operator that says what blocks them.
+
+    An operation does not wait for such obstacles, because they can last indefinitely: dead nodes
+    may never return, and are removed one at a time.
+    """
     active = {m.node_id for m in catalog.members() if m.state == MemberState.ACTIVE}
     lost, stopped, crowded = list[CatalogGroup](), list[CatalogGroup](), 0
-    for group in undone:
+    for group in unfinished:
         if is_lost(catalog, group):
             lost.append(group)
         elif is_lost(catalog, group, without=view.dead):
             stopped.append(group)
-        elif _is_crowded(catalog, group, active - view.dead - view.full):
+        elif _lacks_target_node(catalog, group, active - view.dead - view.full):
             crowded += 1
         else:
             return None
@@ -132,8 +139,9 @@ def _left_over(catalog: Catalog, view: ClusterView, undone: list[CatalogGroup]) 
     return "; ".join(left)
 
 
-def _is_crowded(catalog: Catalog, group: CatalogGroup, homes: set[int]) -> bool:
-    """It lacks a replica, each node that may have one has one, and all these are at work."""
+def _lacks_target_node(catalog: Catalog, group: CatalogGroup, homes: set[int]) -> bool:
+    """Returns whether the group lacks a replica although every usable node already has one, and all
+    of those are voters."""
     owner = catalog.owner(group.owner)
     assert owner is not None, f"group {group.group_id} belongs to nobody"
     there = [
@@ -172,25 +180,25 @@ def _alter_replication(
     owner = catalog.owner(operation.owner)
     if owner is None:
         return [_deleted(operation)]
-    undone = []
+    unfinished = []
     for group_id in owner.group_ids:
         group = catalog.group(group_id)
         assert group is not None, f"{owner.name} lacks group {group_id}"
         if len(group.desired) != owner.replication_factor or not group.is_settled():
-            undone.append(group)
-    left = _left_over(catalog, view, undone)
+            unfinished.append(group)
+    left = _permanent_obstacles(catalog, view, unfinished)
     if left is None:
-        text = f"{len(undone)} partitions to change"
-        return _progress(operation, left=len(undone), text=text)
+        text = f"{len(unfinished)} partitions to change"
+        return _progress(operation, left=len(unfinished), text=text)
     return [_succeeded(operation, left)]
 
 
 def _redrive(catalog: Catalog, _view: ClusterView, operation: Operation) -> list[c.CatalogCommand]:
-    """Whoever carries it out tells how far it is, unless there is nobody any more."""
+    """Fails a redrive whose owner was deleted. Otherwise its executor reports the progress."""
     return [_deleted(operation)] if catalog.owner(operation.owner) is None else []
 
 
-_JUDGES: dict[OperationKind, _Judge] = {
+_PLANNERS: dict[OperationKind, _Planner] = {
     OperationKind.ADD_NODE: _add_node,
     OperationKind.DRAIN_NODE: _drain_node,
     OperationKind.REMOVE_NODE: _remove_node,
@@ -200,7 +208,9 @@ _JUDGES: dict[OperationKind, _Judge] = {
 }
 
 
-def _emptying(catalog: Catalog, view: ClusterView, operation: Operation) -> list[c.CatalogCommand]:
+def _drain_progress(
+    catalog: Catalog, view: ClusterView, operation: Operation
+) -> list[c.CatalogCommand]:
     return _progress_of(catalog, view, operation, _partitions_on(catalog, operation.node_id))
 
 
@@ -210,7 +220,8 @@ def _progress_of(
     operation: Operation,
     groups: list[CatalogGroup],
 ) -> list[c.CatalogCommand]:
-    """`groups` still have a replica on the operation's node. Says so when it cannot go on."""
+    """Reports the `groups` that still have a replica on the operation's node, and any that have
+    nowhere to move it."""
     homes = [m.node_id for m in catalog.members() if m.state == MemberState.ACTIVE]
     stuck = 0
     for group in groups:
@@ -227,8 +238,8 @@ def _partitions_on(catalog: Catalog, node_id: int) -> list[CatalogGroup]:
     return [g for g in catalog.groups_on(node_id) if g.group_id != CONTROLLER_GROUP_ID]
 
 
-def _unbalanced(catalog: Catalog, view: ClusterView) -> int:
-    """About how many replicas still have to be moved for an even load; 0 = none can."""
+def _imbalance(catalog: Catalog, view: ClusterView) -> int:
+    """Estimates how many replicas must move for an even load. Returns 0 if no move would help."""
     members = catalog.members()
     active = [
         m.node_id for m in members if m.state == MemberState.ACTIVE and m.node_id in view.homes

@@ -1,10 +1,12 @@
-"""The controller's leader at work on members, replica sets and operations.
+"""The loop in which the controller leader reconciles members, replica sets and operations.
 
-One task on every node; it acts only while this node leads the controller. It is level-triggered:
-on each change of the catalog and on each tick it asks the plan what to command next (plan.py),
-proposes that, and looks again. It keeps nothing but since when nodes have been silent, so a new
-leader goes on where the former one stopped; two that both believe to lead do no harm, because a
-desired decided from an older state is refused as STALE.
+Every node runs the task, but it acts only while that node leads the controller. It is
+level-triggered: on each catalog change and each tick, it proposes the commands from plan.py and
+then plans again.
+
+Its only state is how long each node has been silent, so a new leader continues where the previous
+one stopped. Two nodes that both believe they lead do no harm, because a change based on outdated
+state is rejected as STALE.
 """
 
 from __future__ import annotations
@@ -22,12 +24,13 @@ from cluster.host import Host
 
 logger = logging.getLogger(__name__)
 
-_TICK_S = 1.0  # between two looks when nothing changes
-_PAUSE_S = 0.05  # between two looks at least
+_TICK_S = 1.0  # between rounds when nothing changes
+_PAUSE_S = 0.05  # the minimum between rounds
 
 
 class Reconciler:
-    """`propose` returns when this node's catalog shows the result (ControllerAccess.propose)."""
+    """`propose` must return only once the local catalog includes the command's effect, as
+    ControllerAccess.propose does."""
 
     def __init__(self, host: Host, machine: CatalogMachine, propose: Propose) -> None:
         self._host = host
@@ -35,13 +38,13 @@ class Reconciler:
         self._catalog = machine.catalog
         self._propose = propose
         self._silent_since: dict[int, float] = {}
-        self._quiet: object = None  # what was seen when there was nothing to do
-        self._awake = asyncio.Event()
+        self._idle_view: object = None  # the inputs of the last round that found nothing to do
+        self._wakeup = asyncio.Event()
         machine.on_change(self._catalog_changed)
         machine.on_leadership(self._leadership_changed)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Runs until cancelled."""
         while True:
             if self._machine.is_leader:
                 try:
@@ -51,33 +54,33 @@ class Reconciler:
             await asyncio.sleep(_PAUSE_S)
             try:
                 async with asyncio.timeout(_TICK_S):
-                    await self._awake.wait()
+                    await self._wakeup.wait()
             except TimeoutError:
                 pass
-            self._awake.clear()
+            self._wakeup.clear()
 
     def _catalog_changed(self, changes: Changes) -> None:
-        self._awake.set()
+        self._wakeup.set()
 
     def _leadership_changed(self, term: int, is_leader: bool) -> None:
-        self._silent_since.clear()  # a new leader gives every node the full time
-        self._quiet = None
+        self._silent_since.clear()  # a new leader gives every node the full timeout
+        self._idle_view = None
         if is_leader:
-            self._awake.set()
+            self._wakeup.set()
 
     async def _round(self) -> None:
-        view = self._look()
+        view = self._cluster_view()
         seen = (self._catalog.version, view.alive, view.dead, view.full)
         busy = self._catalog.unsettled_groups() or self._catalog.running_operations()
-        if busy or seen != self._quiet:
-            # Operations first: their totals should count what the plan is about to move.
+        if busy or seen != self._idle_view:
+            # Operations come first, so that their totals include the moves about to be planned.
             commands = plan_operations(self._catalog, view)
             commands += plan(self._catalog, view)
             for command in commands:
                 await self._command(command)
-            self._quiet = None if commands else seen
+            self._idle_view = None if commands else seen
             if commands:
-                self._awake.set()
+                self._wakeup.set()
 
     async def _command(self, command: c.CatalogCommand) -> None:
         reply = await self._propose(command)
@@ -88,10 +91,10 @@ class Reconciler:
         else:
             logger.warning("%s refused: %s", command, reply.message)
 
-    def _look(self) -> ClusterView:
+    def _cluster_view(self) -> ClusterView:
         now = asyncio.get_running_loop().time()
-        # From then on another node votes in the controller instead, and replicas that were on
-        # their way to the node go elsewhere.
+        # After this long, another node replaces it as a controller voter, and moves to it are
+        # redirected.
         dead_after_s = self._host.options.dead_after_ms / 1000
         alive, dead = [], []
         for member in self._catalog.members():

@@ -1,8 +1,8 @@
-"""One table of the catalog: rows by number, the indexes derived from them, and what is dirty.
+"""One table of the catalog: its rows by number, their indexes and its dirty blocks.
 
-A table is cut into blocks of neighbouring numbers. A block is one segment of a checkpoint, so a
-change costs one small segment however big the cluster is. Indexes are made from the rows, and never
-stored.
+A table is divided into blocks of consecutive row numbers. Each block is one checkpoint segment, so
+a change rewrites one small segment regardless of the cluster's size. Indexes are derived from the
+rows and never stored.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ Key = TypeVar("Key", bound=Hashable)
 
 
 class Table(Generic[Row]):
-    """Rows are frozen: a change puts a new one in the place of the old one."""
+    """A table of immutable rows. A change replaces the row."""
 
     def __init__(
         self,
@@ -26,9 +26,9 @@ class Table(Generic[Row]):
         block_rows: int,
         rows_max: int = 0,
     ) -> None:
-        """`block_rows`: how many neighbouring numbers share a segment, chosen so that a full
-        segment takes far less than 5 ms to serialise. `rows_max`: the row with the lowest number
-        goes when there are more; 0 = all are kept."""
+        """`block_rows` is the range of row numbers per segment, chosen so that a full segment
+        serializes in far less than 5 ms. Beyond `rows_max` rows, the one with the lowest number is
+        dropped; 0 means no limit."""
         self.name = name
         self.row_type = row_type
         self.block_rows = block_rows
@@ -36,16 +36,16 @@ class Table(Generic[Row]):
         self._number = number
         self._rows_max = rows_max
         self._dirty: dict[int, None] = {}
-        self._followers: list[Callable[[Row | None, Row | None], None]] = []
+        self._listeners: list[Callable[[Row | None, Row | None], None]] = []
 
     # --- indexes ---------------------------------------------------------------------------------
 
-    def follow(self, follower: Callable[[Row | None, Row | None], None]) -> None:
-        """Call it with each row that goes and the one that comes in its place, None = none."""
-        self._followers.append(follower)
+    def follow(self, listener: Callable[[Row | None, Row | None], None]) -> None:
+        """Calls `listener(old, new)` for every change of a row. None stands for an absent row."""
+        self._listeners.append(listener)
 
     def unique(self, key: Callable[[Row], Key]) -> dict[Key, Row]:
-        """The rows by a key that no two of them share, as they are at any time."""
+        """Returns an index on a unique key, which the table keeps up to date."""
         rows: dict[Key, Row] = {}
 
         def changed(old: Row | None, new: Row | None) -> None:
@@ -58,7 +58,7 @@ class Table(Generic[Row]):
         return rows
 
     def grouped(self, key: Callable[[Row], Key]) -> dict[Key, dict[int, Row]]:
-        """The rows by a key that several may share, and then by number."""
+        """Returns an index from a non-unique key to rows by number, which is kept up to date."""
         groups: dict[Key, dict[int, Row]] = {}
 
         def changed(old: Row | None, new: Row | None) -> None:
@@ -88,7 +88,7 @@ class Table(Generic[Row]):
         self._dirty[number // self.block_rows] = None
 
     def load(self, row: Row) -> None:
-        """A row of a checkpoint: not dirty."""
+        """Inserts a row from a checkpoint without marking it dirty."""
         self._replace(self._number(row), row)
 
     def _replace(self, number: int, new: Row | None) -> None:
@@ -97,17 +97,17 @@ class Table(Generic[Row]):
             del self.rows[number]
         else:
             self.rows[number] = new
-        for follower in self._followers:
-            follower(old, new)
+        for listener in self._listeners:
+            listener(old, new)
 
     def sorted_rows(self) -> list[Row]:
-        """By number: the order of a dict depends on history that a checkpoint does not keep."""
+        """Returns the rows by number. Dict order depends on history that a checkpoint loses."""
         return [self.rows[number] for number in sorted(self.rows)]
 
     # --- segments --------------------------------------------------------------------------------
 
     def segment_name(self, block: int) -> bytes:
-        """Names sort by table, then block."""
+        """Returns a name that sorts by table and then by block."""
         return f"{self.name}/{block:014x}".encode()
 
     def block(self, block: int) -> list[Row]:
@@ -122,8 +122,10 @@ class Table(Generic[Row]):
         self._dirty.update(dict.fromkeys(self.blocks()))
 
     def take_dirty(self) -> list[tuple[bytes, list[Row]]]:
-        """Segments that changed since the last call, by name, with the rows they have now, or none
-        if the segment is no more. Rows are frozen, so they may be serialised later."""
+        """Returns (name, rows) for each segment changed since the last call.
+
+        A deleted segment has no rows. Rows are immutable, so they can be serialized later.
+        """
         blocks = sorted(self._dirty)
         self._dirty.clear()
         return [(self.segment_name(block), self.block(block)) for block in blocks]

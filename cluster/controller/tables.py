@@ -1,7 +1,7 @@
-"""The rows of the catalog that the cluster itself needs, and how to look them up.
+"""The catalog tables that the cluster itself needs, and their lookups.
 
-Nothing here decides anything. Whoever keeps more in the catalog adds tables in a subclass, and says
-what groups belong to.
+This module holds no policy. Code that extends the catalog adds tables in a subclass, and defines
+the owners of groups there.
 """
 
 from __future__ import annotations
@@ -29,9 +29,12 @@ Row = TypeVar("Row")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Changes:
-    """What one or more commands changed: numbers of rows, each once. A group that can no longer be
-    looked up is gone. `nodes`: the member itself, or what it should hold. `version`: the catalog's
-    after it. A restored catalog says `everything`: look at all of it."""
+    """The ids of the rows that one or more commands changed, without duplicates.
+
+    A listed group that can no longer be looked up has been deleted. A node is listed if its member
+    row or its replicas changed. `version` is the catalog's after the changes. `everything` is set
+    after a restore, when any row may have changed.
+    """
 
     version: int
     nodes: tuple[int, ...] = ()
@@ -40,13 +43,14 @@ class Changes:
 
 
 class Tables:
-    """All rows. Changed only through `put` and `drop`, which find the table by the row's type."""
+    """All rows of the catalog. They change only through `put` and `drop`, which select the table by
+    the row's type."""
 
     def __init__(self) -> None:
         self._clear()
 
     def _clear(self) -> None:
-        """Begin with empty tables."""
+        """Creates empty tables."""
         self._tables: dict[type[Any], Table[Any]] = {}
         self._counters = self._add(Table("counters", Counters, lambda _: 0, block_rows=1))
         self._members = self._add(Table("members", Member, lambda row: row.node_id, block_rows=64))
@@ -67,14 +71,14 @@ class Tables:
         )
         self._gone_by_identity = self._gone.unique(lambda row: (row.node_id, row.incarnation))
         self._operation_by_id = self._operations.unique(lambda row: row.operation_id)
-        self.replica_count = 0  # of all groups
+        self.replica_count = 0  # over all groups
         self._node_replicas: dict[int, dict[int, int]] = {}
         self._preferred: dict[int, int] = {}
         self._unsettled: dict[int, None] = {}
         self._members.follow(self._node_changed)
         self._groups.follow(self._group_changed)
         self.changed = False
-        self._told_version = 0
+        self._notified_version = 0
         self._changed_nodes: dict[int, None] = {}
         self._changed_groups: dict[int, None] = {}
 
@@ -83,16 +87,16 @@ class Tables:
         return table
 
     def tables(self) -> list[Table[Any]]:
-        """In the order in which they were added."""
+        """Returns the tables in the order in which they were added."""
         return list(self._tables.values())
 
-    # --- what groups belong to: for a subclass to answer -----------------------------------------
+    # --- group owners, implemented by a subclass -------------------------------------------------
 
     def owner(self, number: int) -> GroupOwner | None:
         return None
 
     def owners(self) -> Sequence[GroupOwner]:
-        """By number."""
+        """Returns all owners, ordered by number."""
         return ()
 
     # --- lookups ---------------------------------------------------------------------------------
@@ -103,7 +107,7 @@ class Tables:
 
     @property
     def cluster_id(self) -> str:
-        """ "" before the cluster is founded."""
+        """The cluster id, which is empty until the cluster is founded."""
         return self.counters.cluster_id
 
     @property
@@ -114,20 +118,20 @@ class Tables:
         return self._members.rows.get(node_id)
 
     def members(self) -> list[Member]:
-        """By node id."""
+        """Returns all members, ordered by node id."""
         return self._members.sorted_rows()
 
     def is_current(self, node_id: int, incarnation: str) -> bool:
-        """This incarnation is the node's present one."""
+        """Returns whether this is the node's current incarnation."""
         member = self._members.rows.get(node_id)
         return member is not None and member.incarnation == incarnation
 
     def is_gone(self, node_id: int, incarnation: str) -> bool:
-        """This incarnation was removed, or replaced by a later one."""
+        """Returns whether this incarnation was removed or replaced by a later one."""
         return (node_id, incarnation) in self._gone_by_identity
 
     def was_member(self, node_id: int) -> bool:
-        """The node is a member, or was one."""
+        """Returns whether the node is or has been a member."""
         return node_id in self._members.rows or any(
             row.node_id == node_id for row in self._gone.rows.values()
         )
@@ -136,20 +140,21 @@ class Tables:
         return self._groups.rows.get(group_id)
 
     def is_group_deleted(self, group_id: int) -> bool:
-        """Of one that was there. What this node has not heard of yet is not deleted."""
+        """Returns whether the group once existed and is gone. A group that this node has not
+        learned of yet does not count as deleted."""
         return 0 < group_id < self.counters.next_group_id and self.group(group_id) is None
 
     def groups(self) -> list[CatalogGroup]:
-        """By group id, the controller's first."""
+        """Returns all groups, ordered by id. The controller is first."""
         return self._groups.sorted_rows()
 
     def groups_on(self, node_id: int) -> list[CatalogGroup]:
-        """Groups that have a replica on the node, of whichever incarnation, by group id."""
+        """Returns the groups with a replica on any incarnation of the node, ordered by id."""
         numbers = sorted(set(self._node_replicas.get(node_id, {}).values()))
         return [self._groups.rows[number] for number in numbers]
 
     def replicas_on(self, node_id: int, incarnation: str) -> list[tuple[CatalogGroup, Replica]]:
-        """What this incarnation should hold, by replica id."""
+        """Returns the replicas that this incarnation should hold, ordered by replica id."""
         found = []
         for replica_id, group_id in sorted(self._node_replicas.get(node_id, {}).items()):
             group = self._groups.rows[group_id]
@@ -160,27 +165,27 @@ class Tables:
         return found
 
     def replica_count_on(self, node_id: int) -> int:
-        """Of partitions; leaving ones count until they are dropped."""
+        """Counts the node's partition replicas. Departing ones count until they are dropped."""
         held = self._node_replicas.get(node_id, {})
         return len(held) - sum(group_id == CONTROLLER_GROUP_ID for group_id in held.values())
 
     def preferred_count_on(self, node_id: int) -> int:
-        """Groups whose preferred leader is on the node."""
+        """Counts the groups whose preferred leader is on the node."""
         return self._preferred.get(node_id, 0)
 
     def nodes_with_replicas(self) -> list[int]:
-        """Those that are members no more included."""
+        """Returns the nodes that have replicas, including former members."""
         return sorted(self._node_replicas)
 
     def unsettled_groups(self) -> list[CatalogGroup]:
-        """Whose observed replicas are not the desired ones, by group id."""
+        """Returns the groups whose observed replicas differ from the desired, ordered by id."""
         return [self._groups.rows[group_id] for group_id in sorted(self._unsettled)]
 
     def operation(self, operation_id: str) -> Operation | None:
         return self._operation_by_id.get(operation_id)
 
     def operations(self) -> list[Operation]:
-        """By number, that is in order of their start."""
+        """Returns all operations by number, which is the order in which they started."""
         return self._operations.sorted_rows()
 
     def running_operations(self) -> list[Operation]:
@@ -188,13 +193,13 @@ class Tables:
 
     @property
     def partition_count(self) -> int:
-        """Of all owners: the controller is none."""
+        """The number of groups, excluding the controller."""
         return len(self._groups.rows) - (1 if CONTROLLER_GROUP_ID in self._groups.rows else 0)
 
     # --- changes ---------------------------------------------------------------------------------
 
     def put(self, row: object) -> None:
-        """In the place of the one with the same number, if there is one."""
+        """Inserts a row, replacing any with the same number."""
         self._tables[type(row)].put(row)
         self.changed = True
 
@@ -203,26 +208,28 @@ class Tables:
         self.changed = True
 
     def take_number(self, counter: str, count: int = 1, *, of: type[Any] = Counters) -> int:
-        """The first of `count` numbers, never given again. `of`: the row type of a table with one
-        row, which has the counter."""
+        """Allocates `count` numbers that are never reused, and returns the first. `of` is the row
+        type of the single-row table that holds the counter."""
         row = self._tables[of].rows.get(0) or of()
         number: int = getattr(row, counter)
         self.put(replace(row, **{counter: number + count}))
         return number
 
     def stamp(self, *, log_time_ms: int, wall_ms: int) -> None:
-        """Times aside, whatever is put is a change of the catalog."""
+        """Advances the catalog's times. Unlike `put`, this does not count as a change."""
         now = self.counters
         log_time_ms, wall_ms = max(now.log_time_ms, log_time_ms), max(now.wall_ms, wall_ms)
         if (log_time_ms, wall_ms) != (now.log_time_ms, now.wall_ms):
             self._counters.put(replace(now, log_time_ms=log_time_ms, wall_ms=wall_ms))
 
     def take_changes(self) -> Changes | None:
-        """All since the last call; None if there were none. Many a change names no rows, but
-        whoever waits for its version must be told."""
-        if self.version == self._told_version:
+        """Returns the changes since the last call, or None if there were none.
+
+        The result may list no rows. It is still needed by callers that wait for a version.
+        """
+        if self.version == self._notified_version:
             return None
-        self._told_version = self.version
+        self._notified_version = self.version
         nodes, self._changed_nodes = self._changed_nodes, {}
         groups, self._changed_groups = self._changed_groups, {}
         return Changes(

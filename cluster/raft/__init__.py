@@ -1,1 +1,1 @@
-"""One Raft group, pure: no IO, no clock, randomness by constructor."""
+"""The Raft algorithm for one group. It has no I/O or clock, and its random source is injected."""

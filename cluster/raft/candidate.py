@@ -1,11 +1,11 @@
-"""Campaigns: pre-vote first, then the real election (dissertation §9.6, §3.4).
+"""The candidate role: a pre-vote, followed by the election (dissertation §9.6, §3.4).
 
-A pre-vote changes nothing anywhere: a replica cut off from the others never raises its term, so it
-does not depose the leader when it comes back.
+A pre-vote changes no term or vote. A partitioned replica therefore never raises its term, and does
+not depose the leader when it reconnects.
 
-A real campaign waits for the disk before it asks anyone (rule R1). Asked earlier, the others could
-vote for a log that a crash then shortens, in a term that it makes forgotten: the replica could
-campaign in the same term again and win by votes given to the longer log.
+A candidate requests votes only after its term and log are durable. Otherwise the voters could vote
+for a log that a crash then shortens, in a term that the crash erases. The replica could campaign in
+that term again and win with the votes granted to the longer log.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from cluster.raft.state import RaftState, Role
 
 
 def campaign(state: RaftState, *, leadership_transfer: bool = False) -> None:
-    """Start an election. With leadership_transfer the leader has asked for it: no pre-vote."""
+    """Starts an election. A leadership transfer skips the pre-vote, since the leader requested
+    it."""
     if not state.is_promotable or state.role is Role.LEADER:
         return
     state.wake()
@@ -41,7 +42,8 @@ def campaign(state: RaftState, *, leadership_transfer: bool = False) -> None:
 
 
 def ask(state: RaftState, voters: Iterable[int]) -> None:
-    """Send a pre-vote to them. If one of them leads it speaks up, whoever asked."""
+    """Sends a pre-vote to `voters`. A leader among them responds with a heartbeat, even if the
+    sender is not a voter."""
     log = state.log
     for voter in voters:
         if voter != state.replica_id:
@@ -51,8 +53,11 @@ def ask(state: RaftState, voters: Iterable[int]) -> None:
 
 
 def go_on_alone(state: RaftState) -> None:
-    """Become the only voter there is, with what this log has. The entry that says so has a term of
-    its own, in which this replica votes for nobody else; then it is elected as ever."""
+    """Makes this replica the only voter, keeping its log as it is.
+
+    The configuration entry gets a new term, in which this replica votes for no other. A normal
+    election follows.
+    """
     state.install = None
     state.become_follower(term=state.term + 1, leader_id=0)
     state.voted_for = state.replica_id
@@ -102,7 +107,7 @@ def on_pre_vote_reply(state: RaftState, message: PreVoteReply) -> None:
     if state.role is not Role.PRE_CANDIDATE:
         return
     if message.granted and message.term != state.term + 1:
-        return  # of an earlier campaign
+        return  # a reply to an earlier campaign
     state.votes.setdefault(message.sender, message.granted)
     _count_pre_votes(state)
 

@@ -1,10 +1,10 @@
-"""Who votes in a group: voters, learners, and the joint configuration between two of them; and
-what a majority of them says.
+"""A group's membership (voters, learners and joint configurations) and its quorum calculations.
 
-A configuration takes effect when its entry is appended (dissertation §4.1), on every replica, and
-is taken back if that entry is truncated: `core` keeps the short history that needs. Joint
-consensus is that of dissertation §4.3: while `voters_outgoing` is not empty, every decision needs
-a majority of both sets, so any set of voters can be swapped for any other without a moment at risk.
+A configuration takes effect on each replica when its entry is appended (dissertation §4.1), and is
+rolled back if that entry is truncated. RaftState keeps the short history that this requires.
+
+Voters change by joint consensus (dissertation §4.3). While `voters_outgoing` is not empty, every
+decision needs a majority of both sets, so any set of voters can safely replace any other.
 """
 
 from __future__ import annotations
@@ -20,8 +20,11 @@ _COUNT = struct.Struct("<I")
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Replica ids, each tuple sorted and without repeats. `voters_outgoing` is the old set of
-    voters during a joint change, else empty. `learners` get the log and do not count."""
+    """The members of a group, as sorted tuples of unique replica ids.
+
+    `voters_outgoing` holds the old voters during a joint change and is otherwise empty. `learners`
+    receive the log but do not count toward a quorum.
+    """
 
     voters: tuple[int, ...] = ()
     voters_outgoing: tuple[int, ...] = ()
@@ -42,13 +45,13 @@ class Configuration:
         return bool(self.voters_outgoing)
 
     def all_voters(self) -> tuple[int, ...]:
-        """Sorted: incoming and outgoing voters together."""
+        """Returns the incoming and outgoing voters, sorted."""
         if not self.voters_outgoing:
             return self.voters
         return tuple(sorted({*self.voters, *self.voters_outgoing}))
 
     def members(self) -> tuple[int, ...]:
-        """Sorted: everyone the leader replicates to, itself included."""
+        """Returns all voters and learners, including the leader, sorted."""
         return tuple(sorted({*self.voters, *self.voters_outgoing, *self.learners}))
 
     def is_voter(self, replica_id: int) -> bool:
@@ -58,8 +61,8 @@ class Configuration:
         return Configuration(self.voters, self.voters_outgoing, tuple(sorted(set(learners))))
 
     def joint_to(self, voters: Iterable[int]) -> Configuration:
-        """The joint configuration on the way to `voters`; learners that become voters leave the
-        learners at once (they count in the incoming majority)."""
+        """Returns the joint configuration that leads to `voters`. Promoted learners stop being
+        learners immediately, because they count in the incoming majority."""
         assert not self.is_joint, f"already joint: {self}"
         incoming = tuple(sorted(set(voters)))
         learners = tuple(r for r in self.learners if r not in incoming)
@@ -78,7 +81,7 @@ class Configuration:
 
     @classmethod
     def decode(cls, data: bytes | memoryview) -> Configuration:
-        """Raises ValueError when `data` is not an encoded configuration of a version known here."""
+        """Raises ValueError if `data` is malformed or has an unknown format version."""
         try:
             if data[0] != _VERSION:
                 raise ValueError(f"configuration of unknown version {data[0]}")
@@ -101,8 +104,11 @@ class Vote(Enum):
 
 
 def quorum_index(configuration: Configuration, reached: Mapping[int, int]) -> int:
-    """The highest index that a quorum has reached; 0 for a configuration without voters. Serves
-    commit (match_index) and ReadIndex (acknowledged round) alike. `reached`: by replica id."""
+    """Returns the highest value that a quorum has reached, or 0 if there are no voters.
+
+    `reached` maps replica ids to match indexes for commitment, or to acknowledged rounds for
+    ReadIndex.
+    """
     decided = [
         sorted([reached[voter] for voter in voters])[(len(voters) - 1) // 2]
         for voters in (configuration.voters, configuration.voters_outgoing)
@@ -112,7 +118,7 @@ def quorum_index(configuration: Configuration, reached: Mapping[int, int]) -> in
 
 
 def has_quorum(configuration: Configuration, replicas: Container[int]) -> bool:
-    """Whether these replicas can decide without the others."""
+    """Returns whether `replicas` include a quorum of the configuration."""
     reached = {voter: int(voter in replicas) for voter in configuration.all_voters()}
     return quorum_index(configuration, reached) == 1
 
@@ -129,7 +135,7 @@ def _majority_vote(voters: tuple[int, ...], votes: Mapping[int, bool]) -> Vote:
 
 
 def vote_result(configuration: Configuration, votes: Mapping[int, bool]) -> Vote:
-    """votes: replica id -> granted. Votes of replicas outside the configuration do not count."""
+    """Tallies `votes`, which maps replica ids to whether they granted. Non-voters are ignored."""
     if not configuration.voters:
         return Vote.LOST
     incoming = _majority_vote(configuration.voters, votes)

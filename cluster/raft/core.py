@@ -1,16 +1,21 @@
-"""RaftCore: one replica of one group, as a machine that is fed and drained.
+"""RaftCore: one replica of one Raft group, as a state machine without I/O.
 
-    step(message), tick(), propose(...), ...     feed it; it changes only memory
-    ready() -> Ready                             drain it: what to write, send, answer
-    synced(ready)                                entries and hard state of `ready` are on disk
-    take_committed() -> entries                  what to apply now
-    applied(index)                               the state machine is that far
+    step(message), tick(), propose(...), ...     inputs; they change only memory
+    ready() -> Ready                             returns what to write, send and answer
+    synced(ready)                                reports that the writes of `ready` are durable
+    take_committed() -> entries                  returns the entries to apply
+    applied(index)                               reports the progress of the state machine
 
-The owner gives `ready.entries` to the store before it touches the core again. It may drain many
-times before the first `synced`, which comes in the order of the readies. It writes
-`ready.entries`, then `ready.hard_state` (rule R2) in one batch, sends `ready.messages` at once and
-`ready.after_sync` not before its write and all earlier ones of the group are on disk (rule R1).
-The core has no clock, no IO and no randomness of its own.
+The owner of a core must follow these rules for each Ready:
+
+- Pass `ready.entries` to the log store before calling the core again.
+- Write `ready.entries`, then `ready.hard_state`, in one batch, so that a crash cannot separate
+  entries from the term that they belong to.
+- Send `ready.messages` immediately. Send `ready.after_sync` only when this write and all earlier
+  writes of the group are durable, because a vote or an acknowledgement must survive a crash.
+- Call `synced` in the order of the Ready objects. Any number of them may be outstanding.
+
+The core has no clock and no randomness of its own.
 """
 
 from __future__ import annotations
@@ -60,10 +65,14 @@ _HANDLERS: dict[type[Message], Callable[[RaftState, Any], None]] = {
 
 @dataclass(slots=True)
 class Ready:
-    """What one drain found. `number` rises by one per Ready of a core; `term` is the core's at that
-    moment. `hard_state` is None when nothing has to be on disk: a changed commit_index alone is a
-    hint. `reads` are (context, index): answer once applied that far; `failed_reads` are contexts
-    whose leader is gone. `install` orders a checkpoint fetch."""
+    """The output that a core has accumulated since the previous call of `ready`.
+
+    `number` increases by one with each Ready of a core, and `term` is the core's term at that
+    moment. `hard_state` is None when nothing has to be written; the commit index is only a hint, so
+    a change to it alone causes no write. `reads` holds (context, index) pairs, each to be answered
+    once that index is applied. `failed_reads` holds the contexts of reads that have lost their
+    leader. `install` asks the owner to fetch a checkpoint.
+    """
 
     number: int
     term: int
@@ -77,7 +86,7 @@ class Ready:
 
 
 class RaftCore(RaftState):
-    """The replica's state (state.py) with all that may be done to it from outside of this room."""
+    """The public interface of this package: a replica's state (state.py) and its operations."""
 
     def __init__(
         self,
@@ -91,9 +100,12 @@ class RaftCore(RaftState):
         random: RandomSource,
         is_away: Callable[[int], bool] = lambda _: False,
     ) -> None:
-        """`configurations`: (index, configuration) rising, the base first; see LogStore. Everything
-        the store holds counts as durable. `is_away` tells whether the node of another replica is
-        known to be gone just now (rule R20)."""
+        """Everything that `store` holds counts as durable.
+
+        `configurations` holds (index, configuration) pairs in ascending order, starting with the
+        base configuration; see LogStore. `is_away` reports whether the node of another replica is
+        currently known to be down. A quiesced group has no heartbeats and relies on it instead.
+        """
         assert replica_id > 0, "replica ids start at 1"
         log = Log(
             store,
@@ -101,24 +113,24 @@ class RaftCore(RaftState):
             applied_index=applied_index,
         )
         super().__init__(replica_id, log, hard_state, configurations, options, random, is_away)
-        self._handed_hard_state = (hard_state.term, hard_state.voted_for)
-        self._handed_committed = applied_index
-        self._handed_install: InstallSnapshot | None = None
-        self._number = 0
+        self._emitted_hard_state = (hard_state.term, hard_state.voted_for)
+        self._emitted_commit_index = applied_index
+        self._emitted_install: InstallSnapshot | None = None
+        self._ready_number = 0
 
-    # --- what it is ------------------------------------------------------------------------------
+    # --- status ----------------------------------------------------------------------------------
 
     @property
     def progress(self) -> dict[int, Progress]:
-        """Of every member while leading, else empty."""
+        """The replication progress of every member. It is empty unless this replica leads."""
         return self.leadership.progress if self.leadership else {}
 
     def is_in_sync(self, replica_id: int) -> bool:
-        """See leader.is_in_sync. False when not leading or not a member."""
+        """See leader.is_in_sync. Returns False on a follower, and for a non-member."""
         return replica_id in self.progress and leader.is_in_sync(self, replica_id)
 
     def has_stayed_behind(self, replica_id: int) -> bool:
-        """See leader.has_stayed_behind. False when not leading or not a member."""
+        """See leader.has_stayed_behind. Returns False on a follower, and for a non-member."""
         return replica_id in self.progress and leader.has_stayed_behind(self, replica_id)
 
     @property
@@ -127,35 +139,37 @@ class RaftCore(RaftState):
 
     @property
     def has_committed(self) -> bool:
-        """Would `take_committed` find something?"""
-        log, handed = self.log, self._handed_committed
+        """Whether `take_committed` would return any entries."""
+        log, handed = self.log, self._emitted_commit_index
         return log.commit_index > handed and log.durable_index > handed
 
     @property
     def has_work(self) -> bool:
-        """Is there something for a turn: to say, to store, to confirm or to apply?"""
+        """Whether there is anything to send, write, confirm or apply."""
         if (
             self.outbox
             or self.after_sync
             or self.log.unstable
             or self.failed_reads
             or self.has_committed
-            or (self.term, self.voted_for) != self._handed_hard_state
+            or (self.term, self.voted_for) != self._emitted_hard_state
         ):
             return True
-        return self.leadership is not None and leader.has_due(self, self.leadership)
+        return self.leadership is not None and leader.has_pending_work(self, self.leadership)
 
     @property
     def leads_since_index(self) -> int:
-        """Index of the no-op that opened this leader's term; 0 when not leading."""
+        """The index of the no-op that began this leader's term, or 0 on a non-leader."""
         return self.leadership.first_index_of_term if self.leadership else 0
 
     # --- requests --------------------------------------------------------------------------------
 
     def propose(self, datas: list[bytes], *, expected_term: int = 0) -> int:
-        """Append commands; the index of the first. Raises NotLeader, Transferring, Throttled: then
-        nothing was appended."""
-        lead = leader.check_leads(self, expected_term=expected_term)
+        """Appends commands and returns the index of the first.
+
+        Raises NotLeader, Transferring or Throttled, in which case nothing was appended.
+        """
+        lead = leader.require_leader(self, expected_term=expected_term)
         if lead.uncommitted_bytes >= self.options.uncommitted_bytes_max:
             raise Throttled(
                 f"{lead.uncommitted_bytes} bytes wait for a quorum, at most "
@@ -165,47 +179,59 @@ class RaftCore(RaftState):
         return leader.append(self, lead, EntryKind.COMMAND, datas)
 
     def propose_learners(self, learners: Sequence[int]) -> int:
-        """Raises NotLeader, Transferring, ChangeRefused."""
+        """Replaces the set of learners. Raises NotLeader, Transferring or ChangeRefused."""
         current = self.configuration
         if any(current.is_voter(r) for r in learners):
             raise ChangeRefused(f"{sorted(learners)}: a voter of {current} can not be a learner")
         return leader.propose_configuration(self, current.with_learners(learners))
 
     def propose_voters(self, voters: Sequence[int]) -> int:
-        """Start the joint change to `voters`; the leader leaves the joint state by itself once that
-        is committed. Raises NotLeader, Transferring, ChangeRefused."""
+        """Starts a joint-consensus change to `voters`.
+
+        The leader leaves the joint configuration automatically once it is committed. Raises
+        NotLeader, Transferring or ChangeRefused.
+        """
         current = self.configuration
         if current.is_joint or tuple(sorted(set(voters))) == current.voters:
-            return leader.propose_configuration(self, current)  # refused, with the reason
+            return leader.propose_configuration(self, current)  # raises, with the reason
         return leader.propose_configuration(self, current.joint_to(voters))
 
     def read_index(self, context: object) -> None:
-        """Ask for a linearizable read; answered in Ready.reads or Ready.failed_reads."""
+        """Requests a linearizable read. The result appears in Ready.reads or Ready.failed_reads."""
         if self.leadership is None:
             self.failed_reads.append(context)
         else:
             leader.read_index(self, context)
 
     def transfer_leadership(self, target: int) -> None:
-        """Raises NotLeader, ChangeRefused. Ends by itself after an election timeout."""
-        leader.check_leads(self)
+        """Starts a leadership transfer, which is abandoned after an election timeout.
+
+        Raises NotLeader or ChangeRefused.
+        """
+        leader.require_leader(self)
         leader.transfer_leadership(self, target)
 
     def campaign(self) -> None:
-        """Start an election (with pre-vote) now, e.g. on the first replica of a new group."""
+        """Starts an election with a pre-vote now, as the first replica of a new group does."""
         if self.role is not Role.LEADER and not self.hears_leader:
             candidate.campaign(self)
 
     def go_on_alone(self) -> None:
-        """The other voters are lost for good, as only a person can know: what they alone had is
-        gone. Raises ChangeRefused while there is a leader."""
+        """Makes this replica the only voter, discarding entries that only the others had.
+
+        Only an operator can know that the other voters are permanently lost. Raises ChangeRefused
+        while the group has a leader.
+        """
         if self.hears_leader:
             raise ChangeRefused("the group has a leader")
         candidate.go_on_alone(self)
 
     def set_avoids_leadership(self, avoids_leadership: bool) -> None:
-        """Whether this replica should rather not lead. It still votes, goes on leading if it does,
-        and campaigns when the others have let two election timeouts pass."""
+        """Sets whether this replica should avoid becoming leader.
+
+        If so, it still votes and keeps a leadership that it has, but campaigns only after the other
+        voters have let two election timeouts pass.
+        """
         if avoids_leadership != self.avoids_leadership:
             self.avoids_leadership = avoids_leadership
             self.draw_election_timeout()
@@ -223,8 +249,10 @@ class RaftCore(RaftState):
             candidate.tick(self)
 
     def member_back(self, replica_id: int) -> None:
-        """Its node is there again, after a silence. If this leader let the group sleep meanwhile,
-        or changed its log, it speaks up."""
+        """Reports that a replica's node is reachable again after a silence.
+
+        The leader wakes the group if that replica missed the quiesce request or any entries.
+        """
         progress = self.progress.get(replica_id)
         if progress is None:
             return
@@ -232,53 +260,65 @@ class RaftCore(RaftState):
             self.wake()
 
     def leader_lost(self, *, rank: int = 0, is_crowded: bool = False) -> None:
-        """The leader's node is gone: no lease of its counts any more. The voters that are left
-        campaign one after the other, in the order of their `rank` (0 is first). A turn is longer
-        than the clocks of two nodes are apart, and the first one waits until the others know, too:
-        random timeouts would take longer, and two would campaign at once and split the votes.
-        `is_crowded`: thousands of groups elect, so it takes longer until the first one has won.
-        Whoever knows it already goes on as before."""
+        """Reports that the leader's node is down, which ends the leader's lease on this replica.
+
+        The remaining voters campaign one after another, in order of `rank` (0 is first). The
+        interval exceeds the offset between two nodes' ticks, and the first voter waits until the
+        others have detected the failure too. Random timeouts would take longer, and could let two
+        voters campaign at once and split the vote.
+
+        `is_crowded` lengthens the interval, because an election takes longer when thousands of
+        groups hold one. The call does not affect a replica whose lease has already ended.
+        """
         ticks = self.options.election_ticks
-        turn = ticks if is_crowded else max(2, ticks // 4)
+        interval_ticks = ticks if is_crowded else max(2, ticks // 4)
         self.wake()
         if self.role is Role.FOLLOWER and self.election_elapsed < ticks:
             self.election_elapsed = ticks
-            self.election_timeout = ticks + 2 + rank * turn
+            self.election_timeout = ticks + 2 + rank * interval_ticks
 
     def expect_leader(self) -> None:
-        """The group is new, and one of the others campaigns as soon as its node has opened its
-        replica. Where a thousand are created at once that may take longer than an election timeout,
-        and two candidates would split the votes."""
+        """Delays the first campaign in a new group whose first leader is another replica.
+
+        That replica campaigns as soon as its node has opened it. When a thousand groups are created
+        at once this can take longer than an election timeout, and a second candidate would split
+        the vote.
+        """
         self.election_timeout += 2 * self.options.election_ticks
 
     def ask(self, leader_id: int) -> None:
-        """This replica was opened, and others know that one as the leader. If it is, it speaks up;
-        else an election timeout passes as ever."""
+        """Sends a pre-vote from a newly opened replica to the leader that other nodes report.
+
+        If that replica leads, it responds with a heartbeat. Otherwise the election timeout expires
+        as usual.
+        """
         candidate.ask(self, [leader_id])
 
     def announce_commit(self) -> None:
-        """A leader's next turn tells all followers the commit index."""
+        """Makes a leader send its commit index to all followers in the next turn."""
         if self.leadership is not None:
             self.leadership.heartbeat_elapsed = self.options.heartbeat_ticks
 
     def probe_followers(self) -> None:
         """Makes a quiesced leader repeat its heartbeat. A follower in a later term rejects it."""
         if self.role is Role.LEADER and self.quiesced:
-            leader.speak_up(self)
+            leader.assert_leadership(self)
 
     def unreachable(self, replica_id: int) -> None:
+        """Reports that the transport may have lost messages to a replica."""
         if self.role is Role.LEADER:
             leader.unreachable(self, replica_id)
 
     def not_sent(self, message: AppendEntries) -> None:
-        """The message, which `ready` gave, was not sent; nor were those after it to that replica
-        that have entries."""
+        """Reports that the owner dropped `message`, which came from `ready`, along with all later
+        messages with entries for the same replica."""
         if self.role is Role.LEADER:
             leader.not_sent(self, message)
 
     def step(self, message: Message) -> None:
+        """Processes a message from a replica of this group."""
         assert message.to == self.replica_id, f"{message} is not for replica {self.replica_id}"
-        if self.quiesced and not self._may_sleep_over(message):
+        if self.quiesced and not self._keeps_quiescence(message):
             self.wake()
         if message.term > self.term:
             if not self._accept_higher_term(message):
@@ -288,24 +328,25 @@ class RaftCore(RaftState):
             return
         _HANDLERS[type(message)](self, message)
 
-    def _may_sleep_over(self, message: Message) -> bool:
+    def _keeps_quiescence(self, message: Message) -> bool:
         if isinstance(message, Heartbeat):
             return message.quiesce
         if isinstance(message, HeartbeatReply):
             return message.quiesced
         if isinstance(message, PreVote):
-            return self.role is Role.LEADER  # it answers that it leads
-        return isinstance(message, PreVoteReply)  # the leader's word may have come first
+            return self.role is Role.LEADER  # it answers with a heartbeat
+        return isinstance(message, PreVoteReply)  # the leader's heartbeat may have arrived first
 
     def _accept_higher_term(self, message: Message) -> bool:
-        """Step down if the sender's term is real. False: the message ends here."""
+        """Steps down if the sender really is in a higher term. Returns False if the message must be
+        ignored."""
         if isinstance(message, PreVote):
-            return True  # asks about a term that nobody is in yet
+            return True  # its term is only proposed
         if isinstance(message, PreVoteReply) and message.granted:
-            return True  # carries the term that the campaign asked for
+            return True  # it echoes the proposed term
         if isinstance(message, RequestVote):
             if self.hears_leader and not message.leadership_transfer:
-                return False  # a removed or cut-off replica must not disrupt (rule R7)
+                return False  # a removed or partitioned replica must not depose a live leader
             self.become_follower(term=message.term, leader_id=0)
             return True
         from_leader = isinstance(message, AppendEntries | Heartbeat | InstallSnapshot)
@@ -314,34 +355,34 @@ class RaftCore(RaftState):
 
     def _answer_lower_term(self, message: Message) -> None:
         if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
-            # Tells a leader of an older term that it is one; frees a replica that is stuck with a
-            # higher term behind pre-vote (rule R6).
+            # The reply makes a stale leader step down. Without it, a replica with a higher term
+            # could never rejoin: it ignores that leader, and its own pre-votes are rejected.
             self.after_sync.append(
                 AppendEntriesReply(self.replica_id, message.sender, self.term, False, 0)
             )
         elif isinstance(message, PreVote):
             self.after_sync.append(PreVoteReply(self.replica_id, message.sender, self.term, False))
 
-    # --- draining --------------------------------------------------------------------------------
+    # --- output ----------------------------------------------------------------------------------
 
     def ready(self) -> Ready:
-        """Everything that is due. The store must have `entries` before the next call to the
-        core."""
+        """Returns and clears the pending output. The store must receive its `entries` before the
+        core is called again."""
         log = self.log
-        self._number += 1
+        self._ready_number += 1
         reads = [] if self.leadership is None else leader.collect(self, self.leadership)
         hard_state = install = None
         hard = (self.term, self.voted_for)
-        if hard != self._handed_hard_state or log.unstable:
-            # With entries the commit index rides along for free: it spares replay after a restart.
+        if hard != self._emitted_hard_state or log.unstable:
+            # Writing the commit index with entries costs nothing and speeds up a restart.
             hard_state = HardState(self.term, self.voted_for, log.commit_index)
-            self._handed_hard_state = hard
-        if self.install is not self._handed_install:
-            install = self._handed_install = self.install
+            self._emitted_hard_state = hard
+        if self.install is not self._emitted_install:
+            install = self._emitted_install = self.install
         ready = Ready(
-            self._number,
+            self._ready_number,
             self.term,
-            log.hand_over(self._number),
+            log.hand_over(self._ready_number),
             hard_state,
             self.outbox,
             self.after_sync,
@@ -353,24 +394,28 @@ class RaftCore(RaftState):
         return ready
 
     def take_committed(self) -> list[Entry]:
-        """Entries to apply: committed, on this replica's own disk, not handed out before."""
-        log, options, handed = self.log, self.options, self._handed_committed
+        """Returns the next entries to apply: committed, locally durable and not yet returned."""
+        log, options, handed = self.log, self.options, self._emitted_commit_index
         high = min(log.commit_index, log.durable_index)
         if high <= handed:
             return []
         high = min(high, handed + options.entries_max)
         committed = log.entries(handed + 1, high, options.apply_bytes_max)
-        self._handed_committed = committed[-1].index
+        self._emitted_commit_index = committed[-1].index
         return committed
 
     def synced(self, ready: Ready) -> None:
-        """`ready` and all before it are on disk. A claim of an older term about entries that were
-        overwritten since counts only up to the overwriting (rule R11)."""
+        """Reports that `ready` and all earlier ones are durable.
+
+        If entries of that write have been overwritten since, it counts only up to the first of
+        them, because their replacements may not be durable yet.
+        """
         self.log.synced(ready.number)
         if self.role is Role.LEADER:
             leader.synced(self)
 
     def applied(self, index: int) -> None:
+        """Reports that the state machine has applied all entries up to `index`."""
         log = self.log
         assert log.applied_index <= index <= min(log.commit_index, log.durable_index), (
             f"applied {index}, was {log.applied_index}, commit {log.commit_index}, "
@@ -379,30 +424,33 @@ class RaftCore(RaftState):
         log.applied_index = index
 
     def wants_checkpoint(self, *, index: int, term: int) -> bool:
-        """To be asked right before the store switches to a fetched checkpoint. False when the log
-        holds all of it by now: a switch would throw away entries after it, which this replica may
-        have acknowledged. Then call `snapshot_refused`."""
+        """Returns whether a fetched checkpoint is still needed. Call it just before installing.
+
+        The result is False if the log now covers the checkpoint. Installing it would then discard
+        later entries, which this replica may have acknowledged; call `snapshot_refused` instead.
+        """
         log = self.log
         return index > log.commit_index and not log.matches(index, term)
 
     def snapshot_installed(self, *, index: int, configuration: Configuration) -> None:
-        """The store has switched to a checkpoint of `index` (in the batch of the next `synced`)."""
+        """Reports that the store has switched to a checkpoint at `index`. The next `synced` must
+        cover that write."""
         assert index > self.log.commit_index, f"checkpoint {index} <= {self.log.commit_index}"
         install, self.install = self.install, None
-        self._handed_install = None
+        self._emitted_install = None
         self.log.reset_to(index)
-        self._handed_hard_state = (-1, -1)  # the answer must wait for the disk: make a write of it
+        self._emitted_hard_state = (-1, -1)  # forces a write, so that the reply waits for the fsync
         self.configurations = [(index, configuration)]
-        self._handed_committed = index
+        self._emitted_commit_index = index
         if install is not None:
             self.after_sync.append(
                 InstallSnapshotReply(self.replica_id, install.sender, self.term, True, index)
             )
 
     def snapshot_refused(self) -> None:
-        """The checkpoint is not needed any more, or can not be had from that sender."""
+        """Reports that the checkpoint is no longer needed, or unavailable from that sender."""
         install, self.install = self.install, None
-        self._handed_install = None
+        self._emitted_install = None
         if install is not None:
             self.after_sync.append(
                 InstallSnapshotReply(

@@ -1,27 +1,27 @@
-"""Why a group refuses a request. Raised before anything was appended: certainly not stored."""
+"""The errors with which a group rejects a request. A rejected request appended nothing."""
 
 from __future__ import annotations
 
 
 class RaftRefused(Exception):
-    """Base of the refusals."""
+    """The base class of rejections."""
 
 
 class NotLeader(RaftRefused):
-    """This replica does not lead (or not in the term that the request was decided in, rule R17)."""
+    """This replica is not the leader, or the request was decided in a different term."""
 
 
 class Transferring(RaftRefused):
-    """Leadership is being handed over; ask the new leader in a moment."""
+    """A leadership transfer is in progress. Retry shortly on the new leader."""
 
 
 class Throttled(RaftRefused):
-    """uncommitted_bytes_max is reached (rule R19); retry after a commit."""
+    """The group has reached `uncommitted_bytes_max`. Retry after a commit."""
 
 
 class ChangeRefused(RaftRefused):
-    """A membership change that may not start now (rule R8) or is not a change."""
+    """A membership change cannot start now, is invalid, or would change nothing."""
 
 
 class Compacted(Exception):
-    """The log no longer serves this index; the reader needs a checkpoint."""
+    """The index has been compacted out of the log, so the reader needs a checkpoint."""

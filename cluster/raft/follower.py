@@ -1,4 +1,4 @@
-"""What a replica does for others' sake: vote, and follow a leader's log (Raft figure 2)."""
+"""The follower role: voting and accepting the leader's log (Raft figure 2)."""
 
 from __future__ import annotations
 
@@ -29,27 +29,30 @@ def tick(state: RaftState) -> None:
     state.election_elapsed = 0
     state.leader_id = 0
     if state.replica_id in state.configuration.learners:
-        # A learner does not campaign: it may have slept while others led on.
+        # A learner cannot campaign, but the leader may have changed while it was quiesced.
         candidate.ask(state, state.configuration.all_voters())
 
 
 def on_pre_vote(state: RaftState, message: PreVote) -> None:
-    """Grants by the candidate's log and term alone, whatever configuration this replica knows (bug
-    class 24). Leaves term, vote and clock as they are (rule R6)."""
+    """Answers a pre-vote without changing the term, the vote or the election timer.
+
+    The candidate's log and term decide. Its membership is not checked, because this replica's
+    configuration may be stale.
+    """
     is_up_to_date = state.log.is_up_to_date(
         last_log_index=message.last_log_index, last_log_term=message.last_log_term
     )
     granted = message.term > state.term and not state.hears_leader and is_up_to_date
     if not is_up_to_date and state.replica_id in state.configuration.learners:
-        state.is_counted_on = True  # nobody else asks a learner
+        state.is_needed_as_voter = True  # only a candidate that takes it for a voter asks a learner
     if state.leadership is not None:
-        leader.speak_up(state)
+        leader.assert_leadership(state)
     term = message.term if granted else state.term
     state.after_sync.append(PreVoteReply(state.replica_id, message.sender, term, granted))
 
 
 def on_request_vote(state: RaftState, message: RequestVote) -> None:
-    """message.term == state.term here; a lease that forbids voting was checked by the core."""
+    """Answers a vote request of the current term. The core has already checked the leader lease."""
     free = state.voted_for == message.sender or (state.voted_for == 0 and state.leader_id == 0)
     granted = free and state.log.is_up_to_date(
         last_log_index=message.last_log_index, last_log_term=message.last_log_term
@@ -60,8 +63,8 @@ def on_request_vote(state: RaftState, message: RequestVote) -> None:
     state.after_sync.append(RequestVoteReply(state.replica_id, message.sender, state.term, granted))
 
 
-def _follow(state: RaftState, leader_id: int) -> None:
-    """A message of the leader of this term arrived."""
+def _accept_leader(state: RaftState, leader_id: int) -> None:
+    """Records a message from the leader of the current term."""
     assert state.leader_id in (0, leader_id), (
         f"two leaders in term {state.term}: {state.leader_id} and {leader_id}"
     )
@@ -69,15 +72,15 @@ def _follow(state: RaftState, leader_id: int) -> None:
         state.become_follower(term=state.term, leader_id=leader_id)
     state.leader_id = leader_id
     state.election_elapsed = 0
-    state.is_counted_on = False
+    state.is_needed_as_voter = False
 
 
 def on_append_entries(state: RaftState, message: AppendEntries) -> None:
-    _follow(state, message.sender)
+    _accept_leader(state, message.sender)
     log = state.log
     prev = message.prev_log_index
     if prev < log.commit_index:
-        _reply_success(state, message.sender, log.commit_index)  # late or repeated
+        _reply_success(state, message.sender, log.commit_index)  # a delayed or duplicate message
         return
     if not log.matches(prev, message.prev_log_term):
         conflict_index, conflict_term = log.find_last_at_most(prev, message.prev_log_term)
@@ -102,7 +105,7 @@ def on_append_entries(state: RaftState, message: AppendEntries) -> None:
     if state.install is not None and log.matches(
         state.install.snapshot_index, state.install.snapshot_term
     ):
-        state.install = None  # another leader had all that was missing
+        state.install = None  # another leader supplied the missing entries
 
 
 def _reply_success(state: RaftState, to: int, match_index: int) -> None:
@@ -110,10 +113,10 @@ def _reply_success(state: RaftState, to: int, match_index: int) -> None:
 
 
 def on_heartbeat(state: RaftState, message: Heartbeat) -> None:
-    _follow(state, message.sender)
+    _accept_leader(state, message.sender)
     log = state.log
-    # The leader never announces more than this replica has acknowledged (rule R3); the minimum
-    # guards against one that acknowledged and lost its disk.
+    # The leader never announces more than this replica has acknowledged, since later entries may
+    # not match its own. The minimum guards against acknowledged entries lost with the disk.
     log.commit_index = max(log.commit_index, min(message.leader_commit, log.last_index))
     state.quiesced = (
         message.quiesce
@@ -133,12 +136,12 @@ def on_heartbeat(state: RaftState, message: Heartbeat) -> None:
 
 
 def on_install_snapshot(state: RaftState, message: InstallSnapshot) -> None:
-    _follow(state, message.sender)
+    _accept_leader(state, message.sender)
     log = state.log
     if message.snapshot_index <= log.commit_index or log.matches(
         message.snapshot_index, message.snapshot_term
     ):
-        # Nothing to install: what it covers is here (and therefore committed).
+        # The log already has the entries that the checkpoint covers, so they are committed.
         log.commit_index = max(log.commit_index, message.snapshot_index)
         state.after_sync.append(
             InstallSnapshotReply(

@@ -1,7 +1,7 @@
-"""What the leader of a term does: replicate, commit, confirm reads, change members, hand over.
+"""The leader role: replication, commitment, ReadIndex, membership changes and leadership transfer.
 
-Replication is lazy: nothing is sent when something is proposed; `collect` sends what each
-replica lacks when the host collects a turn, so that all proposals of the turn share one message.
+A proposal sends nothing by itself. `collect` sends each replica its missing entries once per turn
+of the host, so that all proposals of a turn share one message.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cluster.raft.messages import (
 from cluster.raft.progress import PROBING, REPLICATING, Progress, ProgressState
 from cluster.raft.state import LeaderState, RaftState, Role
 
-_LONG_ELECTIONS = 10  # election timeouts: who lacks something for so long has stayed behind
+_LAG_ELECTION_TIMEOUTS = 10  # a replica that lags for this long has stayed behind
 
 
 def become_leader(state: RaftState) -> None:
@@ -30,7 +30,7 @@ def become_leader(state: RaftState) -> None:
     state.leader_id = state.replica_id
     log = state.log
     state.leadership = LeaderState(log.last_index + 1)
-    _follow_configuration(state)
+    _rebuild_progress(state)
     append(state, state.leadership, EntryKind.NOOP, [b""])
 
 
@@ -39,8 +39,8 @@ def leadership_of(state: RaftState) -> LeaderState:
     return state.leadership
 
 
-def _follow_configuration(state: RaftState) -> None:
-    """One Progress per member, in order of replica ids."""
+def _rebuild_progress(state: RaftState) -> None:
+    """Keeps one Progress per member of the current configuration, ordered by replica id."""
     lead = leadership_of(state)
     known = lead.progress
     lead.progress = {}
@@ -49,14 +49,14 @@ def _follow_configuration(state: RaftState) -> None:
         if member == state.replica_id:
             progress.matched(state.log.durable_index)
         if member not in known:
-            progress.recent_active = True  # a full period to answer before it counts as silent
+            progress.recent_active = True  # a new member gets a full check-quorum period to answer
         lead.progress[member] = progress
     if not state.configuration.is_voter(lead.transferee):
-        lead.transferee = 0  # it was to take over and is being removed
+        lead.transferee = 0  # the transfer target is being removed
 
 
 def append(state: RaftState, lead: LeaderState, kind: EntryKind, datas: list[bytes]) -> int:
-    """Append own entries; the index of the first."""
+    """Appends entries in the current term and returns the index of the first."""
     index = first = state.log.last_index + 1
     entries = []
     for data in datas:
@@ -72,7 +72,12 @@ def append(state: RaftState, lead: LeaderState, kind: EntryKind, datas: list[byt
 # --- requests ------------------------------------------------------------------------------------
 
 
-def check_leads(state: RaftState, *, expected_term: int = 0) -> LeaderState:
+def require_leader(state: RaftState, *, expected_term: int = 0) -> LeaderState:
+    """Returns the leader state, or raises NotLeader or Transferring.
+
+    A nonzero `expected_term` rejects a proposal that was decided in another term, because another
+    leader may have changed the state on which it was based.
+    """
     if state.leadership is None:
         raise NotLeader("this replica does not lead")
     if expected_term not in (0, state.term):
@@ -83,8 +88,12 @@ def check_leads(state: RaftState, *, expected_term: int = 0) -> LeaderState:
 
 
 def propose_configuration(state: RaftState, configuration: Configuration) -> int:
-    """Rule R8: one change at a time, and only after an entry of the own term is committed."""
-    lead = check_leads(state)
+    """Appends a configuration entry and returns its index.
+
+    Only one change may be in progress, and the leader must first commit an entry of its own term.
+    Otherwise two uncommitted configurations could have majorities that do not overlap.
+    """
+    lead = require_leader(state)
     current = state.configuration
     if state.configuration_index > state.log.commit_index:
         raise ChangeRefused(f"the change at {state.configuration_index} is not committed yet")
@@ -107,13 +116,17 @@ def propose_configuration(state: RaftState, configuration: Configuration) -> int
 
 def _append_configuration(state: RaftState, lead: LeaderState, configuration: Configuration) -> int:
     index = append(state, lead, EntryKind.CONFIGURATION, [configuration.encode()])
-    _follow_configuration(state)
+    _rebuild_progress(state)
     return index
 
 
 def read_index(state: RaftState, context: object) -> None:
-    """Answered as (context, index) once a round of heartbeats that began after this call came back
-    from a quorum, and the first entry of this term is committed (rule R4)."""
+    """Queues a linearizable read, which `collect` later returns as (context, index).
+
+    The first entry of this term must be committed, so that the commit index is current. A quorum
+    must also answer a heartbeat round that began after this call, which proves that this replica
+    was still the leader.
+    """
     lead = leadership_of(state)
     state.wake()
     lead.idle_ticks = 0
@@ -132,16 +145,16 @@ def transfer_leadership(state: RaftState, target: int) -> None:
     lead.transferee = target
     lead.transfer_elapsed = 0
     lead.idle_ticks = 0
-    _maybe_hand_over(state, lead)
+    _maybe_send_timeout_now(state, lead)
 
 
-def _maybe_hand_over(state: RaftState, lead: LeaderState) -> None:
-    """To the transferee, once it has the whole log."""
+def _maybe_send_timeout_now(state: RaftState, lead: LeaderState) -> None:
+    """Tells the transfer target to campaign once it has the whole log."""
     if lead.progress[lead.transferee].match_index == state.log.last_index:
         state.outbox.append(TimeoutNow(state.replica_id, lead.transferee, state.term))
 
 
-# --- time ----------------------------------------------------------------------------------------
+# --- timers --------------------------------------------------------------------------------------
 
 
 def tick(state: RaftState) -> None:
@@ -149,32 +162,36 @@ def tick(state: RaftState) -> None:
     state.election_elapsed += 1
     if state.election_elapsed >= state.options.election_ticks:
         state.election_elapsed = 0
-        if not _hears_quorum(state):
+        if not _check_quorum(state):
             state.become_follower(term=state.term, leader_id=0)
             return
     if lead.transferee:
         lead.transfer_elapsed += 1
         if lead.transfer_elapsed >= state.options.election_ticks:
-            lead.transferee = 0  # it did not take over: lead on
+            lead.transferee = 0  # the transfer timed out, so resume accepting proposals
     if state.election_elapsed % state.options.heartbeat_ticks == 0:
         if state.log.commit_index >= lead.first_index_of_term:
-            lead.commit_watched_before = lead.commit_watched
-            lead.commit_watched = state.log.commit_index
+            lead.previous_commit_sample = lead.commit_sample
+            lead.commit_sample = state.log.commit_index
         for progress in lead.progress.values():
             progress.watch()
     lead.ticks += 1
-    if lead.ticks % (_LONG_ELECTIONS * state.options.election_ticks) == 0:
-        lead.commit_longer_ago = lead.commit_long_ago
-        lead.commit_long_ago = state.log.commit_index
+    if lead.ticks % (_LAG_ELECTION_TIMEOUTS * state.options.election_ticks) == 0:
+        lead.previous_lag_sample = lead.lag_sample
+        lead.lag_sample = state.log.commit_index
     lead.idle_ticks += 1
     lead.heartbeat_elapsed += 1
     if lead.heartbeat_elapsed >= state.options.heartbeat_ticks:
         _send_heartbeats(state)
 
 
-def _hears_quorum(state: RaftState) -> bool:
-    """Check-quorum: heard from a majority since the last check? (bug class 30) For one that sleeps
-    its node's liveness stands in."""
+def _check_quorum(state: RaftState) -> bool:
+    """Returns whether a majority has responded since the last check, and starts a new period.
+
+    A leader that fails the check steps down. Otherwise, in an asymmetric partition, its heartbeats
+    would keep the followers from electing a leader that can commit. A quiesced follower counts as
+    responsive while its node is up.
+    """
     lead = leadership_of(state)
     active = {
         member: int(progress.recent_active or (progress.quiesced and not state.is_away(member)))
@@ -188,23 +205,29 @@ def _hears_quorum(state: RaftState) -> bool:
 
 
 def is_in_sync(state: RaftState, replica_id: int) -> bool:
-    """Whether a replica has all that was committed one to two heartbeats ago. That it lacks
-    something of this moment is so in half of all moments while much is written."""
+    """Returns whether a replica has everything that was committed one to two heartbeats ago.
+
+    The current commit index would be too strict: under load a healthy replica is behind it half of
+    the time.
+    """
     lead = leadership_of(state)
-    commit = state.log.commit_index if state.quiesced else lead.commit_watched_before
+    commit = state.log.commit_index if state.quiesced else lead.previous_commit_sample
     return lead.progress[replica_id].match_index >= commit
 
 
 def has_stayed_behind(state: RaftState, replica_id: int) -> bool:
-    """Whether a replica lacks what was committed ten election timeouts ago, or longer. Load alone
-    does not make it so: who is told of it should be able to rely on it."""
+    """Returns whether a replica lacks entries committed at least ten election timeouts ago.
+
+    Load alone does not cause such a lag, so the result is a reliable sign of a fault.
+    """
     lead = leadership_of(state)
-    commit = state.log.commit_index if state.quiesced else lead.commit_longer_ago
+    commit = state.log.commit_index if state.quiesced else lead.previous_lag_sample
     return lead.progress[replica_id].match_index < commit
 
 
-def _agrees_everywhere(state: RaftState) -> bool:
-    """Wherever there is a node: who comes back later is looked after then."""
+def _can_quiesce(state: RaftState) -> bool:
+    """Returns whether the group is idle and every reachable replica has the whole log. A replica on
+    a node that is down catches up when the node returns."""
     log, lead = state.log, leadership_of(state)
     last = log.last_index
     return (
@@ -218,12 +241,12 @@ def _agrees_everywhere(state: RaftState) -> bool:
     )
 
 
-def _all_sleep(state: RaftState) -> bool:
-    """All whose nodes are there. These must be a quorum: else this leader has to notice that it
-    leads nobody."""
-    there = {m: p for m, p in leadership_of(state).progress.items() if not state.is_away(m)}
-    return has_quorum(state.configuration, there) and all(
-        p.quiesced for m, p in there.items() if m != state.replica_id
+def _followers_quiesced(state: RaftState) -> bool:
+    """Returns whether all reachable followers have quiesced. The reachable replicas must form a
+    quorum; otherwise the leader has to stay awake for check-quorum to depose it."""
+    reachable = {m: p for m, p in leadership_of(state).progress.items() if not state.is_away(m)}
+    return has_quorum(state.configuration, reachable) and all(
+        p.quiesced for m, p in reachable.items() if m != state.replica_id
     )
 
 
@@ -231,44 +254,50 @@ def _send_heartbeats(state: RaftState) -> None:
     lead = leadership_of(state)
     lead.heartbeat_elapsed = 0
     limit = state.options.quiesce_ticks
-    quiesce = bool(limit) and lead.idle_ticks >= limit and _agrees_everywhere(state)
-    if quiesce and _all_sleep(state):
-        state.quiesced = True  # everyone stopped its clock: node liveness watches now (rule R20)
+    quiesce = bool(limit) and lead.idle_ticks >= limit and _can_quiesce(state)
+    if quiesce and _followers_quiesced(state):
+        state.quiesced = True  # all timers have stopped; node liveness now detects failures
         return
-    _tell(state, quiesce=quiesce, wakeful_only=quiesce)
+    _broadcast_heartbeat(state, quiesce=quiesce, skip_quiesced=quiesce)
 
 
-def speak_up(state: RaftState) -> None:
-    """Somebody asked for votes: he does not hear this leader, maybe because he has just started. If
-    the group sleeps and he lacks nothing, all are told to sleep on: who does not hear that either
-    asks again."""
-    if state.quiesced and _agrees_everywhere(state):
-        _tell(state, quiesce=True)
+def assert_leadership(state: RaftState) -> None:
+    """Sends heartbeats, because a replica may have lost contact with this leader.
+
+    A pre-vote is the usual sign, often from a replica that has just started. If the group is
+    quiesced and no replica lacks entries, the heartbeats keep it quiesced. A replica that misses
+    them sends another pre-vote.
+    """
+    if state.quiesced and _can_quiesce(state):
+        _broadcast_heartbeat(state, quiesce=True)
         return
     state.wake()
-    leadership_of(state).stay_awake(heartbeat_elapsed=state.options.heartbeat_ticks)
+    leadership_of(state).postpone_quiescence(heartbeat_elapsed=state.options.heartbeat_ticks)
 
 
-def _tell(state: RaftState, *, quiesce: bool, wakeful_only: bool = False) -> None:
-    """Heartbeats to all. `wakeful_only`: not to those who answered that they sleep. Of a node that
-    has just started thousands may be awaited, and the others would hear of each ten times a
-    second."""
+def _broadcast_heartbeat(state: RaftState, *, quiesce: bool, skip_quiesced: bool = False) -> None:
+    """Sends a heartbeat to every follower.
+
+    `skip_quiesced` omits followers that have confirmed quiescence. Thousands of groups may be
+    waiting for a node that has just started, and each would otherwise contact its other followers
+    ten times a second.
+    """
     lead = leadership_of(state)
     for member, progress in lead.progress.items():
-        if member == state.replica_id or (wakeful_only and progress.quiesced):
+        if member == state.replica_id or (skip_quiesced and progress.quiesced):
             continue
         if not quiesce:
-            progress.quiesced = False  # an earlier answer may be forgotten by now
+            progress.quiesced = False  # the follower may have woken since its last reply
         commit = min(progress.match_index, state.log.commit_index)
         state.outbox.append(
             Heartbeat(state.replica_id, member, state.term, commit, lead.read_round, quiesce)
         )
         if progress.state is ProgressState.SNAPSHOT:
-            # The first order may be lost; repeats are no-ops.
+            # The request may have been lost, and repeating it is harmless.
             _send_install(state, member, progress)
 
 
-# --- answers -------------------------------------------------------------------------------------
+# --- replies -------------------------------------------------------------------------------------
 
 
 def on_append_reply(state: RaftState, message: AppendEntriesReply) -> None:
@@ -281,21 +310,22 @@ def on_append_reply(state: RaftState, message: AppendEntriesReply) -> None:
         progress.refused(prev_index=message.match_index, probe_index=probe)
         return
     if message.match_index > state.log.last_index:
-        return  # cannot be of this log; never count it
+        return  # it cannot refer to this log, so it must not count toward a commit
     known_index = progress.match_index
-    news = progress.matched(message.match_index)
+    advanced = progress.matched(message.match_index)
     if progress.state in PROBING:
         progress.become_replicate()
     elif (
         progress.state is ProgressState.SNAPSHOT and progress.match_index >= progress.snapshot_index
     ):
         progress.become_probe()
-    if news:
+    if advanced:
         _maybe_commit(state, lead, progress)
         if state.options.announce_commit and known_index < state.log.commit_index:
-            lead.heartbeat_elapsed = state.options.heartbeat_ticks  # it was told of less (rule R3)
+            # Its heartbeats carried a commit index capped at its old match index.
+            lead.heartbeat_elapsed = state.options.heartbeat_ticks
         if state.leadership is lead and lead.transferee == message.sender:
-            _maybe_hand_over(state, lead)
+            _maybe_send_timeout_now(state, lead)
 
 
 def on_heartbeat_reply(state: RaftState, message: HeartbeatReply) -> None:
@@ -315,15 +345,15 @@ def on_install_reply(state: RaftState, message: InstallSnapshotReply) -> None:
         return
     progress.recent_active = True
     if message.snapshot_index > state.log.last_index:
-        return  # of a newer leader: this one is deposed and does not know
+        return  # the checkpoint is from a newer leader, so this one is already deposed
     if progress.state is ProgressState.SNAPSHOT and message.success:
         progress.snapshot_index = max(progress.snapshot_index, message.snapshot_index)
         progress.become_probe()
-    # After a failure the next heartbeat repeats the order: no tight loop of orders and refusals.
+    # After a failure, the retry waits for the next heartbeat to avoid a tight loop.
 
 
 def unreachable(state: RaftState, replica_id: int) -> None:
-    """The transport lost messages to this replica: go back to one at a time."""
+    """Falls back to probing a replica, because the transport lost messages to it."""
     lead = leadership_of(state)
     progress = lead.progress.get(replica_id)
     if progress is not None and progress.state in REPLICATING:
@@ -338,7 +368,8 @@ def not_sent(state: RaftState, message: AppendEntries) -> None:
 
 
 def synced(state: RaftState) -> None:
-    """The own disk caught up: the leader now counts itself that far (rule R1)."""
+    """Advances the leader's own match index. Like any replica, it counts toward a quorum only for
+    entries that are durable on its disk."""
     lead = leadership_of(state)
     progress = lead.progress.get(state.replica_id)
     if progress is not None and progress.matched(state.log.durable_index):
@@ -348,42 +379,43 @@ def synced(state: RaftState) -> None:
 # --- commit --------------------------------------------------------------------------------------
 
 
-def _maybe_commit(state: RaftState, lead: LeaderState, news: Progress) -> None:
-    """A replica got further: perhaps a quorum did by it."""
+def _maybe_commit(state: RaftState, lead: LeaderState, advanced: Progress) -> None:
+    """Advances the commit index if the progress of one replica completes a quorum."""
     log = state.log
-    if news.match_index <= log.commit_index:
+    if advanced.match_index <= log.commit_index:
         return
     configuration_index, configuration = state.configurations[-1]
     matched = {member: progress.match_index for member, progress in lead.progress.items()}
     index = quorum_index(configuration, matched)
     if index <= log.commit_index or index < lead.first_index_of_term:
-        return  # only entries of the own term commit by counting (rule R3)
+        return  # a majority commits only entries of the current term (Raft §5.4.2)
     log.commit_index = index
     while lead.uncommitted and lead.uncommitted[0][0] <= index:
         lead.uncommitted_bytes -= lead.uncommitted.popleft()[1]
     if state.options.announce_commit:
-        lead.heartbeat_elapsed = state.options.heartbeat_ticks  # sent when this turn is collected
+        lead.heartbeat_elapsed = state.options.heartbeat_ticks  # announce it in this turn
     if configuration_index > index:
         return
     if configuration.is_joint:
         _append_configuration(state, lead, configuration.leave_joint())
     elif state.replica_id not in configuration.voters:
-        _leave(state)
+        _step_down_after_removal(state)
 
 
-def _leave(state: RaftState) -> None:
-    """This replica led its own removal (dissertation §4.2.2): ask the best voter to take over."""
+def _step_down_after_removal(state: RaftState) -> None:
+    """Steps down once this leader's own removal has committed, and asks the most up-to-date voter
+    to campaign (dissertation §4.2.2)."""
     lead = leadership_of(state)
     best = max(state.configuration.voters, key=lambda v: (lead.progress[v].match_index, -v))
     state.outbox.append(TimeoutNow(state.replica_id, best, state.term))
     state.become_follower(term=state.term, leader_id=0)
 
 
-# --- collecting a turn ---------------------------------------------------------------------------
+# --- output of a turn ----------------------------------------------------------------------------
 
 
 def collect(state: RaftState, lead: LeaderState) -> list[tuple[object, int]]:
-    """Build the messages of this turn into the outbox. Returns the reads confirmed by now."""
+    """Adds this turn's messages to the outbox and returns the reads that are now confirmed."""
     confirmed = _confirm_reads(state, lead) if lead.reads or lead.new_reads else []
     for member, progress in lead.progress.items():
         if member == state.replica_id:
@@ -396,18 +428,18 @@ def collect(state: RaftState, lead: LeaderState) -> list[tuple[object, int]]:
     return confirmed
 
 
-def has_due(state: RaftState, lead: LeaderState) -> bool:
-    """Might `collect` do something?"""
+def has_pending_work(state: RaftState, lead: LeaderState) -> bool:
+    """Returns whether `collect` may have anything to do."""
     if lead.reads or lead.new_reads or lead.heartbeat_elapsed >= state.options.heartbeat_ticks:
         return True
-    for member, progress in lead.progress.items():  # asked with every answer: no generator
+    for member, progress in lead.progress.items():  # runs for every reply, so it avoids a generator
         if member != state.replica_id and _may_send(state, progress):
             return True
     return False
 
 
 def _may_send(state: RaftState, progress: Progress) -> bool:
-    """Whether the replica lacks entries, and some may leave now."""
+    """Returns whether the replica lacks entries and flow control allows sending some."""
     options, last_index = state.options, state.log.last_index
     if progress.state is ProgressState.REPLICATE:
         return (
@@ -424,7 +456,7 @@ def _confirm_reads(state: RaftState, lead: LeaderState) -> list[tuple[object, in
         for context in lead.new_reads:
             lead.reads.append((lead.read_round, state.log.commit_index, context))
         lead.new_reads = []
-        lead.heartbeat_elapsed = state.options.heartbeat_ticks  # the round leaves with this turn
+        lead.heartbeat_elapsed = state.options.heartbeat_ticks  # start the round in this turn
     if not lead.reads:
         return []
     acked = {member: progress.acked_round for member, progress in lead.progress.items()}
@@ -443,7 +475,7 @@ def _send_append(state: RaftState, member: int, progress: Progress) -> bool:
     try:
         prev_term = log.term(prev)
         entries: list[Entry] = []
-        # A probe carries entries too: most probes succeed, and one round trip is saved.
+        # A probe carries entries too. Most probes succeed, so this saves a round trip.
         if progress.next_index <= log.last_index:
             last = min(log.last_index, prev + state.options.entries_max)
             entries = log.entries(progress.next_index, last, state.options.append_bytes_max)

@@ -1,11 +1,11 @@
-"""What replicas of one group say to each other, and what they keep on disk.
+"""The messages that the replicas of a group exchange, and the entries and state that they persist.
 
-The field names are those of the Raft paper and dissertation (Ongaro, 2014). Replicas are named by
-their replica id, a number the controller gives out once and never again, so that a wiped node can
-not answer as its former self. Nothing here knows how a message travels (see cluster/wire.py).
+Field names follow the Raft paper and dissertation (Ongaro, 2014). Replicas are addressed by replica
+id. The controller never reuses one, so a wiped node cannot answer in place of its former replica.
+cluster/wire.py defines the encoding of messages.
 
-All indexes and terms start at 1; 0 means "none". A message's `term` is the sender's current term,
-except in `PreVote`, where it is the term the sender would campaign in.
+Indexes and terms start at 1, and 0 means "none". A message's `term` is the sender's current term,
+except in `PreVote`, where it is the term in which the sender would campaign.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from enum import IntEnum
 from typing import Any
 
 _HEADER = struct.Struct("<BIQ")  # kind, crc, term
-_PLACE = struct.Struct("<BQQ")  # kind, term, index
+_CRC_PREFIX = struct.Struct("<BQQ")  # kind, term, index
 HEADER_BYTES = _HEADER.size
-_COPIED_BYTES_MAX = 4 << 10  # a copy of so little takes less time than a view
+_COPIED_BYTES_MAX = 4 << 10  # up to this size, a copy is faster than a memoryview
 
 
 class EntryKind(IntEnum):
-    NOOP = 1  # a new leader's first entry (dissertation §6.4); empty data
-    COMMAND = 2  # data is for the state machine, opaque here
+    NOOP = 1  # a new leader's first entry, with no data (dissertation §6.4)
+    COMMAND = 2  # data is an opaque command for the state machine
     CONFIGURATION = 3  # data is an encoded Configuration (cluster/raft/configuration.py)
 
 
@@ -33,16 +33,20 @@ _KINDS = {int(kind): kind for kind in EntryKind}
 
 @dataclass(slots=True, eq=False)
 class Entry:
-    """One place in a group's log. `encoded` is made once, by the leader that creates the entry, and
-    is what every disk stores and every replica is sent:
+    """One entry of a group's log.
+
+    The leader builds `encoded` once, and every replica receives and stores those same bytes:
 
         1 byte kind, 4 bytes crc, 8 bytes term (little-endian), data
 
-    The index is not in it: the key (disk) or the place (wire) says it. The CRC-32 covers it, and
-    term, kind and data: a misplaced entry is as wrong as a flipped bit.
+    The index is not stored: it follows from the key on disk or the position in a message. The
+    CRC-32 covers the index as well as the term, kind and data, so it also detects a misplaced
+    entry.
 
-    `size`: bytes of the data. `command`: what the data say, where the machine need not decode them
-    because they were proposed here; the machine drops it. All else never changes."""
+    `size` is the length of the data. `command` is the decoded data of an entry proposed on this
+    node, which saves the state machine from decoding it; the state machine clears it. The other
+    fields never change.
+    """
 
     index: int
     term: int
@@ -53,12 +57,12 @@ class Entry:
 
     @classmethod
     def create(cls, *, index: int, term: int, kind: EntryKind, data: bytes) -> Entry:
-        crc = zlib.crc32(data, zlib.crc32(_PLACE.pack(kind, term, index)))
+        crc = zlib.crc32(data, zlib.crc32(_CRC_PREFIX.pack(kind, term, index)))
         return cls(index, term, kind, _HEADER.pack(kind, crc, term) + data, len(data))
 
     @classmethod
     def decode(cls, index: int, encoded: bytes) -> Entry:
-        """Raises ValueError when this is no entry of a kind known here, or not intact."""
+        """Raises ValueError if the entry is corrupt or of an unknown kind."""
         size = len(encoded) - HEADER_BYTES
         if size < 0:
             raise ValueError(f"entry {index}: {len(encoded)} bytes are too few")
@@ -67,7 +71,7 @@ class Entry:
         if kind is None:
             raise ValueError(f"entry {index}: unknown kind {number}")
         entry = cls(index, term, kind, encoded, size)
-        if crc != zlib.crc32(entry.data, zlib.crc32(_PLACE.pack(number, term, index))):
+        if crc != zlib.crc32(entry.data, zlib.crc32(_CRC_PREFIX.pack(number, term, index))):
             raise ValueError(f"entry {index} of term {term}: wrong CRC")
         return entry
 
@@ -85,8 +89,10 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """What must be on disk before a replica answers a vote or an append (rule R1). `commit_index`
-    is kept with it as a hint that spares replay; losing it is safe."""
+    """The state that must be durable before a replica answers a vote request or an append.
+
+    `commit_index` is only a hint that speeds up a restart. Losing it is safe.
+    """
 
     term: int = 0
     voted_for: int = 0
@@ -95,7 +101,7 @@ class HardState:
 
 @dataclass(slots=True)
 class Message:
-    """`sender` and `to` are replica ids of one group."""
+    """The base of all messages. `sender` and `to` are replica ids within one group."""
 
     sender: int
     to: int
@@ -104,7 +110,8 @@ class Message:
 
 @dataclass(slots=True)
 class PreVote(Message):
-    """May I campaign in `term`? Changes nothing at the receiver (rule R6)."""
+    """Asks whether the receiver would vote for the sender in `term`, without changing the
+    receiver's term or vote."""
 
     last_log_index: int
     last_log_term: int
@@ -112,15 +119,15 @@ class PreVote(Message):
 
 @dataclass(slots=True)
 class PreVoteReply(Message):
-    """`term`: the campaign's term if granted, else the voter's own current term."""
+    """`term` is the proposed term if the pre-vote is granted, and otherwise the voter's own."""
 
     granted: bool
 
 
 @dataclass(slots=True)
 class RequestVote(Message):
-    """`leadership_transfer`: the current leader asked for this election, so the receiver's lease on
-    that leader does not count (dissertation §4.2.3, rule R7)."""
+    """Requests a vote. `leadership_transfer` means that the current leader asked for this election,
+    so the receiver disregards that leader's lease (dissertation §4.2.3)."""
 
     last_log_index: int
     last_log_term: int
@@ -134,7 +141,7 @@ class RequestVoteReply(Message):
 
 @dataclass(slots=True)
 class AppendEntries(Message):
-    """`entries` are contiguous from prev_log_index + 1. Empty entries make it a probe."""
+    """Carries contiguous entries from prev_log_index + 1. Without entries it is only a probe."""
 
     prev_log_index: int
     prev_log_term: int
@@ -144,10 +151,13 @@ class AppendEntries(Message):
 
 @dataclass(slots=True)
 class AppendEntriesReply(Message):
-    """success: everything up to `match_index` equals the leader's log and is durable here.
-    failure: no entry of prev_log_term at prev_log_index. `match_index` then echoes the refused
-    prev_log_index (so that a late refusal is recognised), `conflict_index` is the last index here
-    whose term is <= prev_log_term and `conflict_term` its term: where the leader probes next."""
+    """On success, the sender's log matches the leader's and is durable up to `match_index`.
+
+    On failure, it has no entry of prev_log_term at prev_log_index. `match_index` then echoes that
+    index, so that the leader can recognize a stale rejection. `conflict_index` is the sender's last
+    index with a term <= prev_log_term, and `conflict_term` is that term. The leader probes there
+    next.
+    """
 
     success: bool
     match_index: int
@@ -157,8 +167,12 @@ class AppendEntriesReply(Message):
 
 @dataclass(slots=True)
 class Heartbeat(Message):
-    """`leader_commit` never exceeds what this follower is known to match (rule R3). `read_round` is
-    the leader's latest ReadIndex round; `quiesce` asks the follower to stop its election clock."""
+    """Asserts leadership and carries the commit index.
+
+    `leader_commit` never exceeds the follower's match index, because its later entries may differ
+    from the leader's. `read_round` is the latest ReadIndex round. `quiesce` asks the follower to
+    stop its election timer.
+    """
 
     leader_commit: int
     read_round: int = 0
@@ -167,9 +181,12 @@ class Heartbeat(Message):
 
 @dataclass(slots=True)
 class HeartbeatReply(Message):
-    """Echoes `read_round`. `quiesced`: the follower did stop its clock (it holds and has committed
-    exactly the leader's log). `last_log_index` lets the leader see a follower that lost its
-    tail."""
+    """Echoes `read_round`. `quiesced` confirms that the follower has stopped its timer, which it
+    does only if it has stored and committed exactly the leader's log.
+
+    `last_log_index` is the end of the follower's log. It is part of the wire format, but the leader
+    does not read it.
+    """
 
     read_round: int = 0
     quiesced: bool = False
@@ -178,8 +195,8 @@ class HeartbeatReply(Message):
 
 @dataclass(slots=True)
 class InstallSnapshot(Message):
-    """The follower needs what the leader's log no longer holds: fetch a checkpoint of at least
-    `snapshot_index` from the sender's node. The bytes travel on their own stream."""
+    """Tells a follower that needs compacted entries to fetch a checkpoint at `snapshot_index` or
+    later from the sender's node. The data travels on a separate stream."""
 
     snapshot_index: int
     snapshot_term: int
@@ -187,7 +204,8 @@ class InstallSnapshot(Message):
 
 @dataclass(slots=True)
 class InstallSnapshotReply(Message):
-    """success: installed and durable, the log continues at `snapshot_index` + 1."""
+    """On success, the checkpoint is installed and durable, and the log continues at
+    `snapshot_index` + 1."""
 
     success: bool
     snapshot_index: int
@@ -195,4 +213,4 @@ class InstallSnapshotReply(Message):
 
 @dataclass(slots=True)
 class TimeoutNow(Message):
-    """The leader's order to campaign at once: the last step of a leadership transfer."""
+    """Tells a follower to campaign immediately. It is the last step of a leadership transfer."""

@@ -1,12 +1,12 @@
-"""What the leader knows of one other replica, and how much it may have on the way to it.
+"""The leader's view of one replica's log, and the flow control for sending to it.
 
-PROBE       next_index is a guess: one AppendEntries may leave.
-PROBE_SENT  it is on its way: nothing more until the replica answers, be it a heartbeat.
-REPLICATE   pipelined: next_index runs ahead of match_index, bounded by inflight messages and bytes.
-HELD        the same, but something did not leave: nothing more until the replica answers.
-SNAPSHOT    what it needs is compacted: nothing is sent until it has installed a checkpoint.
+PROBE       next_index is a guess. One AppendEntries may be sent.
+PROBE_SENT  The probe is in flight. Sending pauses until any reply, even to a heartbeat.
+REPLICATE   Pipelining: next_index runs ahead of match_index, within the in-flight limits.
+HELD        Like REPLICATE, but the host dropped a message. Sending pauses until a reply.
+SNAPSHOT    The needed entries are compacted. Sending pauses until a checkpoint is installed.
 
-PROBE --success--> REPLICATE --refusal, loss--> PROBE --compacted--> SNAPSHOT --installed--> PROBE
+PROBE --success--> REPLICATE --rejection, loss--> PROBE --compacted--> SNAPSHOT --installed--> PROBE
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ REPLICATING = (ProgressState.REPLICATE, ProgressState.HELD)
 
 
 class Progress:
-    """Invariant: match_index < next_index. `recent_active`: heard from since the last quorum
-    check."""
+    """The replication state of one replica. Invariant: match_index < next_index.
+
+    `recent_active` is set if the replica has responded since the last quorum check.
+    """
 
     __slots__ = (
         "acked_round",
@@ -54,9 +56,9 @@ class Progress:
         self.inflight_bytes = 0
         self.recent_active = False
         self.snapshot_index = 0
-        self.acked_round = 0  # latest ReadIndex round answered
+        self.acked_round = 0  # the latest ReadIndex round that it answered
         self.quiesced = False
-        self.match_watched = 0  # match_index and the last index sent, at the last `watch`
+        self.match_watched = 0  # match_index and the last index sent, as of the last `watch`
         self.sent_watched = 0
         self.stalled = False
 
@@ -84,9 +86,12 @@ class Progress:
         self.stalled = False
 
     def watch(self) -> None:
-        """Called once a heartbeat interval. `stalled`: for a whole interval there was something on
-        the way and no answer to any of it. Less than that is the follower's disk at work: it
-        answers heartbeats at once and appends after its sync."""
+        """Samples the progress once per heartbeat interval to detect lost appends.
+
+        The replica is `stalled` if entries were in flight for a whole interval and none was
+        acknowledged. A shorter delay is normal: a follower answers heartbeats immediately, but
+        appends only after its fsync.
+        """
         self.stalled = (
             self.state in REPLICATING
             and self.match_index == self.match_watched
@@ -96,7 +101,7 @@ class Progress:
         self.sent_watched = self.next_index - 1
 
     def sent(self, last_index: int, data_bytes: int) -> None:
-        """An AppendEntries up to last_index left."""
+        """Records that an AppendEntries ending at `last_index` was sent."""
         if self.state is ProgressState.REPLICATE:
             self.next_index = last_index + 1
             self.inflight.append((last_index, data_bytes))
@@ -105,8 +110,8 @@ class Progress:
             self.state = ProgressState.PROBE_SENT
 
     def not_sent(self, prev_index: int) -> None:
-        """The AppendEntries after prev_index, and what came after it, did not leave. (A probe that
-        did not is repeated as one that was lost.)"""
+        """Rewinds after the host dropped the AppendEntries following `prev_index` and all later
+        ones. A dropped probe is retried like a lost one."""
         if self.state in REPLICATING and prev_index + 1 < self.next_index:
             self.next_index = prev_index + 1
             while self.inflight and self.inflight[-1][0] > prev_index:
@@ -114,20 +119,21 @@ class Progress:
             self.state = ProgressState.HELD
 
     def heard(self) -> None:
-        """The replica answered a heartbeat: what waited for it may go on."""
+        """Resumes sending after the replica has answered a heartbeat."""
         if self.state is ProgressState.PROBE_SENT:
             self.state = ProgressState.PROBE
         elif self.stalled:
-            self.become_probe()  # it hears us, yet nothing comes of what was sent: it was lost
+            self.become_probe()  # it is reachable, so the unacknowledged appends were lost
         elif self.state is ProgressState.HELD:
             self.state = ProgressState.REPLICATE
 
     def matched(self, index: int) -> bool:
-        """The replica has everything up to `index`, durable. True if that is news."""
-        news = index > self.match_index
+        """Records that the replica's log is durable up to `index`. Returns whether match_index
+        advanced."""
+        advanced = index > self.match_index
         if self.state is ProgressState.HELD:
             self.state = ProgressState.REPLICATE
-        if news:
+        if advanced:
             self.match_index = index
             self.stalled = False
         if index >= self.next_index:
@@ -137,11 +143,13 @@ class Progress:
         assert self.match_index < self.next_index, (
             f"match {self.match_index} >= next {self.next_index}"
         )
-        return news
+        return advanced
 
     def refused(self, *, prev_index: int, probe_index: int) -> bool:
-        """The AppendEntries after prev_index was refused; probe_index is the next guess for
-        prev_log_index. False if the refusal is old news."""
+        """Handles a rejection of the AppendEntries following `prev_index`.
+
+        `probe_index` is the next guess for prev_log_index. Returns False if the rejection is stale.
+        """
         if prev_index <= self.match_index:
             return False
         if self.state in REPLICATING:

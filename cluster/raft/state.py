@@ -4,9 +4,10 @@
         ^___________|_______________|__________|             (higher term, lost election, no quorum)
     FOLLOWER -> CANDIDATE                                    (TimeoutNow: leadership transfer)
 
-What each role does is in follower.py, candidate.py and leader.py; core.py dispatches. Outgoing
-messages collect in `outbox` (may leave now) and `after_sync` (may leave once everything changed so
-far is on disk, rule R1).
+follower.py, candidate.py and leader.py implement the roles, and core.py dispatches to them.
+Outgoing messages collect in two lists. Those in `outbox` may be sent immediately. Those in
+`after_sync` make promises that must survive a crash, so they wait until all changes so far are
+durable.
 """
 
 from __future__ import annotations
@@ -39,29 +40,31 @@ TRANSITIONS: dict[Role, tuple[Role, ...]] = {
 
 
 class RandomSource(Protocol):
-    """The one thing a core needs of random.Random; injected, so that a seed replays a run."""
+    """The part of random.Random that a core uses. It is injected so that a seed replays a run."""
 
     def randrange(self, start: int, stop: int) -> int: ...
 
 
 @dataclass(frozen=True, slots=True)
 class RaftOptions:
-    """Bounds and clocks of one group. Ticks are the host's (`tick_ms`); bytes are entry data bytes.
+    """The limits and timeouts of one group.
 
-    election_ticks          shortest silence after which a follower campaigns; the real one is drawn
-                            from [election_ticks, 2 * election_ticks) for each campaign
-    heartbeat_ticks         between two heartbeats of a leader
-    inflight_*_max          AppendEntries on the way to one replica
-    append_bytes_max        entries of one AppendEntries
-    turn_appends_max        AppendEntries built for one replica in one turn; the next follow when it
-                            has answered the first
-    apply_bytes_max         committed entries handed out in one turn
-    entries_max             in number, of one AppendEntries, and handed out in one turn
-    uncommitted_bytes_max   proposed and not committed; beyond it proposals are refused: Throttled
-    quiesce_ticks           idle time after which a group whose replicas all agree stops its clocks;
-                            0 = never
-    announce_commit         tell followers of every commit at once, not with the next message; for
-                            the controller group, whose followers act on what they apply
+    A tick lasts the host's `tick_ms`. Byte limits count the data of entries.
+
+    election_ticks          minimum election timeout; the actual timeout is drawn from
+                            [election_ticks, 2 * election_ticks) for each campaign
+    heartbeat_ticks         interval between a leader's heartbeats
+    inflight_*_max          unacknowledged AppendEntries per replica
+    append_bytes_max        size of one AppendEntries
+    turn_appends_max        AppendEntries built for one replica in one turn; more follow when it has
+                            answered the first
+    apply_bytes_max         committed entries returned for applying in one turn
+    entries_max             entries in one AppendEntries, and entries applied in one turn
+    uncommitted_bytes_max   uncommitted proposals; beyond this, `propose` raises Throttled
+    quiesce_ticks           idle time after which a group whose replicas all agree stops its timers;
+                            0 disables quiescence
+    announce_commit         send each new commit index immediately instead of with the next message;
+                            used by the controller group, whose followers act on what they apply
     """
 
     election_ticks: int = 10
@@ -78,16 +81,16 @@ class RaftOptions:
 
 
 class LeaderState:
-    """What exists only while a replica leads. Dropped whole when it no longer does."""
+    """The state that only a leader has. It is discarded when the leader steps down."""
 
     def __init__(self, first_index_of_term: int) -> None:
-        self.first_index_of_term = first_index_of_term  # the no-op: nothing is decided before it
+        self.first_index_of_term = first_index_of_term  # the no-op, which must commit first
         self.progress: dict[int, Progress] = {}
-        # Commit index at the last heartbeat and at the one before it. Who has less is not in sync;
-        # at first that is who lacks the no-op.
-        self.commit_watched = self.commit_watched_before = first_index_of_term
-        # The same over a longer time: who has less than the second one has stayed behind.
-        self.commit_long_ago = self.commit_longer_ago = 0
+        # The commit index at the last two heartbeat intervals. A replica below the older sample is
+        # not in sync. Initially that means a replica without the no-op.
+        self.commit_sample = self.previous_commit_sample = first_index_of_term
+        # The same over a much longer interval. A replica below the older sample has stayed behind.
+        self.lag_sample = self.previous_lag_sample = 0
         self.ticks = 0
         self.uncommitted: deque[tuple[int, int]] = deque()  # (index, data bytes)
         self.uncommitted_bytes = 0
@@ -95,13 +98,13 @@ class LeaderState:
         self.idle_ticks = 0
         self.transferee = 0
         self.transfer_elapsed = 0
-        self.new_reads: list[object] = []  # contexts that no round covers yet
+        self.new_reads: list[object] = []  # contexts waiting for a heartbeat round to start
         self.reads: deque[tuple[int, int, object]] = deque()  # (round, read index, context)
         self.read_round = 0
 
-    def stay_awake(self, *, heartbeat_elapsed: int) -> None:
-        """Someone did not hear this leader: speak up with this turn, and stop the clocks only after
-        an idle time has passed anew."""
+    def postpone_quiescence(self, *, heartbeat_elapsed: int) -> None:
+        """Restarts the idle period and sets the heartbeat timer. Callers use it to send a heartbeat
+        in this turn when a replica has not heard from the leader."""
         self.heartbeat_elapsed = heartbeat_elapsed
         self.idle_ticks = 0
 
@@ -110,7 +113,7 @@ class LeaderState:
 
 
 class RaftState:
-    """Data of one replica, shared by the rooms of the roles. `leader_id` is 0 when unknown."""
+    """The state of one replica, shared by the role modules. `leader_id` is 0 when unknown."""
 
     def __init__(
         self,
@@ -135,11 +138,12 @@ class RaftState:
         self.election_elapsed = 0
         self.election_timeout = 0
         self.quiesced = False
-        self.avoids_leadership = False  # if so, it campaigns after all others had their chance
-        self.is_counted_on = False  # a candidate needs this learner's vote, and can not get it
+        self.avoids_leadership = False  # if set, it campaigns after all other voters
+        # A learner that a candidate with an older log counts as a voter.
+        self.is_needed_as_voter = False
         self.votes: dict[int, bool] = {}
         self.leadership: LeaderState | None = None
-        self.install: InstallSnapshot | None = None  # the checkpoint being fetched
+        self.install: InstallSnapshot | None = None  # the request for the checkpoint being fetched
         self.outbox: list[Message] = []
         self.after_sync: list[Message] = []
         self.failed_reads: list[object] = []
@@ -147,7 +151,7 @@ class RaftState:
 
     @property
     def configuration(self) -> Configuration:
-        """The latest in the log, committed or not (dissertation §4.1)."""
+        """The latest configuration in the log, committed or not (dissertation §4.1)."""
         return self.configurations[-1][1] if self.configurations else Configuration()
 
     @property
@@ -156,13 +160,18 @@ class RaftState:
 
     @property
     def is_promotable(self) -> bool:
-        """May this replica campaign? Not while it waits for a checkpoint. One that an uncommitted
-        configuration leaves out still may: it can be the only one alive that holds that entry, so
-        that no other can win (dissertation §4.2.2). So may a learner that another replica's log has
-        as a voter, if that one's log is the older one. Votes for itself do not count then."""
+        """Whether this replica may campaign. It may not while it waits for a checkpoint.
+
+        Two kinds of non-voter may campaign, although their votes for themselves do not count:
+
+        - A replica removed by an uncommitted configuration. It may be the only live replica with
+          that entry, in which case no other can win (dissertation §4.2.2).
+        - A learner that is a voter in the log of another replica, if that log is older than its
+          own.
+        """
         if self.install is not None:
             return False
-        if self.is_counted_on:
+        if self.is_needed_as_voter:
             return True
         for index, configuration in reversed(self.configurations):
             if configuration.is_voter(self.replica_id):
@@ -173,9 +182,10 @@ class RaftState:
 
     @property
     def hears_leader(self) -> bool:
-        """Within the lease that keeps disruptive candidates out (rules R6, R7)."""
+        """Whether this replica is in contact with a leader. During this lease it grants no
+        pre-votes or votes, so that a disruptive candidate cannot depose the leader."""
         if self.role is Role.LEADER:
-            return True  # check-quorum ends it when it no longer should
+            return True  # check-quorum deposes a leader that has lost its majority
         if self.leader_id == 0 or self.is_away(self.leader_id):
             return False
         return self.quiesced or self.election_elapsed < self.options.election_ticks
@@ -186,12 +196,12 @@ class RaftState:
         self.election_timeout = self.random.randrange(shortest, shortest + ticks)
 
     def wake(self) -> None:
-        """A node that this group counts on may be gone: start the clocks again (rule R20)."""
+        """Restarts the timers of a quiesced group, on activity or when a node may have failed."""
         if self.quiesced:
             self.quiesced = False
             self.election_elapsed = 0
             if self.leadership is not None:
-                self.leadership.stay_awake(heartbeat_elapsed=self.options.heartbeat_ticks)
+                self.leadership.postpone_quiescence(heartbeat_elapsed=self.options.heartbeat_ticks)
 
     def change_role(self, role: Role) -> None:
         assert role in TRANSITIONS[self.role], f"{self.role.value} may not become {role.value}"
@@ -213,9 +223,12 @@ class RaftState:
         self.leader_id = leader_id
 
     def append(self, entries: list[Entry]) -> None:
-        """Into the log, with the configurations among them taking effect and those truncated
-        undone. (The base, a compaction point or founding configuration, is committed and never
-        truncated.)"""
+        """Appends entries to the log, replacing any from the same index on.
+
+        Configurations among the entries take effect immediately, and truncated ones are rolled
+        back. The base configuration, from the compaction point or the group's creation, is
+        committed and therefore never truncated.
+        """
         while self.configurations and self.configurations[-1][0] >= entries[0].index:
             self.configurations.pop()
         self.log.append(entries)

@@ -200,11 +200,11 @@ REPLICATION = (
             Change(
                 "cluster/group.py",
                 "        if core.role is not Role.LEADER:\n"
-                "            if self._told_leader_term:\n",
+                "            if self._notified_leader_term:\n",
                 "        if core.role is not Role.LEADER:\n"
                 "            while self._pending:\n"
                 '                _fail(self._pending.popleft()[2], ProposalLost("deposed"))\n'
-                "            if self._told_leader_term:\n",
+                "            if self._notified_leader_term:\n",
             ),
         ),
     ),

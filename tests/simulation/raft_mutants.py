@@ -1,9 +1,9 @@
-"""The raft modules with one deliberate mistake each: what the tests must be able to notice.
+"""Copies of the Raft modules with one deliberate bug each, which the tests must detect.
 
-A mutant is made by importing changed copies of the modules under another package name. The real
-modules are not touched. test_raft_mutants.py lets every mutant loose on the random schedules, or on
-the scenario that it names: mistakes that only a rare order of events brings out, and those that
-cost no safety but a promise of liveness, fairness or a bound.
+A mutant is loaded by importing patched copies of the modules under another package name, so the
+real modules are unaffected. test_raft_mutants.py runs each mutant against random schedules, or
+against the scenario that it names. Scenarios cover bugs that need a rare order of events, and those
+that break liveness, fairness or a bound rather than safety.
 """
 
 from __future__ import annotations
@@ -22,8 +22,11 @@ RAFT = Path(__file__).resolve().parents[2] / "cluster" / "raft"
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """In `module`, `right` (which must be there exactly once) becomes `wrong`. `scenario`: the one
-    of tests/scenarios that ends otherwise then; without it, random schedules must notice."""
+    """Replaces `right`, which must occur exactly once in `module`, with `wrong`.
+
+    `scenario` names the file in tests/scenarios whose output then changes. Without one, random
+    schedules must detect the bug.
+    """
 
     name: str
     module: str
@@ -56,37 +59,37 @@ class Mutant:
 
 MUTANTS = (
     Mutant(
-        "commits_old_terms_by_counting",  # rule R3, Raft figure 8
+        "commits_old_terms_by_counting",  # Raft figure 8
         "leader",
         "if index <= log.commit_index or index < lead.first_index_of_term:",
         "if index <= log.commit_index:",
     ),
     Mutant(
-        "votes_before_sync",  # rule R1
+        "votes_before_sync",
         "follower",
         "    state.after_sync.append(RequestVoteReply(",
         "    state.outbox.append(RequestVoteReply(",
     ),
     Mutant(
-        "acknowledges_before_sync",  # rule R1
+        "acknowledges_before_sync",
         "follower",
         "    state.after_sync.append(AppendEntriesReply(state.replica_id, to, state.term, True,",
         "    state.outbox.append(AppendEntriesReply(state.replica_id, to, state.term, True,",
     ),
     Mutant(
-        "asks_for_votes_before_sync",  # rule R1
+        "asks_for_votes_before_sync",
         "candidate",
         "        state.after_sync.append(\n            RequestVote(",
         "        state.outbox.append(\n            RequestVote(",
     ),
     Mutant(
-        "counts_itself_before_sync",  # rule R1, bug class 5
+        "counts_itself_before_sync",
         "leader",
         "            progress.matched(state.log.durable_index)\n        if member not in known",
         "            progress.matched(state.log.last_index)\n        if member not in known",
     ),
     Mutant(
-        "votes_twice_in_a_term",  # bug class 19
+        "votes_twice_in_a_term",
         "follower",
         "free = state.voted_for == message.sender or (",
         "free = True or (",
@@ -98,26 +101,26 @@ MUTANTS = (
         "last_log_term == mine",
     ),
     Mutant(
-        "claims_survive_truncation",  # rule R11, bug class 21
+        "claims_survive_truncation",
         "log",
-        "            claim[1] = min(claim[1], first - 1)",
+        "            write[1] = min(write[1], first - 1)",
         "            pass",
         scenario="async_append_aba",
     ),
     Mutant(
-        "truncation_leaves_durable_index",  # bug class 20
+        "truncation_leaves_durable_index",
         "log",
         "        self.durable_index = min(self.durable_index, first - 1)\n",
         "",
     ),
     Mutant(
-        "applies_before_sync",  # house §4.12, bug class 8
+        "applies_before_sync",
         "core",
         "high = min(log.commit_index, log.durable_index)",
         "high = log.commit_index",
     ),
     Mutant(
-        "heartbeat_commits_beyond_match",  # rule R3
+        "heartbeat_commits_beyond_match",
         "leader",
         "commit = min(progress.match_index, state.log.commit_index)",
         "commit = state.log.commit_index",
@@ -136,13 +139,13 @@ MUTANTS = (
         "        return True\n",
     ),
     Mutant(
-        "reads_without_a_round",  # rule R4, bug class 27
+        "reads_without_a_round",
         "leader",
         "    while lead.reads and lead.reads[0][0] <= done:",
         "    while lead.reads:",
     ),
     Mutant(
-        "reads_before_own_term_commits",  # rule R4
+        "reads_before_own_term_commits",
         "leader",
         "if lead.new_reads and state.log.commit_index >= lead.first_index_of_term:",
         "if lead.new_reads:",
@@ -160,13 +163,13 @@ MUTANTS = (
         "if incoming is Vote.WON or not configuration.voters_outgoing:\n        return incoming",
     ),
     Mutant(
-        "keeps_truncated_configurations",  # rule R8, bug class 22
+        "keeps_truncated_configurations",
         "state",
         "            self.configurations.pop()",
         "            break",
     ),
     Mutant(
-        "switches_to_an_unwanted_checkpoint",  # rule R10
+        "switches_to_an_unwanted_checkpoint",
         "core",
         "return index > log.commit_index and not log.matches(index, term)",
         "return index > log.commit_index",
@@ -180,16 +183,16 @@ MUTANTS = (
         scenario="snapshot_ahead_of_a_deposed_leader",
     ),
     Mutant(
-        "ignores_the_leaders_of_later_terms",  # rule R6: a stuck higher term
+        "ignores_the_leaders_of_later_terms",  # a replica with a higher term stays stuck
         "core",
         "AppendEntriesReply(self.replica_id, message.sender, self.term, False, 0)",
         "AppendEntriesReply(self.replica_id, message.sender, message.term, False, 0)",
     ),
     Mutant(
-        "falls_asleep_over_old_answers",  # rule R20
+        "falls_asleep_over_old_answers",
         "leader",
-        "            progress.quiesced = False  # an earlier answer",
-        "            pass  # an earlier answer",
+        "            progress.quiesced = False",
+        "            pass",
         scenario="quiesce_asks_everyone_anew",
     ),
     Mutant(
@@ -202,15 +205,15 @@ MUTANTS = (
     Mutant(
         "never_gives_up_a_transfer",  # dissertation §3.10
         "leader",
-        "            lead.transferee = 0  # it did not take over: lead on",
-        "            pass",
+        "if lead.transfer_elapsed >= state.options.election_ticks:",
+        "if False:",
         scenario="leader_transfer_given_up",
     ),
     Mutant(
         "never_notices_lost_appends",
         "progress",
-        "            self.become_probe()  # it hears us, yet",
-        "            pass  # it hears us, yet",
+        "elif self.stalled:\n            self.become_probe()",
+        "elif self.stalled:\n            pass",
     ),
     Mutant(
         "forgets_to_leave_the_joint_state",
@@ -238,47 +241,47 @@ MUTANTS = (
         "            self._answer_lower_term(message)\n",
     ),
     Mutant(
-        "forgets_its_vote_within_the_term",  # bug class 19
+        "forgets_its_vote_within_the_term",
         "state",
         "        if term > self.term:\n            self.term = term\n",
         "        if True:\n            self.term = term\n",
         scenario="split_vote_of_two",
     ),
     Mutant(
-        "counts_the_votes_of_non_members",  # bug class 24
+        "counts_the_votes_of_non_members",
         "configuration",
         "granted = sum(1 for v in voters if votes.get(v) is True)",
         "granted = sum(1 for yes in votes.values() if yes)",
     ),
     Mutant(
-        "pre_votes_raise_terms",  # rule R6, bug class 25
+        "pre_votes_raise_terms",
         "core",
         "        if isinstance(message, PreVote):\n            return True",
         "        if False:\n            return True",
         scenario="pre_vote",
     ),
     Mutant(
-        "pre_votes_in_spite_of_a_leader",  # rule R6
+        "pre_votes_in_spite_of_a_leader",
         "follower",
         " and not state.hears_leader and is_up_to_date",
         " and is_up_to_date",
         scenario="partition_in_one_direction",
     ),
     Mutant(
-        "votes_in_spite_of_a_leader",  # rule R7
+        "votes_in_spite_of_a_leader",
         "core",
         "if self.hears_leader and not message.leadership_transfer:",
         "if False:",
         scenario="removed_replica_does_not_disrupt",
     ),
     Mutant(
-        "changes_members_while_a_change_is_pending",  # rule R8
+        "changes_members_while_a_change_is_pending",
         "leader",
         "    if state.configuration_index > state.log.commit_index:\n        raise",
         "    if False:\n        raise",
     ),
     Mutant(
-        "changes_members_before_its_term_commits",  # rule R8, bug class 23
+        "changes_members_before_its_term_commits",
         "leader",
         "    if state.log.commit_index < lead.first_index_of_term:\n        raise",
         "    if False:\n        raise",
@@ -292,28 +295,28 @@ MUTANTS = (
         scenario="joint_change",
     ),
     Mutant(
-        "forgets_the_configuration_of_a_checkpoint",  # rule R8
+        "forgets_the_configuration_of_a_checkpoint",
         "core",
         "self.configurations = [(index, configuration)]",
         "pass",
         scenario="wiped_node",
     ),
     Mutant(
-        "leads_on_after_its_removal",  # rule R9
+        "leads_on_after_its_removal",
         "leader",
-        "        _leave(state)\n\n",
+        "        _step_down_after_removal(state)\n\n",
         "        pass\n\n",
         scenario="removed_leader",
     ),
     Mutant(
-        "leads_on_without_a_quorum",  # check-quorum, bug class 30
+        "leads_on_without_a_quorum",
         "leader",
-        "if not _hears_quorum(state):",
+        "if not _check_quorum(state):",
         "if False:",
         scenario="check_quorum",
     ),
     Mutant(
-        "loses_reads_with_leadership",  # rule R4
+        "loses_reads_with_leadership",
         "state",
         "self.failed_reads.extend(self.leadership.abandon_reads())",
         "pass",
@@ -327,37 +330,37 @@ MUTANTS = (
         scenario="leader_transfer",
     ),
     Mutant(
-        "forgets_the_term_of_a_decision",  # rule R17
+        "forgets_the_term_of_a_decision",
         "leader",
         "if expected_term not in (0, state.term):",
         "if False:",
         scenario="proposals_decided_in_another_term",
     ),
     Mutant(
-        "lets_proposals_pile_up",  # rule R19
+        "lets_proposals_pile_up",
         "core",
         "if lead.uncommitted_bytes >= self.options.uncommitted_bytes_max:",
         "if False:",
         scenario="throttled",
     ),
     Mutant(
-        "floods_a_replica",  # rule R19
+        "floods_a_replica",
         "leader",
         "            and len(progress.inflight) < options.inflight_messages_max\n"
         "            and progress.inflight_bytes < options.inflight_bytes_max\n",
         "",
     ),
     Mutant(
-        "sleeps_while_a_replica_is_behind",  # rule R20
+        "sleeps_while_a_replica_is_behind",
         "leader",
         "        and all(p.match_index == last or state.is_away(m) for",
         "        and all(True for",
         scenario="quiesce_only_when_all_agree",
     ),
     Mutant(
-        "sleeps_without_a_quorum",  # rule R20
+        "sleeps_without_a_quorum",
         "leader",
-        "return has_quorum(state.configuration, there) and all(",
+        "return has_quorum(state.configuration, reachable) and all(",
         "return all(",
         scenario="quiesce_while_a_node_is_away",
     ),
