@@ -7,7 +7,7 @@ import logging
 
 from cluster.group import Group
 from cluster.host import Host
-from cluster.raft.errors import ChangeRefused, RaftRefused
+from cluster.raft.errors import RaftRefused
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ def _transfer(group: Group, targets: list[int]) -> bool:
     best = max(targets, key=lambda voter: (group.match_index(voter), -voter))
     try:
         group.transfer_leadership(best)
-    except (RaftRefused, ChangeRefused) as error:
+    except RaftRefused as error:
         logger.info("group %d: its leadership could not be handed over: %s", group.group_id, error)
         return False
     return True
