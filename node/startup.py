@@ -76,8 +76,7 @@ class DataFolderUnusable(StartupError):
 
 
 class StorageFailed(StartupError):
-    """The disk failed while the node ran: it stopped at once and must not be trusted to go on
-    (rule R13)."""
+    """A write or fsync failed. The node stopped at once, since it cannot know what is durable."""
 
     exit_code = 16
     reason = "STORAGE_FAILED"

@@ -1,8 +1,8 @@
-"""One produced batch of records for one partition, from the request until nothing of it is kept;
-and how much may be on its way like that (rule R19).
+"""The lifecycle of a produced batch of records for one partition, and the limit on pending batches,
+which keeps producers from exhausting the node's memory.
 
-    QUEUED ──► SENT ──► DONE       SENT: a copy is under way, proposed here or sent to the node
-      ▲─────────┘                  that leads
+    QUEUED ──► SENT ──► DONE       SENT: a copy is in flight, either proposed locally or forwarded
+      ▲─────────┘                  to the leader's node
 
 A batch goes back to QUEUED when it is certainly not stored, or when storing it again is harmless.
 """

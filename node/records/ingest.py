@@ -1,10 +1,10 @@
-"""Checks a produced batch once, at the leader, before anything is proposed (house §4.11).
+"""Validates a produced batch once, on the leader, so that replicas can treat it as opaque bytes.
 
-What passes is stored as the bytes it came as. The check looks at no record by itself unless a
-feature needs it: all records are parsed as one merged message (see proto/node/v1/wire.proto), whose
-unknown fields are whatever a plain record does not have. Measured for 100-byte records with key and
-timestamp: 65 ns per record; parsing into records and comparing sizes took 108 ns, touching one
-field of each record in Python 158 ns.
+A valid batch is proposed and stored exactly as it arrived. No record is examined on its own unless
+a feature needs it: all records are parsed as one merged message (see proto/node/v1/wire.proto),
+whose unknown fields are whatever a plain record does not have. Measured for 100-byte records with
+key and timestamp: 65 ns per record; parsing into records and comparing sizes took 108 ns, touching
+one field of each record in Python 158 ns.
 """
 
 from __future__ import annotations
