@@ -17,8 +17,12 @@ from tests.install.environments import Environment, variables
 _IMPORT_EVERYTHING = """
 import importlib, importlib.util, pkgutil
 
-# These two modules belong to extras. Each may lack that extra's package, and nothing else.
-EXTRAS = {"node.backup.s3_store": "boto3", "quorumq.otel": "opentelemetry"}
+# These modules are optional. Each may lack the package named here, and nothing else.
+EXTRAS = {
+    "node.backup.s3_store": "boto3",
+    "node.testing": "pytest",
+    "quorumq.otel": "opentelemetry",
+}
 
 for name in ("bench", "clients", "cluster", "jepsen", "node", "quorumq", "tests"):
     if spec := importlib.util.find_spec(name):

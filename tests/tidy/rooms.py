@@ -298,6 +298,7 @@ ROOMS = (
         ("node", *DOORWAY, *CONNECTIONS, "quorumq"),
         (*SERVING, "click", "rich", "uvloop"),
     ),
+    Room("fixtures", ("node.testing",), ("node.local_cluster", "quorumq"), ("pytest",)),
     # From outside.
     Room(
         "client",
