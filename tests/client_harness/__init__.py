@@ -1,1 +1,4 @@
-"""What the client library is tested against: a broker that keeps the public contract, in memory."""
+"""A scripted server for client tests that need an exact fault, such as one lost reply.
+
+Tests that need only a working broker belong in tests/simulation/client.
+"""

@@ -13,8 +13,8 @@ from node.records.ingest import BatchLimits, BatchRefused, ingest
 from node.rpc.call import Handler
 from quorumq import methods
 from quorumq.channel import Method
-from quorumq.v1 import admin_pb2, errors_pb2, messaging_pb2, records_pb2
-from tests.client_harness.model import Partition, Refused, Topic, plain
+from quorumq.v1 import admin_pb2, errors_pb2, messaging_pb2
+from tests.client_harness.model import Partition, Refused, Topic
 
 HOLD_S = 10.0
 
@@ -122,7 +122,6 @@ class ModelNode:
             (methods.CREATE_SUBSCRIPTION, self.create_subscription),
             (methods.GET_METADATA, self.get_metadata),
             (methods.LIST_OFFSETS, self.list_offsets),
-            (methods.GET_RECORD, self.get_record),
         ]
         return {method.path: Handler(method, function) for method, function in functions}
 
@@ -407,32 +406,8 @@ class ModelNode:
             start = query.start.WhichOneof("at")
             if start == "earliest":
                 offset = partition.earliest
-            elif start == "time_ms":
-                time_ms = query.start.time_ms
-                late = (b for b in partition.batches if b.append_time_ms >= time_ms)
-                offset = next((b.base_offset for b in late), partition.next_offset)
             answer.results.add(partition=query.partition, offset=offset)
         return answer
-
-    async def get_record(
-        self, request: admin_pb2.GetRecordRequest, _call: Any
-    ) -> admin_pb2.GetRecordResponse:
-        topic = self.cluster.topic(request.topic, request.topic_id)
-        partition = topic.partitions[request.partition]
-        for stored in partition.batches:
-            if request.offset in stored.offsets:
-                at = stored.offsets.index(request.offset)
-                record: records_pb2.Record = plain(stored.batch)[at]
-                return admin_pb2.GetRecordResponse(
-                    topic_id=topic.topic_id,
-                    partition=request.partition,
-                    offset=request.offset,
-                    append_time_ms=stored.append_time_ms,
-                    record=record,
-                )
-        if request.offset >= partition.next_offset:
-            raise Refused("OFFSET_OUT_OF_RANGE", str(request.offset))
-        raise Refused("RECORD_NOT_FOUND", str(request.offset))
 
 
 def _check(request: messaging_pb2.ProduceRequest, topic: Topic) -> None:

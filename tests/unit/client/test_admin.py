@@ -15,7 +15,7 @@ from quorumq.channel import Method
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2, messaging_pb2, records_pb2
 from quorumq.v1.messaging_pb2 import StartPosition
-from tests.client_harness.backends import Harness, Run, both_backends, in_process
+from tests.client_harness.backends import Harness, in_process
 from tests.client_harness.model import Refused
 
 
@@ -58,34 +58,6 @@ def _always(response: Any) -> Callable[[Any], Any]:
 # --------------------------------------------------------------------------- against the model
 
 
-@both_backends
-def test_topics_from_creation_to_deletion(run: Run) -> None:
-    async def scenario(harness: Harness) -> None:
-        client = await harness.client()
-        created = await client.admin.create_topic("t", partitions=3)
-        assert (created.name, created.topic_id) == ("t", "topic-1")
-        await client.admin.create_topic("t", partitions=3)  # equal settings again
-        with pytest.raises(errors.AlreadyExists):
-            await client.admin.create_topic("t", partitions=4)
-        async with client.producer("t") as producer:
-            await producer.send_and_wait(b"value", key=b"key", partition=1)
-        record = await client.admin.get_record("t", 1, 0)
-        assert (record.key, record.value, record.offset) == (b"key", b"value", 0)
-        with pytest.raises(errors.OffsetOutOfRange):
-            await client.admin.get_record("t", 1, 1)
-        ends = await client.admin.list_offsets("t", {0: "latest", 1: "latest"})
-        assert {partition: result.offset for partition, result in ends.items()} == {0: 0, 1: 1}
-        metadata = await client.admin.metadata("t", "nothing")
-        assert [topic.HasField("error") for topic in metadata.topics] == [False, True]
-        await client.admin.delete_topic("t")
-        with pytest.raises(errors.TopicNotFound):
-            await client.admin.delete_topic("t")
-        with pytest.raises(errors.TopicNotFound):
-            await client.producer("t").start()
-
-    run(scenario)
-
-
 def test_a_topic_that_was_just_made_may_not_be_known_everywhere() -> None:
     async def scenario(harness: Harness) -> None:
         client = await harness.client()
@@ -101,21 +73,6 @@ def test_a_topic_that_was_just_made_may_not_be_known_everywhere() -> None:
             await client.producer("t").start()
         with pytest.raises(errors.TopicNotFound):
             await client.producer("another").start()
-
-    in_process(scenario)
-
-
-def test_a_record_that_is_gone() -> None:
-    async def scenario(harness: Harness) -> None:
-        topic = harness.cluster.create("t", 1)
-        client = await harness.client()
-        async with client.producer("t", compression="zstd") as producer:
-            for number in range(3):
-                producer.send(b"%d" % number * 100)
-        topic.partitions[0].trim(0, gone=[1])
-        with pytest.raises(errors.RecordNotFound):
-            await client.admin.get_record("t", 0, 1)
-        assert (await client.admin.get_record("t", 0, 2)).value == b"2" * 100
 
     in_process(scenario)
 
