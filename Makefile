@@ -17,7 +17,8 @@ TYPED += $(wildcard bench/soak*.py bench/scenarios/soak*.py)
 GENERATOR := clients/python/hatch_build.py
 
 .DEFAULT_GOAL := setup
-.PHONY: help setup proto generate lint released format test stress test-install test-compatibility \
+.PHONY: help setup proto generate lint released format test test-integration test-in-process test-all \
+  stress test-install test-compatibility programs programs-console \
   stress-simulated stress-real jepsen fuzz adapters test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-benchmarks \
   soak demo cluster wheels lock clean
@@ -70,42 +71,61 @@ format: setup ## Format the code and apply lint fixes
 	.venv/bin/ruff check --quiet --fix .
 	.venv/bin/ruff format --quiet .
 
+# Unmarked tests run in `make test`, `longer` ones in CI, and `exhaustive` ones in `make test-all`.
+# Any other test target includes its exhaustive tests if EXHAUSTIVE=1.
+QUICK := not longer and not exhaustive
+TIER = $(if $(EXHAUSTIVE),exhaustive or not exhaustive,not exhaustive)
+BEYOND_QUICK = ($(TIER)) and (longer or exhaustive)
+
+PYTEST = $(PY) -m pytest -q -m '$(TIER)'
 # In-process tests are bound by the CPU, so they get one worker per core.
-PYTEST_IN_PROCESS = $(PY) -m pytest -q --numprocesses auto --maxprocesses 8 --dist worksteal
+PYTEST_IN_PROCESS = $(PYTEST) --numprocesses auto --maxprocesses 8 --dist worksteal
 # Tests of real nodes often wait for elections and timeouts, so a few run at once even on two
 # cores. Each worker shares one cluster between its tests, and a file stays on one worker.
 CLUSTERS ?= 3
-PYTEST_REAL_NODES = $(PY) -m pytest -q --numprocesses $(CLUSTERS) --dist loadfile --max-worker-restart 0
+PYTEST_REAL_NODES = $(PYTEST) --numprocesses $(CLUSTERS) --dist loadfile --max-worker-restart 0
 
-test: setup lint ## Run lint and the tests that every change must pass
-	$(PYTEST_IN_PROCESS) -m 'not longer' $(IN_PROCESS_TESTS)
-	$(PYTEST_REAL_NODES) -m 'not longer' tests/integration
+# Lint and the in-process tests use the CPU that the real nodes leave idle.
+test: setup ## Run lint and the tests that every change must pass
+	@$(MAKE) --no-print-directory --jobs 2 --output-sync=target test-integration lint test-in-process
+
+test-integration: setup
+	$(PYTEST_REAL_NODES) -m '$(QUICK)' tests/integration
+
+test-in-process: setup
+	nice $(PYTEST_IN_PROCESS) -m '$(QUICK)' $(IN_PROCESS_TESTS)
+
+test-all: ## Run every test, including more seeds, parity, fuzzing and all fault runs (takes hours)
+	$(MAKE) --no-print-directory EXHAUSTIVE=1 test stress test-install test-compatibility test-operations \
+	  test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-clients test-languages \
+	  test-benchmarks fuzz jepsen
 
 # These tests load their clusters more heavily.
-stress-real test-benchmarks test-compatibility: CLUSTERS = 2
+test-benchmarks test-compatibility: CLUSTERS = 2
 stress: stress-simulated stress-real ## Run the long tests: more seeds, and faults on real processes
 
 stress-simulated: setup ## Run the long tests that use virtual time
-	$(PYTEST_IN_PROCESS) -m 'longer or simulated' tests/simulation tests/stress/test_seeds.py
+	$(PYTEST_IN_PROCESS) -m '$(BEYOND_QUICK) or ($(TIER)) and simulated' tests/simulation tests/stress/test_seeds.py
 
 stress-real: setup ## Run the long tests that use real time
-	$(PYTEST_IN_PROCESS) -m longer $(filter-out tests/simulation,$(IN_PROCESS_TESTS))
-	$(PYTEST_REAL_NODES) -m longer tests/integration
-	$(PYTEST_REAL_NODES) -m 'not simulated' --ignore tests/stress/test_benchmarks.py tests/stress
+	$(PYTEST_IN_PROCESS) -m '$(BEYOND_QUICK)' $(filter-out tests/simulation,$(IN_PROCESS_TESTS))
+	$(PYTEST_REAL_NODES) -m '$(BEYOND_QUICK)' tests/integration
+	$(PYTEST_REAL_NODES) -m '($(TIER)) and not simulated' --ignore tests/stress/test_benchmarks.py tests/stress
 
+test-benchmarks: EXHAUSTIVE = 1
 test-benchmarks: setup ## Run every benchmark scenario at a small size, without judging its figures (needs Go)
 	cd bench/compare/amqp_client && test -z "$$(gofmt -l .)" && go vet .
 	$(PYTEST_REAL_NODES) --dist worksteal tests/stress/test_benchmarks.py
 
 test-install: setup ## Test installation into empty environments (needs a package index)
-	$(PY) -m pytest -q --numprocesses 2 --dist worksteal tests/install
+	$(PYTEST) --numprocesses 2 --dist worksteal tests/install
 
 test-compatibility: setup ## Test data and programs of earlier releases (needs the git history)
 	$(PYTEST_REAL_NODES) tests/compatibility
 
 # Hosts are network namespaces: Linux and root. jepsen/README.md says more.
 jepsen: setup ## Inject faults into a five-node cluster (needs root)
-	$(PY) -m jepsen suite ci
+	$(PY) -m jepsen suite $(if $(EXHAUSTIVE),full,ci)
 
 # atheris has wheels for few platforms, so it is kept out of the lock and of the environment.
 .venv/fuzz/atheris: | $(PY)
@@ -130,20 +150,25 @@ test-languages: CLUSTERS = 2
 test-languages: adapters ## Run the conformance suite of all client libraries (needs their toolchains)
 	$(PYTEST_REAL_NODES) tests/languages
 
+programs: programs-console programs-sqs programs-kafka programs-amqp
+
+programs-console: setup
+	$(MAKE) --no-print-directory -C node/console lint
+
+programs-%: setup
+	$(MAKE) --no-print-directory -C tests/$* lint programs
+
 # Prometheus, Helm, Kubernetes and SeaweedFS are installed from conda-forge into .cache/programs.
 test-operations: CLUSTERS = 2
-test-operations: setup ## Test the console, deployment files and backups (needs Chromium, Node.js and micromamba)
-	$(MAKE) --no-print-directory -C node/console lint
+test-operations: setup programs-console ## Test the console, deployment files and backups (needs Chromium, Node.js and micromamba)
 	$(PYTEST_REAL_NODES) tests/operations
 
 test-sqs: CLUSTERS = 2
-test-sqs: setup ## Test the SQS protocol with AWS SDKs and Celery (needs Go and Node.js)
-	$(MAKE) --no-print-directory -C tests/sqs lint programs
+test-sqs: setup programs-sqs ## Test the SQS protocol with AWS SDKs and Celery (needs Go and Node.js)
 	$(PYTEST_REAL_NODES) tests/sqs
 
 test-kafka: CLUSTERS = 2
-test-kafka: setup ## Test the Kafka protocol with real clients and tools (needs Go, Java, Maven and kcat)
-	$(MAKE) --no-print-directory -C tests/kafka lint programs
+test-kafka: setup programs-kafka ## Test the Kafka protocol with real clients and tools (needs Go, Java, Maven and kcat)
 	$(PYTEST_REAL_NODES) --ignore tests/kafka/parity tests/kafka
 
 # Apache Kafka is installed from Maven Central into .cache/programs.
@@ -151,8 +176,7 @@ test-kafka-parity: setup ## Compare responses with those of Apache Kafka (needs 
 	$(PY) -m pytest -q tests/kafka/parity
 
 test-amqp: CLUSTERS = 2
-test-amqp: setup ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Maven and Node.js)
-	$(MAKE) --no-print-directory -C tests/amqp lint programs
+test-amqp: setup programs-amqp ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Maven and Node.js)
 	$(PYTEST_REAL_NODES) --ignore tests/amqp/parity tests/amqp
 
 # RabbitMQ is installed from conda-forge into .cache/programs.

@@ -40,14 +40,11 @@ THREE_FAULTS, IN_TURN = "partition,kill:leaders,power-loss-all", "--in-turn"
 FIVE_REPLICAS = ("--replication-factor", "5")
 SOON_DEAD = ("--set", "dead_after_ms=3000")  # an empty node takes the place of the one before then
 SUITES = {
+    # Every protocol meets faults once. Kafka and AMQP share the last run.
     "ci": (
         CI_SECONDS,
         (
-            Mix("log", "kill,partition", FIVE_REPLICAS, seconds=30),
-            Mix("log", "pause,packet-loss", STUBS),
-            Mix("log", "power-loss-all"),
             Mix("queue", "kill:leaders", SECURE),
-            Mix("keys", "partition,pause"),
             Mix("sqs", "kill:leader,partition", seconds=20),
             Mix(
                 "log,groups,compaction,growth,amqp",
@@ -88,6 +85,8 @@ SUITES = {
             Mix("compaction,growth,growth-groups", "kill,partition", ("--rate=450",)),
             Mix("amqp", THREE_FAULTS, (IN_TURN,)),
             Mix("amqp", "kill,partition", SECURE),
+            Mix("log", "kill,partition", FIVE_REPLICAS),
+            Mix("keys", "partition,pause"),
         ),
     ),
 }
