@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # a node that is killed is no news here
 
@@ -153,14 +154,18 @@ class LocalNode:
         environment = {**os.environ, **self.environment, PARENT_VARIABLE: str(os.getpid())}
         with self.log_path.open("ab") as log:
             self._log_began = log.tell()
-            self._process = subprocess.Popen(
-                self.command_line(),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=environment,
-                start_new_session=True,  # Ctrl-C is for the launcher, which then ends its nodes
-            )
+            self._process = self._spawn(environment, log)
+
+    def _spawn(self, environment: Mapping[str, str], log: BinaryIO) -> subprocess.Popen[bytes]:
+        # In its own session, the node does not get the Ctrl-C that is meant for its launcher.
+        return subprocess.Popen(
+            self.command_line(),
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            env=environment,
+            start_new_session=True,
+        )
 
     def kill(self) -> None:
         """SIGKILL, if it runs; returns when the process is gone."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
 from typing import Any, NamedTuple
 
 from node.cli import failures
 from node.local_cluster import LocalCluster
+from tests.integration.forks import run_python
 
 WITHIN_S = 60.0
 
@@ -38,6 +40,7 @@ _HEED_INTERRUPTS = (
 async def begun(
     cluster: LocalCluster, *arguments: str, stdout: int = asyncio.subprocess.PIPE
 ) -> asyncio.subprocess.Process:
+    """Starts the command in a new interpreter."""
     pipe = asyncio.subprocess.PIPE
     command = (sys.executable, "-m", "node", "--server", cluster.servers, *arguments)
     # Tests run in the background inherit that Ctrl-C is ignored.
@@ -46,8 +49,7 @@ async def begun(
 
 
 async def quorumq(cluster: LocalCluster, *arguments: str, given: bytes = b"") -> Ended:
-    process = await begun(cluster, *arguments)
-    async with asyncio.timeout(WITHIN_S):
-        out, err = await process.communicate(given)
-    assert process.returncode is not None
-    return Ended(process.returncode, out.decode(), err.decode())
+    """Runs the command to its end, in a forked process."""
+    command = ("-m", "node", "--server", cluster.servers, *arguments)
+    ended = await run_python(command, os.environ, given, timeout_s=WITHIN_S)
+    return Ended(ended.returncode, ended.stdout, ended.stderr)

@@ -15,6 +15,9 @@ import pytest_asyncio
 
 from node.local_cluster import LocalCluster
 from quorumq import Client, connect
+from tests.integration.forks import forked_nodes
+
+__all__ = ["forked_nodes"]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
