@@ -18,6 +18,9 @@ from pika.adapters.blocking_connection import BlockingChannel
 
 from node.local_cluster import LocalCluster
 from quorumq import Client, connect
+from tests.integration.forks import forked_nodes
+
+__all__ = ["forked_nodes"]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

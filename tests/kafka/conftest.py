@@ -15,10 +15,13 @@ import pytest_asyncio
 
 from node.local_cluster import LocalCluster
 from quorumq import Client, connect
+from tests.integration.forks import forked_nodes
 from tests.kafka.confluent import ConfluentClients
 from tests.kafka.java_tools import JavaTools, java_tools
 from tests.kafka.waiting import until
 from tests.kafka.wire import WireConnection
+
+__all__ = ["forked_nodes"]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

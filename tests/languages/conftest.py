@@ -17,8 +17,11 @@ from clients.conformance.driver import LANGUAGES, running_adapter
 from node.local_cluster import LocalCluster
 from node.local_node import free_ports
 from quorumq import connect
+from tests.integration.forks import forked_nodes
 from tests.languages.interceptor import Interceptor
 from tests.languages.steps import Library
+
+__all__ = ["forked_nodes"]
 
 _topic_numbers = count()
 

@@ -5,8 +5,9 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import client, cluster, shared_cluster, topic
+from tests.integration.forks import forked_nodes
 
-__all__ = ["client", "cluster", "shared_cluster", "topic"]
+__all__ = ["client", "cluster", "forked_nodes", "shared_cluster", "topic"]
 
 
 def pytest_collection_modifyitems(items):

@@ -17,7 +17,10 @@ import pytest_asyncio
 
 from node.local_cluster import LocalCluster
 from quorumq import Client, connect
+from tests.integration.forks import forked_nodes
 from tests.sqs.nodes import DUMMY_KEY, REGION, sqs_clients
+
+__all__ = ["forked_nodes"]
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
