@@ -1,34 +1,19 @@
-"""Matches subjects against the patterns of many subscriptions at once.
-
-As in AMQP topic exchanges, dots separate words, `*` matches one word and `#` matches zero or more.
-The trie is walked without backtracking, so each word visits a node at most once, however many `#`
-a pattern has.
-"""
+"""Matches subjects against the subject filters of many subscriptions at once."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass, field
-
-
-@dataclass(slots=True, eq=False)
-class _TrieNode:
-    """Represents a prefix of patterns. It `repeats` if its last word is `#`."""
-
-    repeats: bool = False
-    pattern: str = ""  # the pattern that ends here
-    children: dict[str, _TrieNode] = field(default_factory=dict)
+from node.filters.wildcards import WildcardTrie, advance, words_of
 
 
 class SubjectTrie:
-    """Holds a multiset of non-empty patterns.
+    """Holds a multiset of wildcard patterns.
 
     `generation` rises with each new pattern, so callers can tell whether a cached result covers it.
     """
 
     def __init__(self) -> None:
         self.generation = 0
-        self._root = _TrieNode()
+        self._trie: WildcardTrie[str, None] = WildcardTrie()
         self._counts: dict[str, int] = {}
         self._generations: dict[str, int] = {}
 
@@ -37,52 +22,22 @@ class SubjectTrie:
 
     def add(self, pattern: str) -> None:
         self._counts[pattern] = self._counts.get(pattern, 0) + 1
-        if self._counts[pattern] > 1:
-            return
-        self.generation += 1
-        self._generations[pattern] = self.generation
-        node = self._root
-        for word in pattern.split("."):
-            node = node.children.setdefault(word, _TrieNode(repeats=word == "#"))
-        node.pattern = pattern
+        if self._counts[pattern] == 1:
+            self.generation += 1
+            self._generations[pattern] = self.generation
+            self._trie.add(pattern, pattern, None)
 
     def remove(self, pattern: str) -> None:
         self._counts[pattern] -= 1
-        if self._counts[pattern]:
-            return
-        del self._counts[pattern], self._generations[pattern]
-        words, path = pattern.split("."), [self._root]
-        for word in words:
-            path.append(path[-1].children[word])
-        path[-1].pattern = ""
-        while words and not path[-1].pattern and not path[-1].children:
-            path.pop()
-            del path[-1].children[words.pop()]
+        if not self._counts[pattern]:
+            del self._counts[pattern], self._generations[pattern]
+            self._trie.remove(pattern, pattern)
 
     def match(self, subject: str) -> tuple[list[str], int]:
-        """Returns the matching patterns and the number of nodes visited.
-
-        An empty subject has no words.
-        """
-        nodes, steps = _closure([self._root]), 0
-        for word in subject.split(".") if subject else ():
+        """Returns the matching patterns and the number of nodes visited."""
+        nodes, steps = self._trie.start(), 0
+        for word in words_of(subject):
             steps += len(nodes)
-            reached: list[_TrieNode | None] = []
-            for node in nodes:
-                reached += node.children.get(word), node.children.get("*")
-                if node.repeats:
-                    reached.append(node)
-            if not (nodes := _closure(reached)):
+            if not (nodes := advance(nodes, word)):
                 break
-        return [node.pattern for node in nodes if node.pattern], steps
-
-
-def _closure(starts: Iterable[_TrieNode | None]) -> dict[_TrieNode, None]:
-    """Returns the nodes, and those that follow them by a `#` that matches no word."""
-    nodes: dict[_TrieNode, None] = {}
-    for start in starts:
-        node = start
-        while node is not None and node not in nodes:
-            nodes[node] = None
-            node = node.children.get("#")
-    return nodes
+        return [pattern for node in nodes for pattern in node.values], steps

@@ -11,6 +11,7 @@ from collections import OrderedDict
 from collections.abc import Hashable, Mapping, Sequence
 from typing import TypeVar
 
+from node.filters.wildcards import NodeSet, WildcardTrie, advance, words_of
 from node.metadata.routing.model import StoredBinding
 from node.routing.arguments import Pair, condition_of
 from node.routing.paced_work import Steps
@@ -58,65 +59,29 @@ class DirectMatcher:
         return [row for key in keys if key in by_key for row in by_key[key].values()]
 
 
-class _TrieNode:
-    __slots__ = ("bindings", "children", "is_hash")
-
-    def __init__(self, *, is_hash: bool) -> None:
-        self.is_hash = is_hash
-        self.children: dict[str, _TrieNode] = {}
-        self.bindings: _Bindings = {}
-
-
 class TopicMatcher:
-    """Keeps the patterns in a trie, and follows all of its matching paths at once.
-
-    Each word of a key visits a node at most once, so patterns with many `#` need no backtracking.
-    """
-
     def __init__(self) -> None:
-        self._root = _TrieNode(is_hash=False)
+        self._trie: WildcardTrie[int, StoredBinding] = WildcardTrie()
 
     def add(self, binding: StoredBinding) -> None:
-        node = self._root
-        for word in _pattern(binding.routing_key):
-            if word not in node.children:
-                node.children[word] = _TrieNode(is_hash=word == "#")
-            node = node.children[word]
-        node.bindings[binding.number] = binding
+        self._trie.add(binding.routing_key, binding.number, binding)
 
     def remove(self, binding: StoredBinding) -> None:
-        words, path = _pattern(binding.routing_key), [self._root]
-        for word in words:
-            path.append(path[-1].children[word])
-        del path[-1].bindings[binding.number]
-        while words and not (path[-1].bindings or path[-1].children):
-            path.pop()
-            del path[-1].children[words.pop()]
+        self._trie.remove(binding.routing_key, binding.number)
 
     def match(self, keys: Sequence[str], budget: StepBudget) -> Steps[list[StoredBinding]]:
         budget.spend(len(keys))
-        ends: dict[_TrieNode, None] = {}
+        ends: NodeSet[int, StoredBinding] = {}
         for key in keys:
-            ends.update((yield from self._ends(key, budget)))
-        return [row for node in ends for row in node.bindings.values()]
-
-    def _ends(self, key: str, budget: StepBudget) -> Steps[dict[_TrieNode, None]]:
-        nodes: dict[_TrieNode, None] = {}
-        _enter(nodes, self._root)
-        for word in _words(key):
-            before, nodes = nodes, {}
-            for node in before:
-                if node.is_hash:
-                    nodes[node] = None
-                if (child := node.children.get(word)) is not None:
-                    _enter(nodes, child)
-                if (child := node.children.get("*")) is not None:
-                    _enter(nodes, child)
-            budget.spend(len(nodes))
-            yield len(before) + len(nodes) // 2
-            if not nodes:
-                break
-        return nodes
+            nodes = self._trie.start()
+            for word in words_of(key):
+                visited, nodes = len(nodes), advance(nodes, word)
+                budget.spend(len(nodes))
+                yield visited + len(nodes) // 2
+                if not nodes:
+                    break
+            ends.update(nodes)
+        return [row for node in ends for row in node.values.values()]
 
 
 class HeadersMatcher:
@@ -167,7 +132,7 @@ Matcher = DirectMatcher | TopicMatcher | HeadersMatcher
 
 
 class ExchangeIndex:
-    """Is the `BindingIndex` of an exchange. The messages that need its matcher fill it in steps."""
+    """Implements `BindingIndex`. The messages that need its matcher fill it in steps."""
 
     def __init__(self, matcher: Matcher, bindings: Mapping[int, StoredBinding]) -> None:
         self._matcher = matcher
@@ -187,26 +152,6 @@ class ExchangeIndex:
             self._matcher.add(binding)
             yield _INDEX_US + binding.size_bytes // _INDEX_BYTES_PER_US
         return self._matcher
-
-
-def _enter(nodes: dict[_TrieNode, None], node: _TrieNode) -> None:
-    """Also enters a following `#`, which may stand for no word."""
-    nodes[node] = None
-    if (child := node.children.get("#")) is not None:
-        nodes[child] = None
-
-
-def _words(key: str) -> list[str]:
-    return key.split(".") if key else []
-
-
-def _pattern(key: str) -> list[str]:
-    """Merges adjacent `#`, so that a `#` node never has a `#` child."""
-    words: list[str] = []
-    for word in _words(key):
-        if word != "#" or words[-1:] != ["#"]:
-            words.append(word)
-    return words
 
 
 def _remove(groups: dict[K, _Bindings], key: K, binding: StoredBinding) -> None:

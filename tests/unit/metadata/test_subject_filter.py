@@ -27,6 +27,16 @@ def test_a_pattern_stays_until_its_last_subscription_is_removed() -> None:
     assert trie.match("a.x.y.z") == ([], 2), "unused nodes are gone"
 
 
+def test_equivalent_patterns_are_reported_and_removed_separately() -> None:
+    trie = SubjectTrie()
+    trie.add("a.#")
+    trie.add("a.#.#")
+    assert sorted(trie.match("a.b")[0]) == ["a.#", "a.#.#"]
+    assert (trie.generation_of("a.#"), trie.generation_of("a.#.#")) == (1, 2)
+    trie.remove("a.#")
+    assert trie.match("a.b")[0] == ["a.#.#"]
+
+
 def test_the_cost_does_not_grow_with_patterns_that_do_not_match() -> None:
     trie = SubjectTrie()
     for number in range(1_000):

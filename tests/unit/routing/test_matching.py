@@ -83,7 +83,7 @@ def test_topic_patterns_match_as_defined():
         assert sorted(row.number for row in matched(matcher, keys, StepBudget())) == expected
     for row in bound:
         matcher.remove(row)
-    assert not matcher._root.children
+    assert not matcher._trie.root.children
 
 
 def test_a_pattern_full_of_hashes_needs_no_backtracking():
