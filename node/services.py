@@ -19,7 +19,6 @@ from node.api.consuming import ConsumingApi
 from node.api.groups import GroupApi
 from node.api.log_reading import LogReadingApi
 from node.api.log_writing import LogWritingApi
-from node.api.objects import ObjectApi
 from node.api.publishing import PublisherApi
 from node.api.queues import QueueApi
 from node.api.routing import RoutingApi
@@ -252,7 +251,6 @@ class Services:
             queues=queues,
             routing=RoutingApi(self._routing, queues, admission, usage, disk),
             consuming=ConsumingApi(admission),
-            objects=ObjectApi(self._objects, admission),
             groups=GroupApi(
                 GroupCoordinator(cluster, router, access, self._objects, self._tasks), admission
             ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
-from contextlib import AbstractAsyncContextManager, aclosing
+from contextlib import aclosing
 from functools import partial
 
 from node.admin.service import AdminService
@@ -17,7 +17,6 @@ from node.api.context import RequestContext
 from node.api.groups import GroupApi
 from node.api.log_reading import LogReadingApi
 from node.api.log_writing import LogWritingApi
-from node.api.objects import ObjectApi
 from node.api.producers import ProducerOwnership
 from node.api.publishing import PublishApi, PublisherApi
 from node.api.queues import QueueApi
@@ -25,7 +24,6 @@ from node.api.routing import RoutingApi
 from node.api.rules import AccessRule, denied
 from node.api.security import SecurityApi
 from node.api.sessions import own_session
-from node.api.subscriber import Subscriber, open_subscriber
 from node.auth.logins import LoginStore
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
@@ -67,7 +65,6 @@ class BrokerApi:
         queues: QueueApi,
         routing: RoutingApi,
         consuming: ConsumingApi,
-        objects: ObjectApi,
         groups: GroupApi,
         admission: Admission,
         logins: LoginStore,
@@ -88,7 +85,6 @@ class BrokerApi:
         self.queues = queues
         self.routing = routing
         self.consuming = consuming
-        self.objects = objects
         self.groups = groups
         self.callers = CallerApi(admission, logins)
         ownership = ProducerOwnership(producers, admission)
@@ -148,12 +144,6 @@ class BrokerApi:
                 ticket, request, _CONSUME if is_named else _receipt_rule
             )
             return await self._consume.ack(request, context)
-
-    def subscribe(
-        self, request: pb.OpenSession, context: RequestContext
-    ) -> AbstractAsyncContextManager[Subscriber]:
-        """Opens a consumer session that the broker keeps alive until the block is left."""
-        return open_subscriber(request, partial(self.consume, context=context))
 
     async def consume(
         self,

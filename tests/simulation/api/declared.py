@@ -9,6 +9,7 @@ from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of
+from tests.simulation.api.subscriber import subscribe
 
 
 class Declared:
@@ -96,7 +97,7 @@ class Declared:
                 if event.HasField("delivery"):
                     values.extend(one.record.value for one in decode_delivery(event.delivery))
 
-        async with self.api.subscribe(request, ANYONE) as subscriber:
+        async with subscribe(self.api, request, ANYONE) as subscriber:
             reader = asyncio.create_task(read())
             await asyncio.sleep(0.5)  # Its credit reaches the leader.
             yield values

@@ -12,6 +12,7 @@ from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import security_pb2 as security
 from quorumq.v1.records_pb2 import CODEC_ZSTD, Header, Record, RecordBatch, RecordList
 from tests.simulation.api.secured import QUEUE, TOPIC, batch, refused, root, secured
+from tests.simulation.api.subscriber import subscribe
 
 DENIED = "PERMISSION_DENIED"
 
@@ -229,10 +230,10 @@ async def test_a_session_belongs_to_its_principal(s):
     assert not (await s.api.receive(pull(session_id="mine"), bob())).deliveries
     with refused(DENIED, "another principal"):
         await s.api.receive(pull(session_id=first.session_id), bob())
-    async with s.api.subscribe(pb.OpenSession(**QUEUE, window_records=1), alice()) as subscriber:
+    async with subscribe(s.api, pb.OpenSession(**QUEUE, window_records=1), alice()) as subscriber:
         takeover = pb.OpenSession(**QUEUE, session_id=subscriber.opened.session_id)
         with refused(DENIED, "another principal"):
-            async with s.api.subscribe(takeover, bob()):
+            async with subscribe(s.api, takeover, bob()):
                 pass
 
 

@@ -7,7 +7,6 @@ import zstandard
 
 from node.api.context import RequestContext
 from node.api.records import decode_delivery, encode_batch
-from node.api.subscriber import COMMANDS_MAX
 from node.auth.credentials import Origin
 from node.rpc.errors import RequestRefused
 from node.rpc.produce_request import ReceivedProduce
@@ -15,6 +14,7 @@ from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import CODEC_ZSTD, Record, RecordBatch, RecordList
+from tests.simulation.api.subscriber import subscribe
 from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
 
@@ -98,7 +98,7 @@ async def test_a_call_ends_by_its_deadline(api, cluster):
 @simulated
 async def test_an_idle_subscriber_keeps_its_records_until_it_leaves(api, cluster):
     request = pb.OpenSession(**QUEUE, window_records=10, session_timeout_ms=5_000)
-    async with api.subscribe(request, SHOP) as subscriber:
+    async with subscribe(api, request, SHOP) as subscriber:
         delivery = await next_event(subscriber, "delivery")
         await asyncio.sleep(20)
         assert await receive(api) == []
@@ -118,7 +118,7 @@ async def test_a_cancelled_subscriber_releases_its_records(api, cluster):
     with pytest.raises(TimeoutError):
         async with (
             asyncio.timeout(3),
-            api.subscribe(pb.OpenSession(**QUEUE, window_records=9), SHOP),
+            subscribe(api, pb.OpenSession(**QUEUE, window_records=9), SHOP),
         ):
             await asyncio.Event().wait()
     assert [record.delivery_count for record in await receive(api)] == [2, 2, 2]
@@ -126,29 +126,23 @@ async def test_a_cancelled_subscriber_releases_its_records(api, cluster):
 
 @simulated
 async def test_a_stream_subscriber_commits(api, cluster):
-    async with api.subscribe(pb.OpenSession(**STREAM, window_records=10), SHOP) as subscriber:
+    async with subscribe(api, pb.OpenSession(**STREAM, window_records=10), SHOP) as subscriber:
         delivery = await next_event(subscriber, "delivery")
-        subscriber.commit(pb.CommitPosition(generation=delivery.generation, position=2))
+        subscriber.send(commit=pb.CommitPosition(generation=delivery.generation, position=2))
     stored = await api.get_positions(pb.GetPositionsRequest(**STREAM), SHOP)
     assert stored.positions[0].position == 2
 
 
 @simulated
-async def test_a_subscriber_reports_overload_and_the_end_of_its_session(api, cluster):
-    async with api.subscribe(pb.OpenSession(**QUEUE, window_records=10), SHOP) as subscriber:
+async def test_a_subscriber_learns_who_ended_its_session(api, cluster):
+    async with subscribe(api, pb.OpenSession(**QUEUE, window_records=10), SHOP) as subscriber:
         await next_event(subscriber, "delivery")
-        for _ in range(COMMANDS_MAX):
-            subscriber.send(pb.ConsumeRequest(heartbeat={}))
-        with pytest.raises(RequestRefused, match="THROTTLED"):
-            subscriber.settle([])
         kick = admin.KickSessionRequest(**QUEUE, session_id=subscriber.opened.session_id)
         await api.admin.kick_session(
             kick, RequestContext(namespace="shop", origin=lambda: Origin("ops"))
         )
         with pytest.raises(RequestRefused, match="ops"):
             await next_event(subscriber, "delivery")
-        with pytest.raises(RequestRefused, match="ops"):
-            subscriber.settle([])
 
 
 def test_a_compressed_batch_with_gaps_is_decoded_to_the_leased_records():

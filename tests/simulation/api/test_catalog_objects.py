@@ -2,21 +2,23 @@
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 
 import zstandard
 
 from cluster import features
 from node.api.queues import QueueSpec
 from node.api.records import WireProtocol, encode_batch, payload_of, protocol_data
+from node.metadata.objects.commands import PutObject
 from node.metadata.objects.model import OBJECT_BYTES_MAX
-from node.rpc.errors import RequestRefused
+from node.rpc.call import HOLD_S, Deadline
 from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import CODEC_ZSTD, Record, RecordBatch, RecordList
 from tests.simulation.api.adapters import ANYONE, api_of, receive, simulate, simulated, stored
-from tests.simulation.api.secured import QUEUE, TOPIC, refused, root, secured
+from tests.simulation.api.secured import refused
 
 TAGGED = Record(value=b"job", protocol_data=protocol_data(WireProtocol.SQS, b"id"))
 
@@ -33,88 +35,102 @@ async def restart(cluster, node_id, **endpoints):
     cluster.nodes[node_id].start()
 
 
+class Objects:
+    """Uses the object store of one node for objects of kind `tag` in the default namespace."""
+
+    def __init__(self, cluster, node_id=1):
+        self._store = cluster.nodes[node_id].services._objects
+
+    async def get(self, name, *, fresh=False):
+        return await self._store.get("tag", f"default/{name}", Deadline(HOLD_S), fresh=fresh)
+
+    async def update(self, name, change, kind="tag", **owner):
+        """Replaces the value by `change(value)`, where a missing object has an empty one."""
+        name = f"default/{name}"
+
+        def make(request_id):
+            old = self._store.catalog.object_by_name(kind, name)
+            value, revision = (old.value, old.revision) if old else (b"", 0)
+            fields = {"value": change(value), "revision": revision, "request_id": request_id}
+            return PutObject(kind=kind, name=name, **fields, **owner)
+
+        return await self._store.write(make, Deadline(HOLD_S))
+
+    async def put(self, name, value=b"", **options):
+        return await self.update(name, lambda _: value, **options)
+
+    async def delete(self, name):
+        find = partial(self._store.catalog.object_by_name, "tag", f"default/{name}")
+        return await self._store.delete(find, Deadline(HOLD_S))
+
+
 @simulated
 async def test_compare_and_set_loses_no_update_and_objects_survive_checkpoints(cluster):
     async def count(objects):
-        done = 0
-        while done < 20:
-            old = await objects.get("counter", "c", ANYONE)
-            value, revision = (old.value + b"x", old.revision) if old else (b"x", 0)
-            try:
-                await objects.put("counter", "c", value, ANYONE, revision=revision)
-                done += 1
-            except RequestRefused as failure:
-                reason = failure.reason
-                assert reason == "OPERATION_CONFLICT"
+        for _ in range(20):
+            await objects.update("c", lambda value: value + b"x")
 
-    await asyncio.gather(*(count(api_of(cluster, n).objects) for n in cluster.nodes))
+    await asyncio.gather(*(count(Objects(cluster, n)) for n in cluster.nodes))
     await restart(cluster, 1)
-    objects = api_of(cluster).objects
     await cluster.until(lambda: cluster.nodes[1].broker.catalog.objects, "the restart")
-    last = await objects.get("counter", "c", ANYONE, fresh=True)
+    objects = Objects(cluster)
+    last = await objects.get("c", fresh=True)
     assert last.value == b"x" * 60
-    with refused("OPERATION_CONFLICT"):
-        await objects.delete("counter", "c", ANYONE, revision=last.revision - 1)
-    assert await objects.delete("counter", "c", ANYONE, revision=last.revision)
-    assert not await objects.delete("counter", "c", ANYONE)
-    assert (await objects.put("counter", "c", b"", ANYONE)).revision > last.revision
+    assert await objects.delete("c")
+    assert not await objects.delete("c")
+    assert (await objects.put("c")).revision > last.revision
 
 
 @simulated
 async def test_a_hit_needs_no_controller_and_a_miss_is_never_guessed(cluster):
-    objects = api_of(cluster).objects
-    await objects.put("tag", "a", b"1", ANYONE)
-    assert await api_of(cluster, 2).objects.get("tag", "a", ANYONE)
-    for kind, name, value in (("queue", "a", b""), ("A", "a", b""), ("tag", "a", bytes(1 << 17))):
-        with refused("BAD_REQUEST"):
-            await objects.put(kind, name, value, ANYONE)
-    with refused("BAD_NAME"):
-        await objects.put("tag", "a:b", b"", ANYONE)
-    await objects.put("tag", "large", bytes(OBJECT_BYTES_MAX), ANYONE)
+    objects = Objects(cluster)
+    await objects.put("a", b"1")
+    assert await Objects(cluster, 2).get("a")
+    for name, kind in (("a", "A"), ("a:b", "tag")):
+        with refused("BAD_NAME"):
+            await objects.put(name, kind=kind)
+    with refused("BAD_CONFIG"):
+        await objects.put("large", bytes(OBJECT_BYTES_MAX + 1))
+    await objects.put("large", bytes(OBJECT_BYTES_MAX))
     for node_id in (2, 3):
         await cluster.nodes[node_id].crash()
     await asyncio.sleep(10)
-    assert (await objects.get("tag", "a", ANYONE)).value == b"1"
+    assert (await objects.get("a")).value == b"1"
     with refused("NO_LEADER"):
-        await objects.get("tag", "b", ANYONE)
+        await objects.get("b")
     with refused("NO_LEADER"):
         await api_of(cluster).queues.find("b", ANYONE)
 
 
-@secured
-async def test_an_object_has_the_rights_and_the_lifetime_of_its_topic(setup):
-    objects = setup.api.objects
-    owner = await setup.user("owner", "admin shop/jobs*")
-    worker = await setup.user("worker", f"consume {TOPIC} queue")
-    outsider = await setup.user("outsider", "admin shop/jobs.a")
-    await objects.put("tag", "shop/jobs.a", b"", owner(), topic=TOPIC)
-    await objects.put("tag", "shop/jobs.b", b"", owner(), **QUEUE)
-    await objects.put("tag", "shop/jobs.c", b"", owner(), topic=TOPIC, subscription="other")
-    await objects.put("tag", "shop/jobs.d", b"", owner())
+@simulated
+async def test_an_object_is_deleted_with_its_topic_or_subscription(cluster):
+    api, objects = api_of(cluster), Objects(cluster)
+    catalog = cluster.nodes[1].broker.catalog
+    await api.admin.create_topic(admin.CreateTopicRequest(name="jobs"), ANYONE)
+    topic = catalog.topic_by_name("default/jobs")
+    await objects.put("a", topic_id=topic.topic_id)
+    for name in "bc":
+        config = {"kind": "SUBSCRIPTION_KIND_QUEUE"}
+        request = admin.CreateSubscriptionRequest(topic="jobs", name=name, config=config)
+        await api.admin.create_subscription(request, ANYONE)
+        row = catalog.subscription_by_name(topic.number, name)
+        await objects.put(name, topic_id=topic.topic_id, subscription_id=row.subscription_id)
+    await objects.put("d")
 
-    async def names(who, **filters):
-        context = replace(who(), namespace="shop")
-        return "".join(entry.name[-1] for entry in await objects.list("tag", context, **filters))
+    def names():
+        return "".join(sorted(row.name[-1] for row in catalog.objects_of("tag")))
 
-    assert [await names(who) for who in (owner, worker, outsider)] == ["abcd", "ab", ""]
-    assert (await names(owner, topic="jobs"), await names(owner, prefix="jobs.d")) == ("abc", "d")
-    for call in (
-        objects.get("tag", "shop/jobs.c", worker()),
-        objects.get("tag", "shop/jobs.a", outsider()),
-        objects.put("tag", "shop/jobs.a", b"", outsider()),
-        objects.delete("tag", "shop/jobs.a", outsider()),
-        objects.put("tag", "shop/jobs.b", b"", worker(), **QUEUE),
-        objects.put("tag", "shop/other", b"", owner(), topic=TOPIC),
-    ):
-        with refused("PERMISSION_DENIED"):
-            await call
-    request = admin.DeleteSubscriptionRequest(topic=TOPIC, name="queue")
-    await setup.manage.admin.delete_subscription(request, root())
-    assert await names(owner) == "acd"
-    await setup.manage.admin.delete_topic(admin.DeleteTopicRequest(name=TOPIC), root())
-    assert await names(owner) == "d"
-    with refused("TOPIC_NOT_FOUND"):
-        await objects.put("tag", "shop/jobs.a", b"", owner(), topic=TOPIC)
+    assert names() == "abcd"
+    request = admin.DeleteSubscriptionRequest(topic="jobs", name="b")
+    await api.admin.delete_subscription(request, ANYONE)
+    assert names() == "acd"
+    await api.admin.delete_topic(admin.DeleteTopicRequest(name="jobs"), ANYONE)
+    assert names() == "d"
+    late = PutObject(
+        kind="tag", name="default/a", value=b"", revision=0, topic_id=topic.topic_id, request_id=1
+    )
+    reply = await cluster.nodes[1].broker.cluster.controller.propose(late, timeout_ms=5_000)
+    assert (reply.reason, names()) == ("STALE", "d")
 
 
 @simulated
@@ -182,8 +198,8 @@ def test_nothing_new_is_stored_until_the_last_node_is_upgraded():
             yield api.queues.list(ANYONE)
             yield api.queues.declare("new", QueueSpec(), ANYONE)
             yield api.queues.delete("new", ANYONE)
-            yield api.objects.put("tag", "a", b"", ANYONE)
-            yield api.objects.get("tag", "a", ANYONE)
+            yield Objects(cluster).put("a")
+            yield Objects(cluster).get("a")
 
         for call in calls():
             with refused("FEATURE_NOT_ENABLED"):

@@ -10,6 +10,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import security_pb2 as security
 from tests.simulation.api.secured import QUEUE, TOPIC, batch, caller, refused, root, secured
+from tests.simulation.api.subscriber import subscribe
 
 RATE = 10_000
 
@@ -130,7 +131,7 @@ async def test_connections_count_while_they_have_calls(s):
     await s.user("user", "admin shop/jobs")
     await s.quota(principal="user", connections_max=1)
     first, second = (caller(s.tokens["user"].secret, connection) for connection in "12")
-    async with s.api.subscribe(pb.OpenSession(**QUEUE, window_records=1), first()):
+    async with subscribe(s.api, pb.OpenSession(**QUEUE, window_records=1), first()):
         await s.api.publish(batch(), first())
         with refused("THROTTLED", "1 connections") as caught:
             await s.api.publish(batch(), second())

@@ -23,6 +23,7 @@ from tests.simulation.api.secured import (
     root,
     secured,
 )
+from tests.simulation.api.subscriber import subscribe
 
 WHO = security.WhoAmIRequest()
 
@@ -33,7 +34,7 @@ async def read(s, who):
 
 
 async def consume(s, who):
-    async with s.api.subscribe(pb.OpenSession(**QUEUE, window_records=1), who()) as subscriber:
+    async with subscribe(s.api, pb.OpenSession(**QUEUE, window_records=1), who()) as subscriber:
         async for _ in subscriber:
             pass
 

@@ -8,6 +8,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
 from tests.simulation.api.secured import refused
+from tests.simulation.api.subscriber import subscribe
 from tests.simulation.groups.harness import TOPIC, SimulatedMember, fails, filled_topic
 
 NAMED = {"topic": TOPIC, "subscription": "billing"}
@@ -59,11 +60,11 @@ async def test_native_consumers_and_members_take_turns_on_the_same_positions(clu
     with refused("OPERATION_CONFLICT", "Kafka"):
         await api.commit(pb.CommitRequest(**NAMED, positions=[{"position": 1}]), ANYONE)
     with refused("OPERATION_CONFLICT", "Kafka"):
-        async with api.subscribe(pb.OpenSession(**NAMED, window_records=10), ANYONE):
+        async with subscribe(api, pb.OpenSession(**NAMED, window_records=10), ANYONE):
             pass
     await member.leave()
     member = SimulatedMember(cluster)
-    async with api.subscribe(pb.OpenSession(**NAMED, window_records=10), ANYONE):
+    async with subscribe(api, pb.OpenSession(**NAMED, window_records=10), ANYONE):
         await asyncio.sleep(3)
         with fails("INCONSISTENT_GROUP_PROTOCOL"):
             await member.join()
