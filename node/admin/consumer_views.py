@@ -123,7 +123,7 @@ class ConsumerViews:
         session_ids = (i for i in queue.session_numbers if i > request.page_token)
         for session_id in nsmallest(request.page_size, session_ids):
             number = queue.session_numbers[session_id]
-            session, (node_id, silent_ms) = queue.sessions[number], leader.served(number)
+            session, (node_id, silent_ms) = queue.sessions[number], leader.sessions.activity(number)
             response.sessions.add(
                 session_id=session_id,
                 consumer_name=session.consumer_name,
@@ -159,10 +159,10 @@ class ConsumerViews:
         # Also by its own name: it may have a stream here, and no session yet.
         session_ids = dict.fromkeys((request.session_id, *named))
         if not request.message:
-            if not (named or leader.serves(request.session_id)):
+            if not named and leader.consumers.get(request.session_id) is None:
                 raise _no_session(request.session_id)
             return pb.KickSessionResponse(released_records=held)
-        kicks = [leader.kick(session_id, request.message) for session_id in session_ids]
+        kicks = [leader.sessions.kick(session_id, request.message) for session_id in session_ids]
         if not any(await asyncio.gather(*kicks)):
             raise _no_session(request.session_id)
         return pb.KickSessionResponse(released_records=held)

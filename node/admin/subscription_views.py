@@ -120,7 +120,7 @@ class SubscriptionViews:
         self, local: LocalReplica, request: pb.DescribeSubscriptionRequest
     ) -> OpenConsumer:
         _, leader = self._find(local.group_id, request.name)
-        number = leader.queue.session_numbers.get(leader.census.exclusive_session_id)
+        number = leader.queue.session_numbers.get(leader.consumers.census.exclusive_session_id)
         if number is None:
             return OpenConsumer()
         session = leader.queue.sessions[number]
@@ -143,7 +143,7 @@ class SubscriptionViews:
                     await leader.refresh()
         progress = progress_of(local, request.name)
         if leader is not None and not leader.has_ended:
-            progress.delayed_records -= leader.backlog.due_retry_records
+            progress.delayed_records -= leader.scheduler.backlog.due_retry_records
         return progress
 
     async def _seek(

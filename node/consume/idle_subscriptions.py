@@ -138,7 +138,7 @@ class IdleSubscriptions:
         if (queue := machine.queues.get(subscription_id)) is not None:
             _, leader = self._leading.queue_leader(local.group_id, subscription_id)
             # Pulls that found nothing are known to one leader only.
-            marks = local.store.leader_term, leader.pull_count, queue.next_session
+            marks = local.store.leader_term, leader.lifetime.pull_count, queue.next_session
             return pb.SubscriptionUse(
                 is_used=bool(queue.sessions or leader.supply.watchers), marks=marks
             )

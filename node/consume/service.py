@@ -83,7 +83,7 @@ class ConsumeService:
             settings_of=self._settings_of,
             random=platform.random,
             tasks=tasks,
-            gave_up=self.dead_letters.move,
+            on_dead_letters=self.dead_letters.move,
         )
         redriver = Redriver(router, access, tasks, disk, counters)
         RedriveCoordinator(router, access, redriver, tasks)

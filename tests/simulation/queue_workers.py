@@ -365,11 +365,13 @@ def left_of_queues(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:
         dispatcher = consuming.leading._dispatchers.get(group_id)
         if dispatcher is None:
             continue
-        if dispatcher._timers or dispatcher._under_way is not None:
+        if dispatcher._timers or dispatcher._in_flight is not None:
             yield f"a timer or a turn of group {group_id}"
         for leader in dispatcher._queues.values():
-            kept = (leader._consumers, leader._calls.waiting, leader._closing, leader._timeouts)
-            if any(kept) or leader._closed_calls or leader._recorded or leader._lease_ends:
+            closings = leader.sessions.closings
+            kept = (leader.consumers, closings.pending, closings.timeouts, leader.lease_expiry)
+            parts = (leader.settlements, closings, leader.dead_letters)
+            if any(kept) or any(part.has_callers for part in parts):
                 yield f"consumers of group {group_id}"
 
 

@@ -164,7 +164,7 @@ class Inspection:
     ) -> None:
         delivery = inspected.delivery
         if self._is_added and (leader := self._find_leader(row.subscription_id)) is not None:
-            await leader.refresh_hold()
+            await leader.planner.refresh_hold()
         queue = self._local.store.machine.queues.get(row.subscription_id)
         # A trim while the event loop ran makes the record look settled.
         if stored is None or self._local.store.machine.live_offset(self._offset) != self._offset:

@@ -81,8 +81,8 @@ def _time_waits(subject: Subject, settings: QueueSettings) -> Iterator[pb.TraceW
 
 
 def _policy_waits(subject: Subject, leader: QueueLeader) -> Iterator[pb.TraceWait]:
-    backlog, row_id, row = leader.backlog, subject.row_id, subject.row
-    if leader.update_hold():
+    backlog, row_id, row = leader.scheduler.backlog, subject.row_id, subject.row
+    if leader.planner.update_hold():
         text = (
             "The partition was added to the topic, and delivers once the older partitions are"
             " settled up to their boundary offsets."

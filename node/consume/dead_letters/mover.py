@@ -28,7 +28,8 @@ from node.consume.dead_letters.letters import (
 )
 from node.consume.dead_letters.storing import LetterStore, TargetPartition
 from node.consume.queue.leader.dispatcher import Dispatcher
-from node.consume.queue.leader.queue_leader import EXPIRED, MAXLEN, QueueLeader
+from node.consume.queue.leader.planner import EXPIRED, MAXLEN
+from node.consume.queue.leader.queue_leader import QueueLeader
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Topic
 from node.metadata.topics.subscription_settings import QueueSettings
@@ -90,9 +91,8 @@ class DeadLetterMover:
         try:
             while leader.queue.dead_letters and not leader.has_ended:
                 try:
-                    below = await self._moved(dispatcher.local, leader)
-                    if below and not leader.has_ended:
-                        await leader.dead_lettered(below)
+                    if below := await self._moved(dispatcher.local, leader):
+                        await leader.dead_letters.record_moved(below)
                     failures = 0
                 except (CorruptRow, CorruptEntry) as error:
                     await self._router.repair(dispatcher.local, error)

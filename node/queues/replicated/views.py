@@ -10,7 +10,8 @@ from cluster import features
 from cluster.api import NotLeader
 from cluster.tasks import TaskGroup
 from node.consume.dead_letters.exchange_router import DeadLetterRouter
-from node.consume.queue.leader.queue_leader import QueueLeader, abandoned
+from node.consume.queue.leader.lifetime import Usage, abandoned
+from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.metadata.partition_router import LeaderNotReady, PartitionRouter, propose
 from node.partition import commands
@@ -104,10 +105,10 @@ class QueueViews:
         with suppress(TimeoutError):
             async with asyncio.timeout(_CATCH_UP_S):
                 await leader.catch_up()
-        if not leader.is_abandoned() and leader.lifetime.is_unused:
+        if not leader.lifetime.is_abandoned() and leader.lifetime.usage == Usage.UNUSED:
             await _route_dead_letters(leader)
         _, leader = self._leading.queue_leader(local.group_id, subscription_id)
-        if leader.is_abandoned():
+        if leader.lifetime.is_abandoned():
             # The caller may want to declare the queue again, so it must be gone first.
             await self._delete(local, leader)
             if self._router.catalog.subscription_by_id(subscription_id) is not None:
@@ -178,10 +179,10 @@ class QueueViews:
 
 def _counts(leader: QueueLeader) -> pb.QueueInfo:
     return pb.QueueInfo(
-        ready_messages=leader.ready_records,
+        ready_messages=leader.scheduler.ready_records,
         unacknowledged_messages=leader.queue.leased_records,
-        delayed_messages=leader.queue.delayed_records - leader.backlog.due_retry_records,
-        consumers=leader.census.consumers,
+        delayed_messages=leader.queue.delayed_records - leader.scheduler.backlog.due_retry_records,
+        consumers=leader.consumers.census.consumers,
     )
 
 
@@ -190,4 +191,4 @@ async def _route_dead_letters(leader: QueueLeader) -> None:
     below = leader.queue.next_dead_letter
     with suppress(TimeoutError):
         async with asyncio.timeout(_DEAD_LETTERS_S):
-            await leader.dead_letters_gone(below)
+            await leader.dead_letters.until_moved(below)

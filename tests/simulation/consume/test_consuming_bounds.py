@@ -84,7 +84,7 @@ def test_a_record_too_large_for_whoever_pulls_is_remembered_once() -> None:
         for number in range(60):
             answer = await pull(cluster, f"{number}", max_message_bytes=65_536)
             assert [skipped.offset for skipped in answer.records_skipped] == [0]
-        backlog = queue_leader(cluster)._scheduler._backlog
+        backlog = queue_leader(cluster).scheduler.backlog
         assert len(backlog.ready) + len(backlog.oversized) <= 3
         assert len((await pull(cluster, "large")).deliveries) == 1
 
@@ -252,7 +252,7 @@ def test_a_lease_that_is_extended_again_and_again_is_watched_once() -> None:
             extend = settlement(consumer.received[0], extend=pb.Extend(lease_ms=60_000))
             for _ in range(3):
                 await consumer.settle([extend] * 2_000)
-            assert len(queue_leader(cluster)._lease_ends) < 1_100
+            assert len(queue_leader(cluster).lease_expiry) < 1_100
             await asyncio.sleep(59.0)
             assert len(consumer.received) == 1
             await consumer.until(2)
@@ -273,9 +273,9 @@ def test_whoever_pulls_and_dies_leaves_nothing_behind() -> None:
         )
         leader.attach(consumer)
         await cluster.until(lambda: leader.queue.sessions, "its session")
-        leader.detach(consumer)
+        leader.sessions.detach(consumer)
         await cluster.until(lambda: not leader.queue.sessions, "its end")
-        assert not leader._timeouts
+        assert not leader.sessions.closings.timeouts
 
     play(scenario)
 
@@ -288,7 +288,7 @@ def test_nothing_asked_of_a_leader_that_was_replaced_waits_for_ever() -> None:
         await node.crash()
         node.start()
         await cluster.until(lambda: cluster.leader(group_id), "another leader")
-        for answer in (leader.settle(own.SettleRequest()), leader.close_session("s")):
+        for answer in (leader.settle(own.SettleRequest()), leader.sessions.closings.close("s")):
             assert answer.exception() is not None
 
     play(scenario)
@@ -465,7 +465,7 @@ def test_under_load_new_records_are_leased_as_they_are_appended() -> None:
                 await asyncio.sleep(0.001)
                 if number == 50:
                     await consumer.until(1)
-                    assert queue_leader(cluster).is_caught_up
+                    assert queue_leader(cluster).scheduler.is_caught_up
             await consumer.until(100)
 
     play(scenario)

@@ -324,9 +324,9 @@ def test_idle_long_polls_leave_the_leader_alone_but_miss_nothing() -> None:
         registry = leading_node(cluster).services._consuming.leading
         (state,) = cluster.leader(group_of(cluster)).store.machine.queues
         _, leader = registry.queue_leader(group_of(cluster), state.subscription_id)
-        before = leader.pull_count
+        before = leader.lifetime.pull_count
         await asyncio.sleep(20.0)
-        assert leader.pull_count - before <= 6
+        assert leader.lifetime.pull_count - before <= 6
         await transfer_leadership(cluster)
         await queue.send(*plain(80))
         await asyncio.sleep(1.0)

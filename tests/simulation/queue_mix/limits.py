@@ -35,7 +35,7 @@ class Limit:
 
 
 def _has_full_key_index(planner: scheduler.LeaseScheduler) -> bool:
-    return planner._backlog.key_order is not None and planner._backlog.key_order.is_full
+    return planner.backlog.key_order is not None and planner.backlog.key_order.is_full
 
 
 LIMITS = {
@@ -52,16 +52,16 @@ LIMITS = {
     ),
     "budget": Limit(
         [(budget, "SLICE_US", 60), (budget, "ITERATION_US", 150)],
-        lambda planner: planner._reader.budget.is_exhausted and planner._plan.is_partial,
+        lambda planner: planner._reader.budget.is_exhausted and planner.plan.is_partial,
         needs=("filter",),
     ),
     "leases": Limit(
         [(lease_builder, "LEASES_MAX", 1), (attached, "_UNSENT_MAX", 2)],
-        lambda planner: bool(planner._plan.granted) and planner._plan.has_more_work,
+        lambda planner: bool(planner.plan.granted) and planner.plan.has_more_work,
     ),
     "row_span": Limit(
         [(classification, "ROW_OFFSETS_MAX", 8), (delay, "TIMETABLES_MAX", 1)],
-        lambda planner: sum(not one.source for one in planner._plan.sorted) > 1,
+        lambda planner: sum(not one.source for one in planner.plan.sorted) > 1,
         needs=("delay",),
         excludes=("filter",),
     ),

@@ -83,7 +83,7 @@ class ScheduledQueue:
                 **changes,
             )
         self.scheduler.turn_ended()
-        due_at_ms = self.scheduler.next_due_at_ms
+        due_at_ms = self.scheduler.backlog.next_at_ms
         self.has_more_work = plan.has_more_work or 0 < (due_at_ms or 0) <= self.now_ms
         leased = {
             offset: lease_id

@@ -89,7 +89,7 @@ def test_many_leases_that_end_together_are_told_in_turns() -> None:
         deadlines.watch(row_id)
     told = []
     while (deadlines.next_ms or 8) < 8:
-        told.append(len(deadlines.over(now_ms=7)))
+        told.append(len(deadlines.overdue(now_ms=7)))
     assert told == [20_000, 20_000, 10_000]
 
 
@@ -221,4 +221,4 @@ async def test_expired_retries_leave_no_timers_behind(tmp_path: Path) -> None:
         q.now_ms += 1_000
         await q.drain(0)
         assert not q.queue.waiting
-    assert len(q.scheduler._backlog.delay._timers) < 5_000
+    assert len(q.scheduler.backlog.delay._timers) < 5_000

@@ -41,6 +41,7 @@ class ConsumerTable:
         self._changed: dict[AttachedConsumer, None] = {}  # since the last `notify_backlog`
         self._pulls: dict[str, dict[str, None]] = {}  # session ids by caller; some have ended
         self._pulls_added = 0
+        self._withdrawals = queue.withdrawals
         self._volunteers: dict[AttachedConsumer, None] = {}
         self.census = ConsumerCensus(queue, self._by_id.__contains__, self._opening_streams)
         self._index_pulls()
@@ -171,12 +172,24 @@ class ConsumerTable:
                 consumer.renew(index, records)
                 self.selector.in_flight[consumer] = None
 
-    def sync_in_flight(self, applied_index: int) -> None:
+    def sync_from_state(self, applied_index: int) -> None:
+        """Updates how many records the consumers hold, where that may have changed."""
         in_flight, held_by = self.selector.in_flight, self._queue.held_by
         for consumer in list(in_flight):
             consumer.sync(applied_index, held_by.get(consumer.number, 0))
             if not consumer.is_in_flight:
                 del in_flight[consumer]
+        if self._withdrawals != self._queue.withdrawals:
+            self._withdrawals = self._queue.withdrawals
+            for consumer in self:
+                consumer.sync(applied_index, held_by.get(consumer.number, 0))
+
+    def give(self, lease_id: int, session: int, applied_index: int) -> None:
+        """Queues a committed lease for sending, if its session has a consumer here."""
+        consumer = self._by_id.get(self._queue.sessions[session].session_id)
+        if consumer is not None and consumer.number:
+            consumer.give(lease_id)
+            consumer.sync(applied_index, self._queue.held_by[session])
 
     def notify_backlog(
         self, has_supply: bool, has_oversized_for: Callable[[Taken], bool], *, has_suspects: bool

@@ -1,9 +1,8 @@
-"""The leader of a partition, for its queue subscriptions: one command a turn for all that consumers
-said and are given (house §4a).
+"""Combines the turns of a partition's queues into Deliver commands. Runs on the partition leader.
 
-One turn is under way at a time. So what is decided next rests on what holds, and the commands grow
-with the load: what is said meanwhile shares the next one. Settlements that nobody waits for go with
-the next Append if one comes soon, and cost no round of their own.
+One command is in flight at a time, so each decision is based on applied state. Requests that arrive
+meanwhile share the next command, so commands grow with the load instead of multiplying. Settlements
+that are not urgent share the Raft round of the next Append if one comes soon.
 
 A command covers only queues that asked for a turn, in the order in which they asked and as far as
 the node's work budget allows. Queues without consumers are polled, a few at a time.
@@ -33,18 +32,20 @@ from node.rpc.errors import RequestRefused
 
 logger = logging.getLogger(__name__)
 
-_RETRY_S = 0.02
+_BACKOFF_S = 0.02
 _TIMER_S_MAX = 60.0
-_LINGER_S = 0.005  # so long settlements wait for an Append
-_IDLE_AT_ONCE = 32  # queues that nobody uses, each time that time passes
+_LINGER_S = 0.005  # Settlements wait this long for an Append.
+_IDLE_POLLS_PER_TICK = 32
 
-SettingsOf = Callable[[str], QueueSettings | None]  # by subscription id, None = deleted
+SettingsOf = Callable[[str], QueueSettings | None]  # by subscription id; None if it was deleted
 
 
 class Dispatcher:
-    """Of a partition that this node leads, in one term. `settings_of` a subscription, from the
-    catalog. `gave_up(queue leader)`: there are dead letters to be moved. `damaged`: what is stored
-    here has to be repaired."""
+    """Owns the queue leaders of one partition for one Raft term.
+
+    `settings_of` looks up a subscription in the catalog. `on_dead_letters` is called when a queue
+    has dead letters to move, and `on_damage` when stored data must be repaired.
+    """
 
     def __init__(
         self,
@@ -54,8 +55,8 @@ class Dispatcher:
         settings_of: SettingsOf,
         random: RandomSource,
         reader: BatchReader,
-        gave_up: Callable[[Dispatcher, QueueLeader], None],
-        damaged: Callable[[LocalReplica, StorageError], None],
+        on_dead_letters: Callable[[Dispatcher, QueueLeader], None],
+        on_damage: Callable[[LocalReplica, StorageError], None],
         order: GrowthOrder,
     ) -> None:
         self._order = order
@@ -67,31 +68,31 @@ class Dispatcher:
         self._random = random
         self._reader = reader
         self._budget = reader.budget
-        self._gave_up = gave_up
-        self._damaged = damaged
+        self._on_dead_letters = on_dead_letters
+        self._on_damage = on_damage
         self._queues: dict[int, QueueLeader] = {}  # by number
         self._declared: dict[int, QueueLeader] = {}  # those that have QueueRules
-        self._followed = -1  # as many changes of them
+        self._synced_changes = -1  # the state machine's count of added and removed queues
         self._busy: dict[int, QueueLeader] = {}
-        self._idle: dict[int, int] = {}  # the others: where the partition ended at the last look
-        self._under_way: list[QueueLeader] | None = None
+        self._idle: dict[int, int] = {}  # the other queues, with the end offset at their last turn
+        self._in_flight: list[QueueLeader] | None = None
         self._pending: OrderedDict[int, None] = OrderedDict()  # queues that asked for a turn
         self._lingering: dict[int, None] = {}  # queues that join the next command
-        self._is_woken = self._has_store_changed = False
+        self._is_run_scheduled = self._has_store_changed = False
         # By queue, with their times, because uvloop's handle of an imminent timer has no `when`.
         self._timers: dict[int, tuple[float, asyncio.Handle]] = {}
-        self._linger_timer: asyncio.TimerHandle | None = None  # settlements wait for it
-        self._retry: asyncio.TimerHandle | None = None  # no turn until it rings
+        self._linger_timer: asyncio.TimerHandle | None = None
+        self._backoff_timer: asyncio.TimerHandle | None = None  # blocks turns after a refusal
         self._loop = asyncio.get_running_loop()
         local.store.listeners.append(self._store_changed)
         local.store.granters.append(self.grant_appended)
         self.wake()
 
     def queue(self, subscription_id: str) -> QueueLeader:
-        """Raises NotLeader, RequestRefused SUBSCRIPTION_NOT_FOUND."""
-        if self._has_lost():
+        """Returns a queue's leader. Raises NotLeader, or RequestRefused SUBSCRIPTION_NOT_FOUND."""
+        if self._is_deposed():
             raise NotLeader("this replica does not lead any more")
-        self._follow_queues()
+        self._sync_queues()
         queue = self.local.store.machine.queues.get(subscription_id)
         if queue is None or queue.number not in self._queues:
             text = (
@@ -104,11 +105,11 @@ class Dispatcher:
     def wake(self) -> None:
         """Gives every queue that is in use a turn."""
         self._pending.update(dict.fromkeys(self._busy))
-        self._look_soon()
+        self._run_soon()
 
     def _store_changed(self) -> None:
         self._has_store_changed = True
-        self._look_soon()
+        self._run_soon()
 
     def _stop_lingering(self) -> None:
         if self._linger_timer is not None:
@@ -116,27 +117,27 @@ class Dispatcher:
             self._linger_timer = None
             self._pending.update(self._lingering)
             self._lingering.clear()
-            self._look_soon()
+            self._run_soon()
 
-    def _look_soon(self) -> None:
-        if not self._is_woken and not self.has_ended:
-            self._is_woken = True
-            self._loop.call_soon(self._take_turn)
+    def _run_soon(self) -> None:
+        if not self._is_run_scheduled and not self.has_ended:
+            self._is_run_scheduled = True
+            self._loop.call_soon(self._run)
 
     def grant_appended(self, append: Append) -> Iterable[int]:
-        """Leases for records that are about to be proposed, as the next entry of the log."""
+        """Yields the leases to attach to an Append that is about to become the next log entry."""
         self._propose_lingering()
         index = self.local.group.last_index + 1
         for leader in self._busy.values():
-            yield from leader.grant_appended(append, index=index)
+            yield from leader.planner.grant_appended(append, index=index)
 
     def _propose_lingering(self) -> None:
-        if self._linger_timer is not None and self._under_way is None and not self._has_lost():
+        if self._linger_timer is not None and self._in_flight is None and not self._is_deposed():
             self._propose()
 
     def admit(self, append: Append) -> tuple[QueueLeader, Overflow] | bool:
         """Returns the full queue that refuses the next Append. False means that it must wait."""
-        self._follow_queues()
+        self._sync_queues()
         if self._declared:
             self._propose_lingering()  # It would take the Append's index.
         for leader in self._declared.values():
@@ -147,67 +148,67 @@ class Dispatcher:
 
     def abandoned(self, elapsed_ms: int) -> list[QueueLeader]:
         """Returns the declared queues that are to be deleted, now that this time has passed."""
-        return [leader for leader in self._declared.values() if leader.is_abandoned(elapsed_ms)]
+        return [one for one in self._declared.values() if one.lifetime.is_abandoned(elapsed_ms)]
 
     def pass_time(self, elapsed_ms: int) -> None:
-        """So long the loop ran."""
+        """Advances timeouts by the time that the event loop has run, and polls idle queues."""
         for leader in list(self._busy.values()):
             leader.pass_time(elapsed_ms)
-        if not self._idle or self._has_lost():
+        if not self._idle or self._is_deposed():
             return
         now, next_offset = self.local.store.stamp(), self.local.store.machine.next_offset
-        for number, looked_to in list(islice(self._idle.items(), _IDLE_AT_ONCE)):
+        for number, seen_offset in list(islice(self._idle.items(), _IDLE_POLLS_PER_TICK)):
             del self._idle[number]
-            self._idle[number] = looked_to  # behind the others
+            self._idle[number] = seen_offset  # moves it behind the others
             due_ms = self._queues[number].next_due_ms(now)
-            if looked_to != next_offset or (due_ms is not None and due_ms <= 0):
-                self._use(number)
+            if seen_offset != next_offset or (due_ms is not None and due_ms <= 0):
+                self._request_turn(number)
 
-    def tell_damage(self) -> None:
-        """What could not be repaired keeps records from consumers."""
+    def report_damage(self) -> None:
+        """Notifies the consumers that receive nothing because of damage that cannot be repaired."""
         for leader in self._busy.values():
-            leader.tell_damage()
+            leader.planner.report_damage()
 
     def end(self) -> None:
-        """This node leads no more, or goes away."""
+        """Ends all queue leaders, because leadership was lost or the node is stopping."""
         if self.has_ended:
             return
         self.has_ended = True
         self.local.store.listeners.remove(self._store_changed)
         self.local.store.granters.remove(self.grant_appended)
         timers = [timer for _, timer in self._timers.values()]
-        for timer in (*timers, self._linger_timer, self._retry):
+        for timer in (*timers, self._linger_timer, self._backoff_timer):
             if timer is not None:
                 timer.cancel()
         for leader in self._queues.values():
             leader.end(NotLeader("leadership was lost"), _not_leader())
 
-    def _use(self, number: int, *, later: bool = False) -> None:
-        """This queue has something to do, which may wait for company."""
+    def _request_turn(self, number: int, *, later: bool = False) -> None:
+        """Marks a queue as busy and requests its turn. With `later`, the turn may linger."""
         if (leader := self._queues.get(number)) is not None:
             self._idle.pop(number, None)
             self._busy[number] = leader
         if not later:
             self._pending[number] = None
-            self._look_soon()
+            self._run_soon()
         elif not self.has_ended:
             self._lingering[number] = None
             if self._linger_timer is None:
                 self._linger_timer = self._loop.call_later(_LINGER_S, self._stop_lingering)
 
-    def _has_lost(self) -> bool:
-        """Whether somebody else leads, or this node in another term."""
+    def _is_deposed(self) -> bool:
+        """Ends the dispatcher and returns True if its term is over or its group has failed."""
         is_lost = self.local.store.leader_term != self.term or self.local.group.failure is not None
         if is_lost:
             self.end()
         return is_lost
 
-    def _follow_queues(self) -> None:
-        """A leader for each queue that the machine knows and the catalog has."""
+    def _sync_queues(self) -> None:
+        """Keeps a leader for each queue that both the state machine and the catalog have."""
         queues = self.local.store.machine.queues
-        if queues.changes == self._followed and len(queues) == len(self._queues):
+        if queues.changes == self._synced_changes and len(queues) == len(self._queues):
             return
-        self._followed = queues.changes
+        self._synced_changes = queues.changes
         for number in [n for n in self._queues if queues.numbered(n) is None]:
             gone = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted")
             self._queues.pop(number).end(gone, gone)
@@ -222,48 +223,48 @@ class Dispatcher:
         settings = self._settings_of(subscription_id)
         queue = self.local.store.machine.queues.numbered(number)
         if settings is None or queue is None:
-            return  # deleted: node/replica/maintenance.py drops it
+            return  # It was deleted, and node/replica/maintenance.py will drop it.
         known = settings
 
-        def present() -> QueueSettings:
+        def current_settings() -> QueueSettings:
             nonlocal known
             known = self._settings_of(subscription_id) or known
             return known
 
-        def gave_up() -> None:
+        def on_dead_letters() -> None:
             if (leader := self._queues.get(number)) is not None:
-                self._gave_up(self, leader)
+                self._on_dead_letters(self, leader)
 
-        wake, order = partial(self._use, number), self._order
+        wake, order = partial(self._request_turn, number), self._order
         self._queues[number] = QueueLeader(
             queue,
             self._reader,
             topic_id=self._topic_id,
-            settings=present,
+            settings=current_settings,
             random=self._random,
             wake=wake,
-            wake_later=partial(self._use, number, later=True),
-            gave_up=gave_up,
-            damaged=lambda error: self._damaged(self.local, error),
+            wake_later=partial(self._request_turn, number, later=True),
+            on_dead_letters=on_dead_letters,
+            on_damage=lambda error: self._on_damage(self.local, error),
             hold=QueueHold(order, self.local, queue, wake) if order.is_added(self.local) else None,
         )
         if settings.rules is not None:
             self._declared[number] = self._queues[number]
-        self._use(number)
+        self._request_turn(number)
         if queue.dead_letters:
-            gave_up()
+            on_dead_letters()
 
     # --- turns -----------------------------------------------------------------------------------
 
-    def _take_turn(self) -> None:
-        self._is_woken = False
-        if self.has_ended or self._has_lost():
+    def _run(self) -> None:
+        self._is_run_scheduled = False
+        if self.has_ended or self._is_deposed():
             return
-        self._follow_queues()
+        self._sync_queues()
         if self._has_store_changed:
             self._has_store_changed = False
             self._review(self._busy.values())
-        if self._under_way is None and self._pending:
+        if self._in_flight is None and self._pending:
             try:
                 self._propose()
             except StorageError as error:
@@ -275,31 +276,31 @@ class Dispatcher:
         """Sends the new leases of these queues, and arranges their next turns."""
         now = self.local.store.stamp()
         for leader in leaders:
-            leader.look()
-            if leader.is_caught_up or leader.awaits_credit:
+            leader.sync_from_state()
+            if leader.scheduler.is_caught_up or leader.planner.awaits_credit:
                 self._set_timer(leader, now)
-            elif not leader.acks.is_lingering:
+            elif not leader.settlements.acks.is_lingering:
                 self._pending[leader.queue.number] = None
 
-    def _tried_again(self) -> None:
-        self._retry = None
-        self._look_soon()
+    def _end_backoff(self) -> None:
+        self._backoff_timer = None
+        self._run_soon()
 
     def _propose(self) -> None:
-        if self._retry is not None:
-            return  # consumers answer at once to what they are told of a turn, refused or not
+        if self._backoff_timer is not None:
+            return  # Consumers react at once even to a refused turn, so retrying now would spin.
         self._stop_lingering()
         now, index = self.local.store.stamp(), self.local.group.last_index + 1
         leaders, turns = [], []
         for _ in range(len(self._pending)):  # a queue that asks again waits for the next command
             if self._budget.is_exhausted:
-                self._budget.defer(self._take_turn)
+                self._budget.defer(self._run)
                 break
             number, _ = self._pending.popitem(last=False)
             if (leader := self._busy.get(number)) is None:
                 continue
             self._budget.spend(TURN_US)
-            leader.look()
+            leader.sync_from_state()
             if (turn := leader.next_turn(now, index=index)) is not None:
                 leaders.append(leader)
                 turns.append(turn)
@@ -322,26 +323,26 @@ class Dispatcher:
             for leader in leaders:
                 leader.turn_failed(index)
                 self._pending[leader.queue.number] = None
-            self._retry = self._loop.call_later(_RETRY_S, self._tried_again)
+            self._backoff_timer = self._loop.call_later(_BACKOFF_S, self._end_backoff)
             return
-        self._under_way = leaders
+        self._in_flight = leaders
         future.add_done_callback(self._turn_ended)
 
     def _turn_ended(self, future: asyncio.Future[object]) -> None:
-        leaders, self._under_way = self._under_way, None
+        leaders, self._in_flight = self._in_flight, None
         assert leaders is not None
         error = future.exception()
         if error is None:
-            self._follow_queues()  # one that was deleted before has no outcomes, and says so
+            self._sync_queues()  # A queue deleted meanwhile has no outcomes, so its calls fail.
             reply = future.result()
             assert isinstance(reply, Delivered), f"{reply!r} to a Deliver"
             for leader, outcomes in zip(leaders, reply.outcomes, strict=True):
                 leader.turn_ended(outcomes)
-            if not self.has_ended and not self._has_lost():
+            if not self.has_ended and not self._is_deposed():
                 self._review(leaders)
-                self._look_soon()
+                self._run_soon()
             return
-        # Whoever leads now answers what was asked: all of it may be repeated.
+        # All requests are idempotent, so their callers repeat them at the new leader.
         assert isinstance(error, ProposalLost | ProposalOutcomeUnknown), f"{error!r} of a proposal"
         for leader in leaders:
             leader.end(error, _not_leader())
@@ -362,7 +363,7 @@ class Dispatcher:
 
     def _timer_fired(self, number: int) -> None:
         del self._timers[number]
-        self._use(number)
+        self._request_turn(number)
 
 
 def _not_leader() -> RequestRefused:

@@ -43,7 +43,6 @@ class SuspectIsolation:
 
     @property
     def is_active(self) -> bool:
-        """Whether the leader has to call `update` from time to time."""
         return self._has_suspects or bool(self._since_ms)
 
     def waive(self) -> None:

@@ -1,5 +1,8 @@
-"""A consumer's stream between the node that serves it and one that leads partitions, as the latter
-sees it. Where these are the same node, the one talks to the other as it is."""
+"""Implements the leader's end of a consumer's link.
+
+A link connects the node that serves the consumer to a node that leads some of its partitions. If
+these are the same node, the session calls the link directly.
+"""
 
 from __future__ import annotations
 
@@ -27,27 +30,30 @@ from node.v1 import wire_pb2 as wire
 FindQueue = Callable[[int, str], tuple[LocalReplica, QueueLeader]]
 Repair = Callable[[LocalReplica, StorageError], Awaitable[bool]]
 
-_SENT_AT_ONCE_MAX = 64  # messages; then all else on the node has its turn
+_BURST_MESSAGES_MAX = 64  # The link then yields to the other tasks of the node.
 
 
 class LeaderLink:
-    """A LinkStream (node_link.py): what the serving node is to be told is asked for by iterating.
-    `find(group id, subscription id)` raises NotLeader, RequestRefused."""
+    """Implements LinkStream (node_link.py): `write` takes requests, and iteration yields responses.
+
+    `find` takes a group id and a subscription id, and raises NotLeader or RequestRefused.
+    """
 
     def __init__(self, find: FindQueue, repair: Repair) -> None:
         self._consumer: pb.OpenConsumer | None = None
         self._find = find
         self._repair = repair
         self._attached: dict[int, AttachedPartition] = {}  # by partition
-        self._changed: dict[AttachedConsumer, None] = {}  # have something to send
+        self._changed: dict[AttachedConsumer, None] = {}  # consumers with something to send
         self._watches: dict[int, tuple[QueueLeader, SupplyWatcher]] = {}  # by partition
         self._reports: dict[int, pb.SupplyReport] = {}  # only the latest one is worth sending
-        self._answers: deque[pb.ConsumeLinkResponse] = deque()
+        self._responses: deque[pb.ConsumeLinkResponse] = deque()
         self._woken: asyncio.Future[None] | None = None
-        self._sent_at_once = self._open_acks = 0
+        self._burst_messages = self._pending_acks = 0
 
     async def write(self, request: pb.ConsumeLinkRequest) -> None:
-        """What the serving node says. Raises RequestRefused unless it begins with `open`."""
+        """Handles a request of the serving node. Raises RequestRefused unless the first is
+        `open`."""
         kind = request.WhichOneof("request")
         if self._consumer is None:
             if kind != "open":
@@ -66,7 +72,7 @@ class LeaderLink:
             case "attach":
                 self._attach(self._consumer, request.attach)
             case "allow":
-                # One that was detached was told so, or will be.
+                # If the partition is detached, the serving node has been or will be notified.
                 if attached := self._attached.get(request.allow.partition):
                     attached.consumer.allow(request.allow)
                     attached.leader.lifetime.renew()
@@ -76,10 +82,10 @@ class LeaderLink:
                 self._detach(request.detach.partition)
             case "alive":
                 for attached in self._attached.values():
-                    attached.leader.heard(self._consumer.session_id)
+                    attached.leader.sessions.record_heartbeat(self._consumer.session_id)
 
     def cancel(self) -> None:
-        """The session stays, until it is silent for too long or opened again."""
+        """Detaches the consumer. Its session stays until it times out or is opened again."""
         for partition in list(self._attached):
             self._detach(partition)
         for partition in list(self._watches):
@@ -89,14 +95,14 @@ class LeaderLink:
         return self
 
     async def __anext__(self) -> pb.ConsumeLinkResponse:
-        """There is no end. Partitions take turns, a message each."""
-        self._sent_at_once += 1
-        if self._sent_at_once > _SENT_AT_ONCE_MAX:
-            self._sent_at_once = 1
+        """Serves the partitions in turn, one message each. The iteration never ends."""
+        self._burst_messages += 1
+        if self._burst_messages > _BURST_MESSAGES_MAX:
+            self._burst_messages = 1
             await asyncio.sleep(0)
         while True:
-            if self._answers:
-                return self._answers.popleft()
+            if self._responses:
+                return self._responses.popleft()
             if self._reports:
                 partition = next(iter(self._reports))
                 report = pb.ConsumeLinkResponse(supply=self._reports.pop(partition))
@@ -105,20 +111,20 @@ class LeaderLink:
             if self._changed:
                 consumer = next(iter(self._changed))
                 del self._changed[consumer]
-                response = await self._next_of(consumer)
+                response = await self._next_response(consumer)
                 if response is not None:
                     self._changed[consumer] = None  # there may be more
                     return response
             else:
-                self._sent_at_once = 1
+                self._burst_messages = 1
                 self._woken = asyncio.get_running_loop().create_future()
                 await self._woken
-                if self._open_acks and not self._answers:
+                if self._pending_acks and not self._responses:
                     # The result of an entry follows its leases by one iteration of the loop. If it
                     # is sent first, both can reach the consumer in one message.
                     await asyncio.sleep(0)
 
-    # --- what the serving node says --------------------------------------------------------------
+    # --- requests --------------------------------------------------------------------------------
 
     def _attach(self, opened: pb.OpenConsumer, request: pb.AttachPartition) -> None:
         self._detach(request.partition)
@@ -132,7 +138,7 @@ class LeaderLink:
             partition=request.partition,
             last_lease_id=request.last_lease_id,
             comes_back=request.comes_back,
-            changed=self._has_changed,
+            changed=self._mark_changed,
             wake=leader.wake,
         )
         self._attached[request.partition] = AttachedPartition(local, leader, consumer)
@@ -144,33 +150,33 @@ class LeaderLink:
         if (attached := self._attached.get(partition)) is None:
             return
         presence = SessionPresence(request.consumers, request.is_exclusive)
-        is_admitted = attached.leader.report_presence(attached.consumer, presence)
+        is_admitted = attached.leader.sessions.report_presence(attached.consumer, presence)
         if attached.consumer.detached is None:
             result = pb.PresenceResult(
                 partition=partition, number=request.number, is_refused=not is_admitted
             )
-            confirm = partial(self._answer, presence_result=result)
-            attached.leader.confirm_presence(attached.consumer.session.session_id, confirm)
+            confirm = partial(self._respond, presence_result=result)
+            attached.leader.sessions.confirm_presence(attached.consumer.session.session_id, confirm)
 
     def _detach(self, partition: int) -> None:
         attached = self._attached.pop(partition, None)
         if attached is not None:
             self._changed.pop(attached.consumer, None)
-            attached.leader.detach(attached.consumer)
+            attached.leader.sessions.detach(attached.consumer)
 
     def _ack(self, ack: pb.LinkAck) -> None:
         """A failure needs no answer: the consumer is detached, and its node repeats the request."""
 
         def answer(outcomes: asyncio.Future[bytes]) -> None:
-            self._open_acks -= 1
+            self._pending_acks -= 1
             if outcomes.exception() is None:
                 result = pb.LinkAckResult(
                     partition=ack.partition, number=ack.number, outcomes=outcomes.result()
                 )
-                self._answer(ack_result=result)
+                self._respond(ack_result=result)
 
         if (attached := self._attached.get(ack.partition)) is not None:
-            self._open_acks += 1
+            self._pending_acks += 1
             attached.leader.settle(
                 ack.request, attached.consumer, renews_credit=ack.renews_credit
             ).add_done_callback(answer)
@@ -193,15 +199,15 @@ class LeaderLink:
             leader, watcher = self._watches.pop(partition)
             leader.supply.watchers.pop(watcher, None)
 
-    # --- what it is sent -------------------------------------------------------------------------
+    # --- responses -------------------------------------------------------------------------------
 
-    def _answer(self, **response: Any) -> None:
-        self._answers.append(pb.ConsumeLinkResponse(**response))
+    def _respond(self, **response: Any) -> None:
+        self._responses.append(pb.ConsumeLinkResponse(**response))
         self._wake()
 
     def _reject(self, partition: int, why: NotLeader | RequestRefused) -> None:
         refused = why if isinstance(why, RequestRefused) else RequestRefused("NOT_LEADER", str(why))
-        self._answer(detached=pb.Detached(partition=partition, error=refused.error))
+        self._respond(detached=pb.Detached(partition=partition, error=refused.error))
 
     def _supply_changed(self, partition: int, report: pb.SupplyReport | RequestRefused) -> None:
         if isinstance(report, RequestRefused):
@@ -211,7 +217,7 @@ class LeaderLink:
             self._reports[partition] = report
             self._wake()
 
-    def _has_changed(self, consumer: AttachedConsumer) -> None:
+    def _mark_changed(self, consumer: AttachedConsumer) -> None:
         self._changed[consumer] = None
         self._wake()
 
@@ -219,7 +225,7 @@ class LeaderLink:
         if self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
 
-    async def _next_of(self, consumer: AttachedConsumer) -> pb.ConsumeLinkResponse | None:
+    async def _next_response(self, consumer: AttachedConsumer) -> pb.ConsumeLinkResponse | None:
         partition = consumer.partition
         attached = self._attached.get(partition)
         if attached is None or attached.consumer is not consumer:
@@ -235,13 +241,13 @@ class LeaderLink:
             delivery = await attached.next_delivery(self._repair)
             if delivery is not None:
                 return pb.ConsumeLinkResponse(delivery=delivery)
-        # After the records that it counts.
+        # The state counts the deliveries above, so it must follow them.
         state = consumer.next_state()
         return None if state is None else pb.ConsumeLinkResponse(state=state)
 
 
 class AttachedPartition:
-    """A partition on the link."""
+    """Builds the deliveries of one partition for a consumer."""
 
     def __init__(
         self, local: LocalReplica, leader: QueueLeader, consumer: AttachedConsumer
@@ -251,7 +257,7 @@ class AttachedPartition:
         self.consumer = consumer
 
     async def next_delivery(self, repair: Repair) -> wire.Delivery | None:
-        """None: it was settled or lost meanwhile."""
+        """Returns the next unsent lease, or None if it was settled or lost meanwhile."""
         consumer = self.consumer
         lease_id = consumer.next_lease()
         while (lease := self.leader.queue.leases.get(lease_id)) is not None:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from enum import Enum, auto
 
 from node.consume.queue.leader.census import ConsumerCensus
-from node.metadata.topics.subscription_settings import QueueRules
+from node.consume.queue.leader.dead_letter_progress import DeadLetterProgress
+from node.metadata.topics.subscription_settings import QueueRules, QueueSettings
+from node.partition.queue import Queue
 from node.replica.store import PartitionStore
+from node.rpc.errors import RequestRefused
 
 # TTLs are rounded up, so a message could otherwise outlast a slightly longer idle expiry.
 _DEAD_LETTER_GRACE_MS = 500
@@ -14,29 +18,41 @@ _DEAD_LETTER_GRACE_MS = 500
 _CLAIM_MS = 3_000
 
 
+class Usage(Enum):
+    """A queue moves between IN_USE and UNUSED, until it becomes ABANDONED for good."""
+
+    IN_USE = auto()
+    UNUSED = auto()  # It is due for deletion, but stays usable while its dead letters leave.
+    ABANDONED = auto()  # The leader admits no consumer until the queue is deleted.
+
+
 class QueueLifetime:
     """Measures idleness in the time that this leader has run, so a new leader starts at zero.
 
-    An unused queue stays usable while `has_dead_letters` holds for the offset at which it ended
-    when it became unused. Later messages do not count, or a busy exchange would keep it for ever.
-    Once the queue `is_abandoned`, the leader admits no consumer until the queue is deleted.
+    Only the dead letters of messages that were stored when the queue became unused delay its
+    deletion. Otherwise a busy exchange would keep it for ever.
     """
 
     def __init__(
-        self, census: ConsumerCensus, store: PartitionStore, has_dead_letters: Callable[[int], bool]
+        self,
+        queue: Queue,
+        store: PartitionStore,
+        census: ConsumerCensus,
+        dead_letters: DeadLetterProgress,
+        settings: Callable[[], QueueSettings],
     ) -> None:
-        self.is_abandoned = False
-        self._census = census
+        self.usage = Usage.IN_USE
+        self.pull_count = 0  # It includes pulls that found nothing, which leave no session.
+        self.waiting_pulls = 0  # Without `idle_expiry_ms`, pulls wait on their own nodes instead.
+        self._queue = queue
         self._store = store
-        self._has_dead_letters = has_dead_letters
-        self._pull_count = 0
+        self._census = census
+        self._dead_letters = dead_letters
+        self._settings = settings
+        self._pulls_seen = 0
         self._idle_ms: int | None = None  # None until the first tick after a use
-        self._unused_at: int | None = None  # an offset
+        self._unused_at_offset = 0
         self._claimed_ms = self._arrivals_at_claim = 0
-
-    @property
-    def is_unused(self) -> bool:
-        return self._unused_at is not None
 
     def renew(self) -> None:
         self._idle_ms = None
@@ -46,7 +62,7 @@ class QueueLifetime:
 
         The present consumers may be those of its previous connection, whose loss is not known yet.
         """
-        if self._census.has_consumers or self.is_unused:
+        if self._census.has_consumers or self.usage == Usage.UNUSED:
             self._claimed_ms, self._arrivals_at_claim = _CLAIM_MS, self._census.arrivals
 
     def release(self) -> None:
@@ -54,26 +70,31 @@ class QueueLifetime:
         if not self._census.has_consumers:
             self._claimed_ms = 0
 
-    def review(
-        self, rules: QueueRules, elapsed_ms: int, pull_count: int, *, is_in_use: bool
-    ) -> None:
-        """`is_in_use` means that a pull is waiting or a record is leased."""
-        if is_in_use:
-            self.renew()
-        if not self._is_due(rules, elapsed_ms, pull_count):
-            self._unused_at = None
-            return
-        if self._unused_at is None:
-            self._unused_at = self._store.machine.next_offset
-        self.is_abandoned |= not self._has_dead_letters(self._unused_at)
+    def is_abandoned(self, elapsed_ms: int = 0) -> bool:
+        """Returns whether the queue is to be deleted, after this much more time has passed."""
+        rules = self._settings().rules
+        # The leader cannot see consumers of other partitions.
+        if rules is not None and self.usage != Usage.ABANDONED and is_only_partition(self._store):
+            self.usage = self._next_usage(rules, elapsed_ms)
+        return self.usage == Usage.ABANDONED
 
-    def _is_due(self, rules: QueueRules, elapsed_ms: int, pull_count: int) -> bool:
+    def _next_usage(self, rules: QueueRules, elapsed_ms: int) -> Usage:
+        if self.waiting_pulls or self._queue.leases:
+            self.renew()
+        if not self._is_due(rules, elapsed_ms):
+            return Usage.IN_USE
+        if self.usage == Usage.IN_USE:
+            self._unused_at_offset = self._store.machine.next_offset
+        is_draining = self._dead_letters.may_be_in_transit(self._unused_at_offset)
+        return Usage.UNUSED if is_draining else Usage.ABANDONED
+
+    def _is_due(self, rules: QueueRules, elapsed_ms: int) -> bool:
         if not rules.auto_delete and rules.idle_expiry_ms is None:
             return False
         is_fulfilled = self._census.arrivals != self._arrivals_at_claim
         self._claimed_ms = 0 if is_fulfilled else max(0, self._claimed_ms - elapsed_ms)
-        if pull_count != self._pull_count:
-            self._pull_count = pull_count
+        if self._pulls_seen != self.pull_count:
+            self._pulls_seen = self.pull_count
             self.renew()
         if self._census.has_consumers:
             self.renew()
@@ -84,3 +105,12 @@ class QueueLifetime:
             return True
         grace_ms = 0 if rules.dead_letter_exchange is None else _DEAD_LETTER_GRACE_MS
         return 0 < (rules.idle_expiry_ms or 0) <= (self._idle_ms or 0) - grace_ms
+
+
+def is_only_partition(store: PartitionStore) -> bool:
+    """Returns whether the topic has no other partition, and is not about to get one."""
+    return store.is_only_partition and not store.machine.fence.epoch
+
+
+def abandoned() -> RequestRefused:
+    return RequestRefused("SUBSCRIPTION_NOT_FOUND", "the queue was deleted because it was unused")

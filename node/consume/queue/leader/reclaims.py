@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from contextlib import suppress
-from typing import NamedTuple
 
 from cluster.interfaces import CorruptEntry, CorruptRow
 from node.consume.queue.leader.late_settlements import LateSettlements
-from node.consume.queue.leader.settle_calls import SettlementBatch
+from node.consume.queue.leader.settle_calls import Reclaim, SettlementBatch
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.key_order import KeyOrderPolicy
 from node.partition.queue import Queue
@@ -25,15 +24,6 @@ from node.partition.queue_turn import (
 )
 
 _DEAD_ROWS_KEPT = 1_024
-
-
-class Reclaim(NamedTuple):
-    """Describes an entry of `extended` that comes after its record has expired."""
-
-    entry: int
-    lease_id: int
-    offset: int
-    row_id: int  # 0 if the expiry has made the record a dead letter
 
 
 class LeaseReclaims:

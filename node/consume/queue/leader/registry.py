@@ -1,9 +1,10 @@
-"""What a node does for the queue subscriptions of the partitions it leads: streams of leases to the
-nodes that serve the consumers, and answers to settlements.
+"""Serves the queue subscriptions of the partitions that this node leads.
+
+It streams leases to the nodes that serve the consumers, and answers their settlements.
 
     LeaderLink ──attach──► Dispatcher (of a partition) ──► QueueLeader ──► Deliver command
          ▲                                                      │
-         └──────────────── AttachedConsumer: leases that hold ◄─┘
+         └──────────────── AttachedConsumer: committed leases ◄─┘
 """
 
 from __future__ import annotations
@@ -33,19 +34,19 @@ from node.v1 import consume_pb2 as pb
 logger = logging.getLogger(__name__)
 
 _TICK_S = 0.25
-_REPAIR_RETRY_S = 1.0  # while no replica that answers has it intact
+_REPAIR_RETRY_S = 1.0  # while no reachable replica has an intact copy
 
 
 class LinkCall(Protocol):
-    """The way back on a stream."""
+    """Sends the responses of a streaming call."""
 
     async def write(self, response: Any) -> None: ...
 
 
 class DispatcherRegistry:
     """Owns a dispatcher for each partition that this node leads, and drives their timers. It calls
-    `gave_up` when a queue has dead letters to move, and `on_abandoned` on every tick for a declared
-    queue that is to be deleted."""
+    `on_dead_letters` when a queue has dead letters to move, and `on_abandoned` on every tick for a
+    declared queue that is to be deleted."""
 
     def __init__(
         self,
@@ -54,31 +55,34 @@ class DispatcherRegistry:
         settings_of: SettingsOf,
         random: RandomSource,
         tasks: TaskGroup,
-        gave_up: Callable[[Dispatcher, QueueLeader], None],
+        on_dead_letters: Callable[[Dispatcher, QueueLeader], None],
     ) -> None:
         self._router = router
         self._settings_of = settings_of
         self._random = random
         self._tasks = tasks
-        self._gave_up = gave_up
+        self._on_dead_letters = on_dead_letters
         self.on_abandoned: Callable[[LocalReplica, QueueLeader], None] = lambda *_: None
         self.growth_order = GrowthOrder(router, tasks)
         self.budget = WorkBudget()
         self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
-        self._repairing: dict[tuple[int, int], None] = {}  # group and entry, 0 = derived rows
-        tasks.start(self._watch(), name="dispatchers")
+        self._repairing: dict[tuple[int, int], None] = {}  # group and entry, or 0 for derived rows
+        tasks.start(self._tick(), name="dispatchers")
 
     def dispatcher(self, group_id: int) -> Dispatcher:
-        """Of a partition that this node leads. Raises NotLeader."""
+        """Returns a partition's dispatcher. Raises NotLeader unless this node leads it."""
         local = self._router.led_here(group_id)
         if local is None:
             raise NotLeader(f"node {self._router.node_id} does not lead group {group_id}")
         return self._dispatcher(local)
 
     def queue_leader(self, group_id: int, subscription_id: str) -> tuple[LocalReplica, QueueLeader]:
-        """Raises NotLeader, RequestRefused SUBSCRIPTION_NOT_FOUND; NO_LEADER where it was created
-        through another node a moment ago: that is tried again."""
+        """Returns the replica and the leader of a queue.
+
+        Raises NotLeader, or RequestRefused with SUBSCRIPTION_NOT_FOUND. A subscription that was
+        just created through another node causes NO_LEADER instead, which callers retry.
+        """
         dispatcher = self.dispatcher(group_id)
         is_known = self._settings_of(subscription_id) is not None
         if not is_known and not self._router.catalog.is_deleted(subscription_id):
@@ -111,26 +115,26 @@ class DispatcherRegistry:
                 settings_of=self._settings_of,
                 random=self._random,
                 reader=BatchReader(local.store, self.budget, self._batches),
-                gave_up=self._gave_up,
-                damaged=self._damaged,
+                on_dead_letters=self._on_dead_letters,
+                on_damage=self._start_repair,
                 order=self.growth_order,
             )
         return known
 
     def _topic_id(self, local: LocalReplica) -> str:
         topic = self._router.catalog.topic(local.topic)
-        return "" if topic is None else topic.topic_id  # deleted: its replicas go next
+        return "" if topic is None else topic.topic_id  # A deleted topic loses its replicas soon.
 
     def close(self) -> None:
         while self._dispatchers:
             self._dispatchers.popitem()[1].end()
 
     def link(self) -> LeaderLink:
-        """For a node that serves a consumer and wants its records."""
+        """Returns a new link for the node that serves a consumer."""
         return LeaderLink(self.queue_leader, self._router.repair)
 
     async def serve(self, requests: AsyncIterator[pb.ConsumeLinkRequest], call: LinkCall) -> None:
-        """A link of another node, whose consumers get what is led here."""
+        """Serves a link that another node has opened."""
         link = self.link()
 
         async def write_all() -> None:
@@ -146,9 +150,9 @@ class DispatcherRegistry:
                 link.cancel()
                 writer.cancel()
 
-    async def _watch(self) -> None:
-        """Count silence, and find the partitions led here whose queues have no consumer: sessions
-        end and dead letters move there too."""
+    async def _tick(self) -> None:
+        """Drives the timeouts of all queues led here. This creates dispatchers for queues without
+        consumers too, because their sessions must end and their dead letters must move."""
         async for elapsed_ms in passing_ms(_TICK_S):
             for local in self._router.consumed():
                 if len(local.store.machine.queues):
@@ -159,8 +163,8 @@ class DispatcherRegistry:
             for group_id in [g for g, known in self._dispatchers.items() if known.has_ended]:
                 del self._dispatchers[group_id]
 
-    def _damaged(self, local: LocalReplica, error: StorageError) -> None:
-        """Each turn comes upon it again, so there is one attempt at a time."""
+    def _start_repair(self, local: LocalReplica, error: StorageError) -> None:
+        """Runs one repair at a time for each fault, although every turn reports it again."""
         damage = local.group_id, error.index if isinstance(error, CorruptEntry) else 0
         if damage in self._repairing:
             return
@@ -169,7 +173,7 @@ class DispatcherRegistry:
             try:
                 if not await self._router.repair(local, error):
                     if (known := self._dispatchers.get(local.group_id)) is not None:
-                        known.tell_damage()
+                        known.report_damage()
                     await asyncio.sleep(_REPAIR_RETRY_S)
             finally:
                 del self._repairing[damage]

@@ -101,7 +101,7 @@ class SupplyReporter:
         self._stalled_ms = self._stalled_ms + elapsed_ms if is_waiting else 0
         return self._stalled_ms >= PRIORITY_WAIT_MS
 
-    def end(self, why: RequestRefused) -> None:
+    def end(self, refusal: RequestRefused) -> None:
         self._updated.set()
         while self.watchers:
-            self.watchers.popitem()[0](why)
+            self.watchers.popitem()[0](refusal)

@@ -1,4 +1,4 @@
-"""Rows of a queue by when their time is over."""
+"""Orders the rows of a queue by their deadlines."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from typing import Generic, TypeVar
 R = TypeVar("R")
 
 _RETRY_MS = 1_000
-_STALE_MAX = 1_000  # entries whose rows are gone, besides a share of the others
-OVER_AT_ONCE = 20_000  # take each replica 60 ms; 200,000 records may expire together
+_STALE_MAX = 1_000  # The heap may exceed twice the number of rows by this much.
+_OVERDUE_MAX = 20_000  # They take each replica 60 ms, and 200,000 records may expire together.
 
 
 class Deadlines(Generic[R]):
-    """`rows` by id, as the machine has them now. `time_of` a row, 0 = never; it may rise."""
+    """Keeps a heap over `rows`, the live rows of the state machine by id. `time_of` returns the
+    deadline of a row, which may rise, or 0 if it has none."""
 
     def __init__(self, rows: Mapping[int, R], time_of: Callable[[R], int]) -> None:
         self._rows = rows
@@ -29,8 +30,8 @@ class Deadlines(Generic[R]):
         return self._heap[0][0] if self._heap else None
 
     def watch(self, row_id: int) -> None:
-        """Entries of rows that are gone or have more time now stay until their time, but not too
-        many."""
+        """Adds a row. Entries of removed or extended rows stay until their time, or until there are
+        too many."""
         if not (time_ms := self._time_of(self._rows[row_id])):
             return
         heappush(self._heap, (time_ms, row_id))
@@ -39,11 +40,11 @@ class Deadlines(Generic[R]):
             self._heap = [(time_ms, row_id) for time_ms, row_id in times if time_ms]
             heapify(self._heap)
 
-    def over(self, now_ms: int) -> tuple[int, ...]:
-        """Whose time is over. They are told again a little later, unless they are gone by then. Not
-        all if they are many: then `next_ms` is past."""
-        over: list[int] = []
-        while self._heap and self._heap[0][0] <= now_ms and len(over) < OVER_AT_ONCE:
+    def overdue(self, now_ms: int) -> tuple[int, ...]:
+        """Returns the overdue rows, and returns them again a little later if they still exist. If
+        there are too many for one call, `next_ms` stays in the past."""
+        overdue: list[int] = []
+        while self._heap and self._heap[0][0] <= now_ms and len(overdue) < _OVERDUE_MAX:
             _, row_id = heappop(self._heap)
             row = self._rows.get(row_id)
             if row is None or not (time_ms := self._time_of(row)):
@@ -51,7 +52,7 @@ class Deadlines(Generic[R]):
             if time_ms > now_ms:
                 heappush(self._heap, (time_ms, row_id))
             else:
-                over.append(row_id)
-        for row_id in over:  # in case the turn comes to nothing
+                overdue.append(row_id)
+        for row_id in overdue:  # in case the turn fails
             heappush(self._heap, (now_ms + _RETRY_MS, row_id))
-        return tuple(over)
+        return tuple(overdue)

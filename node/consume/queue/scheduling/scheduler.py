@@ -54,6 +54,10 @@ class TurnPlan:
     has_more_work: bool = False  # another turn must follow, even if this one proposes nothing
     damage: StorageError | None = None  # cut the turn short; the other fields are still valid
 
+    @property
+    def removes_records(self) -> bool:
+        return bool(self.dropped or self.evicted)
+
 
 class LeaseScheduler:
     """Plans the turns of one queue.
@@ -70,6 +74,7 @@ class LeaseScheduler:
         settings: QueueSettings,
         isolation: IsolatedConsumers,
     ) -> None:
+        self.plan = TurnPlan()  # of the latest turn
         self.supply = Supply()
         self.is_classifying_all = False  # until the cursor has reached the end
         self.is_held = False  # nothing is leased until older partitions are finished
@@ -82,63 +87,54 @@ class LeaseScheduler:
         self._reader = reader
         self._store = reader.store
         self._epoch = queue.seeks, reader.store.machine.machine_version, 0
-        self._isolation = isolation
-        self._backlog = BacklogIndex(queue, reader, settings)
+        self.isolation = isolation
+        self.backlog = BacklogIndex(queue, reader, settings)  # A seek replaces it.
         self._suspects = SuspectPolicy(queue, reader, isolation)
         self._appends = PendingAppends()
-        self._plan = TurnPlan()
 
     def close(self) -> None:
-        self._backlog.classifier.close()
-
-    @property
-    def backlog(self) -> BacklogIndex:
-        """The current index, which a seek replaces."""
-        return self._backlog
-
-    @property
-    def next_due_at_ms(self) -> int | None:
-        """The wall time at which a row is due or expires."""
-        return self._backlog.next_at_ms
+        self.backlog.classifier.close()
 
     @property
     def is_caught_up(self) -> bool:
-        """Whether all due records are leased, or will be by entries that are proposed."""
+        """Whether all due records are leased, or will be by entries that are proposed, and no
+        consumer is isolated."""
         is_at_end = self._queue.cursor == self._store.machine.next_offset
         if not (self._appends.is_caught_up and is_at_end):
             return False
-        return not (self._backlog.has_work or self._backlog.expiry.has_expired_rows)
+        backlog = self.backlog
+        return not (backlog.has_work or backlog.expiry.has_expired_rows or self.isolation.is_active)
 
     @property
     def has_records(self) -> bool:
         """Whether a turn with credit might lease something."""
-        backlog = self._backlog
+        backlog = self.backlog
         return bool(
             backlog.ready
             or backlog.suspects
             or backlog.oversized
             or backlog.has_work
-            or self._plan.is_partial
-            or self._plan.plain_records
+            or self.plan.is_partial
+            or self.plan.plain_records
             or (self._queue.cursor < self._store.machine.next_offset and self._can_classify())
         )
 
     @property
     def ready_suspects(self) -> int:
         """How many suspects wait only for an isolated consumer. `supply` leaves them out."""
-        return max(0, min(self._backlog.suspects.records, self._plan.capacity))
+        return max(0, min(self.backlog.suspects.records, self.plan.capacity))
 
     @property
     def ready_records(self) -> int:
         """The length of the queue, which is exact once new records are classified."""
-        return self._length.ready_records(self._backlog)
+        return self._length.ready_records(self.backlog)
 
     def has_oversized_for(self, taken: Taken) -> bool:
         """Returns whether a record that was too large for others may fit these limits."""
-        return self._plan.capacity > 0 and self._backlog.oversized.has_any_for(taken)
+        return self.plan.capacity > 0 and self.backlog.oversized.has_any_for(taken)
 
     def reoffer_oversized(self) -> None:
-        self._backlog.oversized.clear()
+        self.backlog.oversized.clear()
 
     def schedule(
         self,
@@ -159,7 +155,7 @@ class LeaseScheduler:
         queue, machine = self._queue, self._store.machine
         backlog = self._current_backlog(settings)
         late_acks = late_acks or {}
-        plan = self._plan = TurnPlan(leased_rows=dict.fromkeys(late_acks))
+        plan = self.plan = TurnPlan(leased_rows=dict.fromkeys(late_acks))
         self._appends.prune(machine.applied_index, index)
         self._appends.is_caught_up = False
         backlog.oversized.offer(consumers)
@@ -197,7 +193,7 @@ class LeaseScheduler:
         return plan
 
     def turn_ended(self) -> None:
-        plan, mark_changed = self._plan, self._backlog.mark_changed
+        plan, mark_changed = self.plan, self.backlog.mark_changed
         for row_id in (*plan.leased_rows, *plan.dropped):
             mark_changed(row_id)
         for sorting in plan.sorted:
@@ -231,7 +227,7 @@ class LeaseScheduler:
         is_plain = not needs_classification(append.features, settings)
         proposed = ProposedAppend(index, append.record_count, len(append.batch), is_plain, size)
         grants: list[int] = []
-        if appends.is_caught_up and not budget.is_exhausted and not self._backlog.has_work:
+        if appends.is_caught_up and not budget.is_exhausted and not self.backlog.has_work:
             leases = self._lease_builder(consumers, settings, index, append.record_count)
             proposed.granted_records = proposed.lease(leases, 0, 0)
             budget.spend(LEASE_US * leases.count)
@@ -242,15 +238,15 @@ class LeaseScheduler:
 
     def _current_backlog(self, settings: QueueSettings) -> BacklogIndex:
         """Starts a new index after a seek, a new machine version or a waiver of isolation."""
-        waived_below = self._isolation.waived_below
+        waived_below = self.isolation.waived_below
         epoch = self._queue.seeks, self._store.machine.machine_version, waived_below
         if epoch != self._epoch:
-            outdated = self._backlog
+            outdated = self.backlog
             self._epoch = epoch
-            self._backlog = BacklogIndex(self._queue, self._reader, settings, waived_below)
+            self.backlog = BacklogIndex(self._queue, self._reader, settings, waived_below)
             outdated.classifier.close()
-        self._backlog.classifier.configure(settings)
-        return self._backlog
+        self.backlog.classifier.configure(settings)
+        return self.backlog
 
     def _lease_builder(
         self, consumers: ConsumerSelector, settings: QueueSettings, index: int, available: int
@@ -274,7 +270,7 @@ class LeaseScheduler:
         settings: QueueSettings,
         late_acks: Mapping[int, int],
     ) -> None:
-        queue, backlog, plan = self._queue, self._backlog, self._plan
+        queue, backlog, plan = self._queue, self.backlog, self.plan
         end = self._store.machine.next_offset
         if backlog.expiry.has_expired_rows:
             plan.dropped = tuple(backlog.expiry.rows_to_drop(self._droppable_records(settings)))
@@ -298,7 +294,7 @@ class LeaseScheduler:
         self, rules: QueueRules, leases: LeaseBuilder, late_acks: Mapping[int, int]
     ) -> bool:
         """Evicts what exceeds a declared queue's length. Returns whether rows may be leased."""
-        queue, backlog, plan = self._queue, self._backlog, self._plan
+        queue, backlog, plan = self._queue, self.backlog, self.plan
         if rules.priority_max and self._awaits_classification(leases.is_open or rules.drops_head):
             return False
         if not rules.drops_head or self._store.machine.machine_version < features.DECLARED_QUEUES:
@@ -346,16 +342,16 @@ class LeaseScheduler:
         return DEAD_LETTERS_MAX - self._queue.dead_letter_records
 
     def _lease_suspects(self, leases: LeaseBuilder, now_ms: int) -> None:
-        for row_id in self._suspects.lease(self._backlog, leases, now_ms):
-            self._plan.leased_rows[row_id] = None
+        for row_id in self._suspects.lease(self.backlog, leases, now_ms):
+            self.plan.leased_rows[row_id] = None
 
     def _lease_ready(self, leases: LeaseBuilder) -> None:
-        backlog, ready, stored = self._backlog, self._backlog.ready, None
+        backlog, ready, stored = self.backlog, self.backlog.ready, None
         while ready and leases.is_open:
             row_id, bits, records_max = ready.next()
             row, place = self._queue.waiting[row_id], first_bit(bits)
             if not backlog.expiry.eligible(row_id, row):
-                self._plan.is_partial = True  # more rows expired than one time slice could remove
+                self.plan.is_partial = True  # more rows expired than one time slice could remove
                 break
             offset = row.base_offset + place
             if stored is None or not stored.base_offset <= offset < stored.next_offset:
@@ -365,21 +361,21 @@ class LeaseScheduler:
             offered = lowest(bits, 1 if takes_run else records_max)
             if takes_run and leases.lease_to(consumer, stored, row_id, row, offered):
                 ready.take(row_id, offered)
-                self._plan.leased_rows[row_id] = None
+                self.plan.leased_rows[row_id] = None
                 self._lease_run(leases, consumer, row_id, offset)
             elif leased := leases.lease_waiting(stored, row_id, row, offered):
                 ready.take(row_id, leased)
-                self._plan.leased_rows[row_id] = None
+                self.plan.leased_rows[row_id] = None
             else:
                 backlog.oversized.add(row_id, place, leases.consumers)
                 ready.put(row_id, row, bits ^ 1 << place)
-                self._plan.is_partial = True  # the unused credit may fit other oversized records
+                self.plan.is_partial = True  # the unused credit may fit other oversized records
 
     def _lease_run(
         self, leases: LeaseBuilder, consumer: AttachedConsumer, head_row_id: int, head: int
     ) -> None:
         """Leases the records that follow `head` in its key, up to the first that has to wait."""
-        backlog = self._backlog
+        backlog = self.backlog
         assert backlog.key_order is not None
         followers = islice(backlog.key_order.followers(head_row_id, head), consumer.records_left)
         for row_id, found in groupby(followers, key=itemgetter(0)):
@@ -393,11 +389,11 @@ class LeaseScheduler:
                 stored = self._reader.find(row.base_offset + first_bit(bits))
                 if not (leased := leases.lease_to(consumer, stored, row_id, row, bits)):
                     return
-                self._plan.leased_rows[row_id] = None
+                self.plan.leased_rows[row_id] = None
                 bits ^= leased
 
     def _promote(self, now_ms: int) -> None:
-        backlog, plan = self._backlog, self._plan
+        backlog, plan = self.backlog, self.plan
         if backlog.delay.overdue_from is None or not self._can_promote():
             return
         if backlog.key_order is not None and backlog.key_order.is_indexing:
@@ -411,7 +407,7 @@ class LeaseScheduler:
 
         The state machine applies classifications before leases, so a turn does only one of them.
         """
-        queue, classifier, plan = self._queue, self._backlog.classifier, self._plan
+        queue, classifier, plan = self._queue, self.backlog.classifier, self.plan
         machine = self._store.machine
         position, end = queue.cursor, machine.next_offset
         if queue.row_count >= QUEUE_ROWS_MAX:
@@ -420,7 +416,7 @@ class LeaseScheduler:
             position = max(position, stored.base_offset)
             if classifier.is_needed_for(stored):
                 break
-            while position < stored.next_offset and leases.is_open and not self._backlog.ready:
+            while position < stored.next_offset and leases.is_open and not self.backlog.ready:
                 removed = machine.compacted.bits(position, stored.next_offset - position)
                 if not (count := leases.lease_new(stored, position, removed)):
                     if position == queue.cursor:  # in a row, an oversized record blocks no other
@@ -437,25 +433,25 @@ class LeaseScheduler:
             plan.is_partial = True
             if position == queue.cursor:
                 leased = leases.consumers.granted_records - plan.granted_before
-                promised = self._promised - leased - self._backlog.ready.records
+                promised = self._promised - leased - self.backlog.ready.records
                 plan.sorted += classifier.classify(now_ms, promised)
         return position
 
     def _can_postpone_classifying(self, leases: LeaseBuilder) -> bool:
         """Saves a Raft entry while consumers are busy. With key order, no new record overtakes."""
-        is_saturated = bool(self._backlog.ready and self._queue.leases) and not leases.count
-        return is_saturated and self._backlog.key_order is not None and not self.is_classifying_all
+        is_saturated = bool(self.backlog.ready and self._queue.leases) and not leases.count
+        return is_saturated and self.backlog.key_order is not None and not self.is_classifying_all
 
     def _can_classify(self) -> bool:
         """Keeps half of the rows for leases and retries, or a tenth if nothing else is ready."""
-        key_order, is_starved = self._backlog.key_order, not self._backlog.ready
+        key_order, is_starved = self.backlog.key_order, not self.backlog.ready
         if key_order is not None and not key_order.has_capacity(is_starved=is_starved):
             return False
         return self._queue.row_count <= QUEUE_ROWS_MAX * (9 if is_starved else 5) // 10
 
     def _can_promote(self) -> bool:
         """Allows more rows than `_can_classify`, so that new records cannot starve due ones."""
-        queue, backlog = self._queue, self._backlog
+        queue, backlog = self._queue, self.backlog
         if backlog.key_order is not None and backlog.key_order.is_full:
             return False
         if backlog.ready:
@@ -464,7 +460,7 @@ class LeaseScheduler:
         return queue.row_count < QUEUE_ROWS_MAX or queue.waiting_records == queue.delayed_records
 
     def _supply(self, settings: QueueSettings) -> Supply:
-        plan, ready = self._plan, self._backlog.ready
+        plan, ready = self.plan, self.backlog.ready
         if plan.damage is not None:
             return Supply()
         # A tenant's priorities must not attract credit away from the tenants of other partitions.

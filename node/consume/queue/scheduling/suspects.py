@@ -20,6 +20,10 @@ class IsolatedConsumers(Protocol):
 
     waived_below: int  # Rows with lower ids are leased without isolation.
 
+    @property
+    def is_active(self) -> bool:
+        """Whether `update` has to be called from time to time."""
+
     def update(self, now_ms: int, suspects: int) -> list[AttachedConsumer]:
         """Adapts to the number of ready suspects. Returns the consumers that can take one now."""
 

@@ -50,5 +50,5 @@ class HeartbeatRelay:
     async def _record(self, local: LocalReplica, request: pb.Heartbeats) -> pb.ConsumerAlive:
         _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
         for session_id in request.session_ids:
-            leader.heard(session_id)
+            leader.sessions.record_heartbeat(session_id)
         return pb.ConsumerAlive()

@@ -316,16 +316,16 @@ class PullService:
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
         _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
-        leader.pull_count += 1
+        leader.lifetime.pull_count += 1
         holds = request.session_id in leader.queue.session_numbers
         if not holds:
             await _refresh_supply(local, leader)
         if request.wait_ms and not holds:
-            leader.waiting_pulls += 1
+            leader.lifetime.waiting_pulls += 1
             try:
                 await leader.supply.wait_for_records(request.wait_ms / 1000, leader.wake)
             finally:
-                leader.waiting_pulls -= 1
+                leader.lifetime.waiting_pulls -= 1
         return own.PullLookResponse(
             holds=holds,
             has_records=_has_records(leader),
@@ -339,7 +339,7 @@ class PullService:
         _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
         queue, settle = leader.queue, own.SettleRequest()
         until_ms = local.store.stamp().log_time_ms + request.lease_ms
-        for number in leader.sessions_of(request.caller):
+        for number in leader.consumers.sessions_of(request.caller):
             for lease_id in queue.leases_of[number]:
                 lease, entry = queue.leases[lease_id], len(settle.extended) // 2
                 if bits := overdue(lease, until_ms - 1):
@@ -359,7 +359,7 @@ class PullService:
         session_id = request.consumer.session_id
         _, leader = self._leading.queue_leader(local.group_id, request.consumer.subscription_id)
         is_repeat = session_id in leader.queue.session_numbers
-        leader.pull_count += 1
+        leader.lifetime.pull_count += 1
         if not is_repeat and not await _may_find_records(local, leader, request):
             return own.PullPartitionResponse()
         changed = asyncio.Event()
@@ -372,7 +372,8 @@ class PullService:
         )
         attached = AttachedPartition(local, leader, consumer)
         if request.consumer.key_runs:
-            leader.classify_all()  # or a run would end before the newest records of its key
+            # Otherwise a run would end before the newest records of its key.
+            leader.scheduler.is_classifying_all = True
         leader.attach(consumer)
         leader.supply.pulls.add(consumer)
         answer = own.PullPartitionResponse()
@@ -391,7 +392,7 @@ class PullService:
                 answer.records_skipped.append(skipped)
         finally:
             leader.supply.pulls.remove(consumer)
-            leader.detach(consumer)
+            leader.sessions.detach(consumer)
         if consumer.detached is not None:
             if consumer.detached.reason == "SESSION_EXPIRED":
                 return own.PullPartitionResponse()  # an operator took back what it was given
@@ -400,7 +401,7 @@ class PullService:
                 raise ProposalOutcomeUnknown(consumer.detached.error.message)
             raise consumer.detached
         if not answer.deliveries:
-            await leader.close_session(session_id)
+            await leader.sessions.closings.close(session_id)
         elif request.expires_at_once:
             await _extend(leader, (one.lease_id for one in answer.deliveries), EXPIRE_NOW)
             for delivery in answer.deliveries:
@@ -411,13 +412,13 @@ class PullService:
         self, local: LocalReplica, request: own.CloseSessionRequest
     ) -> own.CloseSessionResponse:
         _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
-        leader.dismiss(request.session_id, "the pull was cancelled")
+        leader.sessions.dismiss(request.session_id, "the pull was cancelled")
         # No lease has the id 0. This only puts an entry behind the grants that are in flight.
         await leader.settle(own.SettleRequest(settled=(0, 0, 0)))
         number = leader.queue.session_numbers.get(request.session_id)
         if number is not None:
             await _undeliver(leader, leader.queue.leases_of[number])
-            await leader.close_session(request.session_id)
+            await leader.sessions.closings.close(request.session_id)
         return own.CloseSessionResponse(was_open=number is not None)
 
     async def _take_deliveries(
@@ -500,26 +501,34 @@ async def _may_find_records(
     if request.is_direct:
         await _refresh_supply(local, leader)
         return _has_records(leader)
-    return not (leader.is_reserved or (request.is_offered and leader.supply.is_taken))
+    return not (leader.sessions.is_reserved() or (request.is_offered and leader.supply.is_taken))
 
 
 def _has_records(leader: QueueLeader) -> bool:
     """Returns whether a new pull might be leased something."""
-    return (leader.supply.current.records > 0 or leader.has_records) and not leader.is_reserved
+    return (
+        leader.supply.current.records > 0 or leader.planner.has_records
+    ) and not leader.sessions.is_reserved()
 
 
 async def _refresh_supply(local: LocalReplica, leader: QueueLeader) -> None:
     """Lets the leader classify new and due records, which it does only lazily for an idle queue."""
-    await leader.refresh_hold()
+    await leader.planner.refresh_hold()
     supply, due_ms = leader.supply, leader.next_due_ms(local.store.stamp())
     if supply.current.records and not (leader.is_idle or supply.current.is_partial):
         return
-    if leader.has_records or leader.is_expiring or (due_ms is not None and due_ms <= 0):
+    if (
+        leader.planner.has_records
+        or leader.lease_expiry.is_expiring
+        or (due_ms is not None and due_ms <= 0)
+    ):
         leader.wake()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_CLASSIFY_S):
                 await supply.next_update()
-                while (supply.current.is_partial or leader.is_expiring) and not leader.has_ended:
+                while (
+                    supply.current.is_partial or leader.lease_expiry.is_expiring
+                ) and not leader.has_ended:
                     leader.wake()
                     await supply.next_update()
                     if supply.current.records:

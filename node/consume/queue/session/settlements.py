@@ -195,7 +195,9 @@ class SettlementForwarder:
         self, local: LocalReplica, request: own.CloseSessionRequest
     ) -> own.CloseSessionResponse:
         _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
-        return own.CloseSessionResponse(was_open=await leader.close_session(request.session_id))
+        return own.CloseSessionResponse(
+            was_open=await leader.sessions.closings.close(request.session_id)
+        )
 
 
 def _add(
