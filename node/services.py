@@ -57,6 +57,7 @@ from node.read.fetch import FetchService
 from node.read.newest import NewestRecords
 from node.read.offsets import Offsets
 from node.read.service import ReadService
+from node.read.session import ReadContext
 from node.routing.barrier import TopologyBarrier
 from node.routing.service import RoutingCore
 from node.rpc import methods as own
@@ -108,13 +109,9 @@ class Services:
         )
         self._publisher = self._new_publisher(cluster, router, options)
         self._offsets = Offsets(router)
+        wall_ms = cluster.platform.clock.wall_ms
         self._reading = ReadService(
-            router=router,
-            offsets=self._offsets,
-            channels=self._channels,
-            draining=self.draining,
-            counters=counters,
-            wall_ms=cluster.platform.clock.wall_ms,
+            ReadContext(router, self._offsets, self._channels, self.draining, counters, wall_ms),
             streams_max=options.read_streams_max,
             bytes_max=options.read_inflight_bytes_max,
         )
@@ -170,7 +167,7 @@ class Services:
             barrier=barrier,
             refused=refused,
             counters=counters,
-            budget=self._consuming.leading.budget,
+            budget=self._consuming.dispatchers.budget,
             tasks=tasks,
         )
         declarations = QueueDeclarations(self._objects, admin.topics, admin.subscriptions)
@@ -185,7 +182,7 @@ class Services:
             window=self._publisher.window,
         )
         transient.dead_letters = self._consuming.dead_letters.exchanges = dead_letters
-        views = QueueViews(router, self._consuming.leading, declarations, dead_letters, tasks)
+        views = QueueViews(router, self._consuming.dispatchers, declarations, dead_letters, tasks)
         self._producing.gate = self._consuming.dead_letters.store.gate = views.admit
         sources, unbound = self._consuming.sources, self._routing.topology.delete_queue
         replicated = ReplicatedServices(
@@ -274,7 +271,7 @@ class Services:
             router,
             access,
             offsets=self._offsets,
-            find_queue=self._consuming.leading.queue_leader,
+            find_queue=self._consuming.dispatchers.queue_leader,
             owners=self._consuming.owners,
             disk=disk,
             limits={**LIMITS, **options.limits},
@@ -297,7 +294,7 @@ class Services:
                 ),
             ),
             (own.FORWARDED_READ, self._reading.read_forwarded),
-            (own.FORWARDED_CONSUME, self._consuming.leading.serve),
+            (own.FORWARDED_CONSUME, self._consuming.dispatchers.serve),
         ]
         return {method.path: Handler(method, function) for method, function in table}
 
@@ -323,7 +320,7 @@ class Services:
         await self._publisher.stop(within_s=deadline.left_s())
         await self._producing.stop(within_s=deadline.left_s())
         await self._links.close()
-        self._consuming.leading.close()
+        self._consuming.dispatchers.close()
         await self._channels.close()
         await self._tasks.cancel_and_wait()
         self._audit.close()

@@ -1,36 +1,50 @@
-"""The consumer's end of a Consume stream, of either kind of subscription: what is said to it, in
-order, as fast as it takes it."""
+"""Sends the responses of a Consume stream in order, with flow control, for queues and streams."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
 
+from node.metadata.partition_router import no_partition
+from node.metadata.topics.model import Subscription, Topic
 from node.rpc.call import Call, Send
 from node.rpc.errors import RequestRefused, bad_request, check_within, reason_of
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
+from quorumq.v1.errors_pb2 import Error
 
 HEARTBEAT_INTERVAL_MS_MAX = 15_000
 WINDOW_RECORDS_MAX, WINDOW_BYTES = 100_000, 64 << 20
 SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX = 5_000, 3_600_000
-_OUT_BYTES_MAX = 1 << 20  # of deliveries that wait for the connection
-_OUT_ANSWERS_MAX = 1_000  # and other messages
+_OUT_BYTES_MAX = 1 << 20  # of buffered deliveries
+_OUT_MESSAGES_MAX = 1_000  # other buffered messages
+
+
+class SessionRequest(NamedTuple):
+    """Holds a validated OpenSession. `consumer` describes the consumer to its leaders."""
+
+    opened: pb.OpenSession
+    topic: Topic
+    subscription: Subscription
+    consumer: own.OpenConsumer
+    partitions: list[int]
 
 
 class ConsumerStream:
-    """`draining`: the node goes away, and the consumer has to go elsewhere. `count_error` is given
-    the reason of each trouble that the consumer is told of. `hold_ms`: how long the consumer keeps
-    its records without being heard. `lacks_leader` is asked of its `partitions`. A Settled shares
-    the message of the delivery after it if both fit into `attach_within_bytes`."""
+    """Buffers responses, and adds heartbeats and notices about the node and its `partitions`.
+
+    `count_error` receives the reason of each partition error. `hold_ms` is how long the consumer
+    keeps its records without a heartbeat. A Settled shares the message of the next delivery if both
+    fit into `attach_within_bytes`.
+    """
 
     def __init__(
         self,
         call: Call | None,
-        send: Send[wire.ConsumeResponse],
+        write: Send[wire.ConsumeResponse],
         *,
         draining: asyncio.Event,
         wall_ms: Callable[[], int],
@@ -42,7 +56,7 @@ class ConsumerStream:
     ) -> None:
         self._attach_within_bytes = attach_within_bytes
         self._call = call
-        self._send = send
+        self._write = write
         self._draining = draining
         self._wall_ms = wall_ms
         self._count_error = count_error
@@ -53,9 +67,9 @@ class ConsumerStream:
         )
         self._partitions = partitions
         self._lacks_leader = lacks_leader
-        self._troubled: dict[int, bool] = {}  # as last told; whether by `_tell_leaderless`
+        self._failing: dict[int, bool] = {}  # partitions with an error; True for a warning
         self._out: deque[wire.ConsumeResponse] = deque()
-        self._out_bytes = self._out_answers = 0
+        self._out_bytes = self._out_messages = 0
         self._refused: RequestRefused | None = None
         self._is_closing = self._has_ended = False
         self._woken = asyncio.Event()
@@ -67,11 +81,9 @@ class ConsumerStream:
         assert self._call is not None, "a shared session has no caller"
         return self._call
 
-    def say(self, **event: Any) -> None:
+    def send(self, **event: Any) -> None:
         response = wire.ConsumeResponse(**event)
-        if "status" in event:
-            self._note(response.status)
-        elif self._out and "delivery" in event and self._out[-1].HasField("settled"):
+        if self._out and "delivery" in event and self._out[-1].HasField("settled"):
             limit = self._attach_within_bytes
             if limit and self._out[-1].ByteSize() + response.ByteSize() <= limit:
                 self._count(self._out[-1], -1)
@@ -80,8 +92,8 @@ class ConsumerStream:
         self._out.append(response)
         self._woken.set()
 
-    def say_opened(self, consumer: own.OpenConsumer, *, topic_id: str, node_id: int) -> None:
-        self.say(
+    def send_opened(self, consumer: own.OpenConsumer, *, topic_id: str, node_id: int) -> None:
+        self.send(
             opened=pb.Opened(
                 session_id=consumer.session_id,
                 topic_id=topic_id,
@@ -93,93 +105,96 @@ class ConsumerStream:
             )
         )
 
-    async def room(self) -> None:
-        """Returns when the connection can take more records."""
+    def send_status(self, partition: int, error: Error | None = None) -> None:
+        """Reports a partition's error, or without one that it has recovered."""
+        if error is None:
+            self._failing.pop(partition, None)
+        else:
+            self._count_error(reason_of(error))
+            self._failing[partition] = False
+        self.send(status=wire.PartitionStatus(partition=partition, error=error))
+
+    async def until_deliveries_drain(self) -> None:
+        """Returns when the connection can accept more records."""
         while self._out_bytes > _OUT_BYTES_MAX:
             self._written.clear()
             await self._written.wait()
 
-    async def room_for_answers(self) -> None:
-        """Returns when the consumer has read most of what was answered: one that only asks is heard
-        no further."""
-        while self._out_answers > _OUT_ANSWERS_MAX:
+    async def until_responses_drain(self) -> None:
+        """Returns when the consumer has read most responses. This blocks one that never reads."""
+        while self._out_messages > _OUT_MESSAGES_MAX:
             self._written.clear()
             await self._written.wait()
-
-    def _note(self, status: wire.PartitionStatus) -> None:
-        if status.HasField("error"):
-            self._count_error(reason_of(status.error))
-            self._troubled[status.partition] = False
-        else:
-            self._troubled.pop(status.partition, None)
 
     def _count(self, response: wire.ConsumeResponse, times: int) -> None:
         size = len(response.delivery.batch)
         self._out_bytes += times * size
-        self._out_answers += 0 if size else times
+        self._out_messages += 0 if size else times
 
-    # --- its end ---------------------------------------------------------------------------------
+    # --- ending, heartbeats and writing ----------------------------------------------------------
 
     def refuse(self, refused: RequestRefused) -> None:
-        """The stream ends with the first one, after all that was said before."""
+        """Ends the stream with the first such error, after the buffered responses."""
         if not self._is_closing:
             self._refused = self._refused or refused
             self._woken.set()
 
     def close(self) -> None:
-        """The consumer closes its session: whatever fails from now on is not its trouble."""
+        """Ignores further errors, because the consumer is closing its session."""
         self._is_closing = True
 
     def end(self) -> None:
-        """The consumer ended its side, and all is answered."""
+        """Ends the stream without an error, after the buffered responses."""
         self._has_ended = True
         self._woken.set()
 
     async def follow_draining(self) -> None:
         await self._draining.wait()
-        self.say(go_away=wire.GoAway(grace_ms=0))
+        self.send(go_away=wire.GoAway(grace_ms=0))
         text = "the node is shutting down: consume through another one"
         self.refuse(RequestRefused("NODE_DRAINING", text))
 
-    async def break_silence(self) -> None:
-        """The consumer hears something in every interval. Until cancelled."""
-        knew_none = False
+    async def send_heartbeats(self) -> None:
+        """Ensures that the consumer receives a message in every heartbeat interval."""
+        was_leaderless = False
         while True:
             self._is_silent = True
             await asyncio.sleep(self._interval_ms / 2000)
-            knows_none = all(map(self._lacks_leader, self._partitions))
-            if knew_none and knows_none:  # at two looks: an election is no news
-                self._tell_leaderless()
-            knew_none = knows_none
-            self._tell_led()
+            is_leaderless = all(map(self._lacks_leader, self._partitions))
+            if (
+                was_leaderless and is_leaderless
+            ):  # Two checks in a row rule out an ordinary election.
+                self._warn_leaderless()
+            was_leaderless = is_leaderless
+            self._withdraw_warnings()
             if self._is_silent and not self._out:
-                self.say(heartbeat=wire.Heartbeat(sent_at_ms=self._wall_ms()))
+                self.send(heartbeat=wire.Heartbeat(sent_at_ms=self._wall_ms()))
 
-    def _tell_leaderless(self) -> None:
-        """This node may be cut off, while leaders count the consumer's silence. Requests that wait
-        for a leader would tell it too late to go elsewhere."""
+    def _warn_leaderless(self) -> None:
+        """Warns that this node may be cut off while leaders time the consumer out. Requests that
+        wait for a leader would fail too late for it to move to another node."""
         text = "this node knows no leader of the partition, and may be cut off: try another node"
         error = RequestRefused("NO_LEADER", text).error
         for partition in self._partitions:
-            if partition not in self._troubled:
-                self.say(status=wire.PartitionStatus(partition=partition, error=error))
-                self._troubled[partition] = True
+            if partition not in self._failing:
+                self.send_status(partition, error)
+                self._failing[partition] = True
 
-    def _tell_led(self) -> None:
-        """Where the session has told trouble itself, it also tells the end of it."""
-        for partition, is_told_here in list(self._troubled.items()):
-            if is_told_here and not self._lacks_leader(partition):
-                self.say(status=wire.PartitionStatus(partition=partition))
+    def _withdraw_warnings(self) -> None:
+        """Withdraws those warnings. The session withdraws the errors that it has sent itself."""
+        for partition, is_warning in list(self._failing.items()):
+            if is_warning and not self._lacks_leader(partition):
+                self.send_status(partition)
 
     async def write_all(self) -> None:
-        """Until the end. Raises RequestRefused."""
+        """Returns when the stream ends, or raises the error that ends it."""
         while True:
             while self._out:
                 response = self._out.popleft()
                 self._count(response, -1)
                 self._written.set()
                 self._is_silent = False
-                await self._send(response)
+                await self._write(response)
             if self._refused is not None:
                 raise self._refused
             if self._has_ended:
@@ -189,19 +204,26 @@ class ConsumerStream:
 
 
 def unexpected(command: str | None) -> RequestRefused:
-    """What a consumer said that it may not say now."""
+    """Returns the error for a command that is not allowed on an open stream."""
     if command == "open":
         return bad_request("open", "comes first, and only once")
     return bad_request("command", "is missing, or of a newer version than this node's")
 
 
 def checked_window(records: int, field: str = "window_records") -> int:
-    """Raises RequestRefused."""
     if records > WINDOW_RECORDS_MAX:
         raise bad_request(field, f"{records} is above {WINDOW_RECORDS_MAX}")
     return records
 
 
 def check_session_timeout(field: str, timeout_ms: int) -> None:
-    """Raises RequestRefused."""
     check_within(field, timeout_ms, SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX)
+
+
+def requested_partitions(named: Iterable[int], topic: Topic) -> list[int]:
+    """Returns the named partitions without repeats, by default all. Raises RequestRefused."""
+    wanted = list(dict.fromkeys(named))
+    for partition in wanted:
+        if partition >= topic.partitions:
+            raise no_partition(topic, partition)
+    return wanted or list(range(topic.partitions))

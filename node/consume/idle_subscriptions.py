@@ -1,13 +1,9 @@
-"""Subscriptions that are deleted when nobody has used them for `idle_expiry_ms`.
+"""Deletes subscriptions that have been unused for `idle_expiry_ms`.
 
-The leader of partition 0 asks all partitions, now and then, who uses the subscription and what has
-changed since. What they tell is in their logs: sessions, owners, commits. So nobody can be
-overlooked who consumes another partition, or came and went between two questions. Only the clock is
-soft: a new leader of partition 0 begins at 0, and so does one that does not hear from all
-partitions.
-
-Rejected: to decide by what consumers tell partition 0. One that is cut off from it, and not from
-the others, would lose its subscription.
+The leader of partition 0 polls all partitions for the sessions, owners and commits in their logs.
+It thus sees consumers of other partitions, even those that are cut off from partition 0 or came and
+went between two polls. Only the clock is not replicated. It restarts at a new leader, and when a
+partition does not answer.
 """
 
 from __future__ import annotations
@@ -35,35 +31,34 @@ from node.v1 import consume_pb2 as pb
 logger = logging.getLogger(__name__)
 
 _TICK_S = 1.0
-_LOOKS = 4  # within the time: each wakes all partitions
+_POLLS = 4  # per expiry period; each one wakes all partitions
 _ASK_S = 5.0
 
 
 @dataclass(slots=True)
 class _Clock:
-    """Of one subscription. `idle_ms`: how long it was unused at the last look, when partitions told
-    `seen`; the first one comes at once."""
+    """Holds how long a subscription had been unused at the last poll, which returned `seen`."""
 
     idle_ms: int = 0
-    since_look_ms: int = IDLE_EXPIRY_MS_MAX
+    since_poll_ms: int = IDLE_EXPIRY_MS_MAX  # The first poll is due at once.
     seen: Sequence[pb.SubscriptionUse] = ()
     group_generation: int = 0
-    is_looking: bool = False
+    is_polling: bool = False
 
 
 class IdleSubscriptions:
-    """One per node."""
+    """Polls the subscriptions whose partition 0 this node leads, and answers such polls."""
 
     def __init__(
         self,
         router: PartitionRouter,
         access: CatalogAccess,
-        leading: DispatcherRegistry,
+        dispatchers: DispatcherRegistry,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._access = access
-        self._leading = leading
+        self._dispatchers = dispatchers
         self._tasks = tasks
         self._clocks: dict[str, _Clock] = {}  # by subscription id
         self._use = router.offer(
@@ -83,18 +78,17 @@ class IdleSubscriptions:
                 topic = catalog.topic(row.topic)
                 if topic is None or self._router.led_here(topic.group_ids[0]) is None:
                     continue
-                clock = self._clocks[row.subscription_id] = clocks.get(
-                    row.subscription_id, _Clock()
-                )
-                clock.since_look_ms += elapsed_ms
-                is_due = clock.since_look_ms * _LOOKS >= idle_expiry_ms(row.settings)
-                if is_due and not clock.is_looking:
-                    clock.is_looking = True
-                    name = f"look at {row.subscription_id}"
-                    self._tasks.start(self._look(topic, row, clock), name=name)
+                clock = clocks.get(row.subscription_id, _Clock())
+                self._clocks[row.subscription_id] = clock
+                clock.since_poll_ms += elapsed_ms
+                is_due = clock.since_poll_ms * _POLLS >= idle_expiry_ms(row.settings)
+                if is_due and not clock.is_polling:
+                    clock.is_polling = True
+                    name = f"poll {row.subscription_id}"
+                    self._tasks.start(self._poll(topic, row, clock), name=name)
 
-    async def _look(self, topic: Topic, row: Subscription, clock: _Clock) -> None:
-        elapsed_ms, clock.since_look_ms = clock.since_look_ms, 0
+    async def _poll(self, topic: Topic, row: Subscription, clock: _Clock) -> None:
+        elapsed_ms, clock.since_poll_ms = clock.since_poll_ms, 0
         request = pb.SubscriptionUseRequest(subscription_id=row.subscription_id)
         deadline = Deadline(_ASK_S)
 
@@ -113,10 +107,10 @@ class IdleSubscriptions:
         clock.seen = seen if len(seen) == topic.partitions else ()
         if clock.idle_ms >= idle_expiry_ms(row.settings):
             await self._delete(topic, row)
-        clock.is_looking = False
+        clock.is_polling = False
 
     async def _delete(self, topic: Topic, row: Subscription) -> None:
-        """Unless its settings were changed meanwhile. Partitions forget it by themselves."""
+        """Deletes it unless it was altered meanwhile. Each partition then drops its own state."""
 
         def command() -> t.DeleteSubscription:
             if self._access.catalog.subscription_by_id(row.subscription_id) != row:
@@ -125,7 +119,7 @@ class IdleSubscriptions:
 
         try:
             await self._access.command(command, c.Done, Deadline(_ASK_S))
-        except RequestRefused as refused:  # looked at again, if it is still there
+        except RequestRefused as refused:  # The next poll tries again.
             logger.info("subscription %s of %s stays for now: %s", row.name, topic.name, refused)
         else:
             logger.info("subscription %s of %s was idle and is deleted", row.name, topic.name)
@@ -136,7 +130,7 @@ class IdleSubscriptions:
         await local.group.read_index()
         machine, subscription_id = local.store.machine, request.subscription_id
         if (queue := machine.queues.get(subscription_id)) is not None:
-            _, leader = self._leading.queue_leader(local.group_id, subscription_id)
+            _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
             # Pulls that found nothing are known to one leader only.
             marks = local.store.leader_term, leader.lifetime.pull_count, queue.next_session
             return pb.SubscriptionUse(

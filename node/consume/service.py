@@ -1,10 +1,10 @@
-"""Consume and Ack: subscriptions, through any node."""
+"""Serves Consume, Pull and Ack for the subscriptions of any topic, through any node."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
 from cluster import features
@@ -12,8 +12,10 @@ from cluster.api import Platform
 from cluster.tasks import TaskGroup
 from node.consume.consumer_stream import (
     ConsumerStream,
+    SessionRequest,
     check_session_timeout,
     checked_window,
+    requested_partitions,
 )
 from node.consume.dead_letters.mover import DeadLetterMover
 from node.consume.dead_letters.redrive_coordinator import RedriveCoordinator
@@ -24,7 +26,7 @@ from node.consume.queue.leader.registry import DispatcherRegistry
 from node.consume.queue.receipts import subscription_of
 from node.consume.queue.session.heartbeats import HeartbeatRelay
 from node.consume.queue.session.node_link import LinkStream
-from node.consume.queue.session.pull import PullService, pull_request, sessions_of
+from node.consume.queue.session.pull import PullService
 from node.consume.queue.session.session import ConsumeSession
 from node.consume.queue.session.settlements import SettlementForwarder
 from node.consume.queue.session.supply_feed import DemandPools
@@ -33,7 +35,7 @@ from node.consume.stream.owners import PartitionOwners
 from node.consume.stream.session import StreamSession
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.objects.group_records import refuse_active_group
-from node.metadata.partition_router import PartitionRouter, no_partition
+from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.metadata.topics.subscription_settings import QueueSettings, check_lease, queue_settings
 from node.observability.counters import NodeCounters
@@ -55,7 +57,7 @@ NAME_BYTES_MAX = 200
 
 
 class ConsumeService:
-    """Serves Consume, Pull and Ack, and owns the background work of subscriptions on this node."""
+    """Validates requests, raising RequestRefused, and owns the background work of subscriptions."""
 
     def __init__(
         self,
@@ -78,7 +80,7 @@ class ConsumeService:
         self._random = platform.random
         self._clock = platform.clock
         self.dead_letters = DeadLetterMover(router, tasks, disk, counters)
-        self.leading = DispatcherRegistry(
+        self.dispatchers = DispatcherRegistry(
             router=router,
             settings_of=self._settings_of,
             random=platform.random,
@@ -87,12 +89,12 @@ class ConsumeService:
         )
         redriver = Redriver(router, access, tasks, disk, counters)
         RedriveCoordinator(router, access, redriver, tasks)
-        self._settling = SettlementForwarder(router, self.leading)
+        self._settling = SettlementForwarder(router, self.dispatchers)
         self._pools = DemandPools(router, self._open_link, tasks)
-        self._heartbeats = HeartbeatRelay(router, self.leading, tasks)
-        self._pulling = PullService(router, self.leading, self._pools, tasks)
-        self.owners = PartitionOwners(router, tasks, self.leading.growth_order)
-        IdleSubscriptions(router, access, self.leading, tasks)
+        self._heartbeats = HeartbeatRelay(router, self.dispatchers, tasks)
+        self._pulling = PullService(router, self.dispatchers, self._pools, tasks)
+        self.owners = PartitionOwners(router, tasks, self.dispatchers.growth_order)
+        IdleSubscriptions(router, access, self.dispatchers, tasks)
         self._reading = reading
         self.positions = PositionService(router=router, access=access)
         self.sources = ReplicatedSources(self._shared_session, self._settings_of, tasks)
@@ -106,50 +108,18 @@ class ConsumeService:
         send: Send[wire.ConsumeResponse],
         call: Call,
     ) -> None:
-        """Raises RequestRefused."""
         topic, subscription = await self._subscription(opened, Deadline(HOLD_S))
         await refuse_active_group(self._access, topic, subscription)
-        consumer = self._consumer(opened, subscription)
-        partitions = _partitions(opened.partitions, topic)
-        stream = ConsumerStream(
-            call,
-            send,
-            draining=self._draining,
-            wall_ms=self._clock.wall_ms,
-            count_error=self._counters.count_error,
-            hold_ms=_hold_ms(consumer, subscription),
-            partitions=partitions,
-            lacks_leader=partial(self._router.lacks_leader, topic),
-            attach_within_bytes=consumer.message_bytes_max if opened.accept_attached_settled else 0,
-        )
+        request = self._session_request(opened, topic, subscription)
+        stream = self._stream(request, call, send, self._draining)
         if subscription.kind is SubscriptionKind.STREAM:
             member = StreamSession(
-                router=self._router,
-                owners=self.owners,
-                reading=self._reading,
-                positions=self.positions,
-                topic=topic,
-                subscription=subscription,
-                consumer=consumer,
-                opened=opened,
-                stream=stream,
+                request, stream, self._router, self.owners, self._reading, self.positions
             )
             await self._run(member, requests)
-            return
-        with self._pools.join(topic, subscription.subscription_id, partitions) as pool:
-            session = ConsumeSession(
-                router=self._router,
-                settling=self._settling,
-                pool=pool,
-                heartbeats=self._heartbeats,
-                open_link=self._open_link,
-                topic=topic,
-                consumer=consumer,
-                opened=opened,
-                partitions=partitions,
-                stream=stream,
-            )
-            await self._run(session, requests)
+        else:
+            with self._queue_session(request, stream) as session:
+                await self._run(session, requests)
 
     @asynccontextmanager
     async def _shared_session(
@@ -158,32 +128,48 @@ class ConsumeService:
         """Builds the session that the consumers of protocol adapters share on this node."""
         await self._router.ensure_cluster_version(features.DECLARED_QUEUES)
         topic, subscription = await self._subscription(opened, Deadline(HOLD_S))
-        consumer, partitions = self._consumer(opened, subscription), _partitions((), topic)
-        consumer.consumer_name = f"shared by node {self._router.node_id}"
-        stream = ConsumerStream(
-            None,
+        request = self._session_request(opened, topic, subscription)
+        request.consumer.consumer_name = f"shared by node {self._router.node_id}"
+        # Closing connections still need the session to return their messages, so it never drains.
+        stream = self._stream(request, None, send, draining=asyncio.Event())
+        with self._queue_session(request, stream, own.Presence()) as session:
+            yield session
+
+    def _stream(
+        self,
+        request: SessionRequest,
+        call: Call | None,
+        send: Send[wire.ConsumeResponse],
+        draining: asyncio.Event,
+    ) -> ConsumerStream:
+        may_attach = request.opened.accept_attached_settled
+        return ConsumerStream(
+            call,
             send,
-            # Closing connections still need the session, to return their messages.
-            draining=asyncio.Event(),
+            draining=draining,
             wall_ms=self._clock.wall_ms,
             count_error=self._counters.count_error,
-            hold_ms=consumer.session_timeout_ms,
-            partitions=partitions,
-            lacks_leader=partial(self._router.lacks_leader, topic),
+            hold_ms=_hold_ms(request.consumer, request.subscription),
+            partitions=request.partitions,
+            lacks_leader=partial(self._router.lacks_leader, request.topic),
+            attach_within_bytes=request.consumer.message_bytes_max if may_attach else 0,
         )
-        with self._pools.join(topic, subscription.subscription_id, partitions) as pool:
+
+    @contextmanager
+    def _queue_session(
+        self, request: SessionRequest, stream: ConsumerStream, presence: own.Presence | None = None
+    ) -> Iterator[ConsumeSession]:
+        subscription_id = request.subscription.subscription_id
+        with self._pools.join(request.topic, subscription_id, request.partitions) as pool:
             yield ConsumeSession(
+                request,
+                stream,
                 router=self._router,
                 settling=self._settling,
                 pool=pool,
                 heartbeats=self._heartbeats,
                 open_link=self._open_link,
-                topic=topic,
-                consumer=consumer,
-                opened=opened,
-                partitions=partitions,
-                stream=stream,
-                presence=own.Presence(),
+                presence=presence,
             )
 
     async def _run(
@@ -204,7 +190,6 @@ class ConsumeService:
             request.subscription_id = subscription.subscription_id
 
     async def ack(self, request: pb.AckRequest, call: Call) -> pb.AckResponse:
-        """Raises RequestRefused for what is malformed."""
         deadline = Deadline.of(call)
         topic, subscription = await self._subscription(request, deadline)
         if subscription.kind is not SubscriptionKind.QUEUE:
@@ -216,35 +201,19 @@ class ConsumeService:
         return pb.AckResponse(results=results)
 
     async def pull(self, request: pb.PullRequest, call: Call) -> wire.PullResponse:
-        """Raises RequestRefused."""
         deadline = Deadline.of(call)
         topic, subscription = await self._subscription(request, deadline)
         if subscription.kind is not SubscriptionKind.QUEUE:
             text = f"{subscription.name} is of kind STREAM: use Consume, or Read and Commit"
             raise bad_request("subscription", text)
-        settings = queue_settings(subscription.settings)
         session_id = request.session_id or self._new_session_id()
-        asked = pull_request(request, subscription.subscription_id, session_id, settings)
-        response = await self._pulling.pull(
-            topic,
-            subscription,
-            _partitions(request.partitions, topic),
-            asked,
-            caller=sessions_of(session_id) if request.session_timeout_ms else "",
-            is_single_attempt=request.single_attempt,
-            follows_growth=not request.partitions,
-            wait_s=request.wait_ms / 1000,
-            deadline=Deadline.of(call, wait_ms=request.wait_ms),
-        )
-        response.session_id = session_id
-        return response
+        return await self._pulling.pull(topic, subscription, request, session_id, call)
 
-    # --- what they need --------------------------------------------------------------------------
+    # --- validation and lookups ------------------------------------------------------------------
 
     async def _subscription(
         self, request: pb.OpenSession | pb.AckRequest | pb.PullRequest, deadline: Deadline
     ) -> tuple[Topic, Subscription]:
-        """Raises RequestRefused."""
         topic_id = request.topic_id if request.HasField("topic_id") else None
         wanted = request.subscription_id if request.HasField("subscription_id") else None
         topic = await self._router.topic(request.topic, topic_id, deadline)
@@ -257,7 +226,6 @@ class ConsumeService:
     async def _subscription_of(
         self, receipt: str, deadline: Deadline
     ) -> tuple[Topic, Subscription]:
-        """Raises RequestRefused."""
         subscription_id = subscription_of(receipt, "settlements.receipts")
         catalog = self._router.catalog
         if catalog.subscription_by_id(subscription_id) is None:
@@ -269,8 +237,9 @@ class ConsumeService:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
         return topic, found
 
-    def _consumer(self, opened: pb.OpenSession, subscription: Subscription) -> own.OpenConsumer:
-        """As the leaders are told. Raises RequestRefused."""
+    def _session_request(
+        self, opened: pb.OpenSession, topic: Topic, subscription: Subscription
+    ) -> SessionRequest:
         timeout_ms = opened.session_timeout_ms or SESSION_TIMEOUT_MS
         check_session_timeout("open.session_timeout_ms", timeout_ms)
         for field, text in (
@@ -287,7 +256,7 @@ class ConsumeService:
             raise bad_request("open.priority", f"{opened.priority} is above {PRIORITY_MAX}")
         if opened.priority and subscription.kind is SubscriptionKind.STREAM:
             raise bad_request("open.priority", f"{subscription.name} is of kind STREAM: has none")
-        return own.OpenConsumer(
+        consumer = own.OpenConsumer(
             subscription_id=subscription.subscription_id,
             session_id=opened.session_id or self._new_session_id(),
             session_timeout_ms=timeout_ms,
@@ -300,13 +269,15 @@ class ConsumeService:
             priority=opened.priority,
             is_pooled=True,
         )
+        partitions = requested_partitions(opened.partitions, topic)
+        return SessionRequest(opened, topic, subscription, consumer, partitions)
 
     def _new_session_id(self) -> str:
         return f"{self._random.randrange(0, 1 << 128):032x}"
 
     def _open_link(self, node_id: int) -> LinkStream:
         if node_id == self._router.node_id:
-            return self.leading.link()
+            return self.dispatchers.link()
         return self._channels(node_id).bidi_stream(FORWARDED_CONSUME)
 
     def _settings_of(self, subscription_id: str) -> QueueSettings | None:
@@ -315,7 +286,7 @@ class ConsumeService:
 
 
 def _hold_ms(consumer: own.OpenConsumer, subscription: Subscription) -> int:
-    """How long the consumer keeps its records if no leader hears of it."""
+    """Returns how long the consumer keeps its records if no leader receives its heartbeats."""
     timeout_ms = consumer.session_timeout_ms
     if subscription.kind is SubscriptionKind.STREAM:
         return timeout_ms
@@ -331,12 +302,3 @@ def _highest_partition(request: pb.OpenSession | pb.PullRequest) -> int:
         named += (last.partition for last in request.last_lease_ids)
         named += (last.partition for last in request.last_offsets)
     return max(named, default=0)
-
-
-def _partitions(asked: Iterable[int], topic: Topic) -> list[int]:
-    """Those that are consumed. Raises RequestRefused."""
-    wanted = list(dict.fromkeys(asked))
-    for partition in wanted:
-        if partition >= topic.partitions:
-            raise no_partition(topic, partition)
-    return wanted or list(range(topic.partitions))

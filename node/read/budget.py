@@ -1,8 +1,8 @@
-"""What the Reads of a node hold in memory until their clients take it, bounded for all together.
+"""Bounds the memory that all Reads of a node hold until their clients receive it.
 
-Who finds no room waits for its turn and holds nothing meanwhile, so nobody waits for somebody who
-waits. But a client may leave what it is sent for as long as it likes, and gRPC takes nothing back.
-So while others wait, a reader whose client has taken nothing for STALLED_S is dropped.
+A reader that finds the budget full waits for its turn and holds nothing meanwhile, so readers
+cannot deadlock. But a client may leave a response unread for ever, and gRPC cannot withdraw one.
+While others wait, a reader whose client has received nothing for STALLED_S is therefore dropped.
 """
 
 from __future__ import annotations
@@ -14,38 +14,38 @@ from collections.abc import Callable
 logger = logging.getLogger(__name__)
 
 STALLED_S = 10.0
-_LOOK_S = 1.0
+_CHECK_S = 1.0
 
 
 class ReadBudget:
-    """`bytes_max` may be exceeded by the turn of one reader."""
+    """Admits readers one at a time when full. One turn of one reader may exceed `bytes_max`."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.bytes = 0
         self.holding: dict[BudgetShare, None] = {}
-        # Readers whose clients have not taken anything yet, and the others. The two take turns: a
-        # crowd that never reads would else hold up everybody for minutes.
+        # Readers whose clients have received nothing yet alternate with the others. Otherwise many
+        # clients that never read would delay all readers for minutes.
         self._waiting: tuple[dict[BudgetShare, None], ...] = ({}, {})
         self._last_served = 0
-        self._admitted: BudgetShare | None = None  # whose turn it is
-        self._looked_at: BudgetShare | None = None  # whose turn it was a while ago
+        self._admitted: BudgetShare | None = None  # the share whose turn it is
+        self._admitted_before: BudgetShare | None = None  # the admitted share at the last check
         self._timer: asyncio.TimerHandle | None = None
 
     def admits(self, share: BudgetShare) -> bool:
-        """Whether it is this one's turn; else it waits from now on."""
+        """Returns whether it is the share's turn, and otherwise queues it."""
         if share is self._admitted:
             return True
         is_waited_for = self._admitted is not None or any(self._waiting)
         if self.bytes < self.bytes_max and not is_waited_for:
             return True
-        self._waiting[share.has_taken].setdefault(share)
+        self._waiting[share.has_received].setdefault(share)
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_LOOK_S, self._look)
+            self._timer = asyncio.get_running_loop().call_later(_CHECK_S, self._check_stalls)
         return False
 
     def leave(self, share: BudgetShare) -> None:
-        """It waits no more, or has had its turn."""
+        """Removes the share from the queue, or ends its turn."""
         for waiting in self._waiting:
             waiting.pop(share, None)
         if share is self._admitted:
@@ -63,23 +63,23 @@ class ReadBudget:
                 share.wake()
                 return
 
-    def _look(self) -> None:
-        """Somebody has waited for a while."""
+    def _check_stalls(self) -> None:
+        """Revokes an unused turn and drops stalled readers. Runs while any reader waits."""
         self._timer = None
-        if self._admitted is not None and self._admitted is self._looked_at:
-            self.leave(self._admitted)  # its client does not even take a heartbeat
-        self._looked_at = self._admitted
+        if self._admitted is not None and self._admitted is self._admitted_before:
+            self.leave(self._admitted)  # Its client is not even receiving heartbeats.
+        self._admitted_before = self._admitted
         if any(self._waiting):
             loop = asyncio.get_running_loop()
             for share in list(self.holding):
-                if loop.time() - share.reader.taken_at >= STALLED_S:
+                if loop.time() - share.reader.progress_at >= STALLED_S:
                     share.reader.drop()
-            self._timer = loop.call_later(_LOOK_S, self._look)
+            self._timer = loop.call_later(_CHECK_S, self._check_stalls)
 
 
 class BudgetShare:
-    """Of one reader. `wake()`: its turn has come. `drop()`: its client takes nothing and others
-    wait, so it has to end; called once. `reader`: whose part this is, else itself."""
+    """Counts the bytes of one reader, or those of a part of `reader`. `wake` is called when its
+    turn has come, and `drop` at most once, when it must end because it is stalled."""
 
     def __init__(
         self,
@@ -92,52 +92,51 @@ class BudgetShare:
         self.wake = wake
         self.reader = reader or self
         self.bytes = 0
-        self.taken_at = 0.0  # when the client last took something, or there was something to take
-        self.has_taken = False
+        self.progress_at = 0.0  # when the client last received data, or data became available
+        self.has_received = False
         self._budget = budget
         self._drop: Callable[[], object] | None = drop
         self._loop = asyncio.get_running_loop()
 
     def part(self, wake: Callable[[], object]) -> BudgetShare:
-        """For what the reader keeps until it is sent."""
+        """Returns a share for data that the reader buffers before sending it."""
         return BudgetShare(self._budget, wake=wake, reader=self)
 
     def has_room(self) -> bool:
-        """Whether it may hold more now. If not, `wake` is called when it may, until it leaves."""
+        """Returns whether it may hold more. If not, it waits for `wake` until it calls `leave`."""
         return self._budget.admits(self)
 
     def leave(self) -> None:
-        """It wants no more for now."""
+        """Gives up its turn, or its place in the queue."""
         self._budget.leave(self)
 
     def hold(self, size: int) -> None:
-        """So much more. That was its turn."""
+        """Adds bytes, which ends its turn."""
         if not self.bytes:
-            self.reader.went_on()
+            self.reader.note_progress()
         self.bytes += size
         self._budget.bytes += size
         if self.bytes:
             self._budget.holding[self] = None
         self._budget.leave(self)
 
-    def went_on(self) -> None:
-        """The client took something."""
-        self.taken_at = self._loop.time()
+    def note_progress(self) -> None:
+        self.progress_at = self._loop.time()
 
     def release(self, size: int | None = None) -> None:
-        """So much less; None = all was taken."""
+        """Subtracts bytes that the client has received, by default all of them."""
         size = self.bytes if size is None else size
         self.bytes -= size
         self._budget.bytes -= size
         assert self.bytes >= 0, f"{size} bytes given back, {self.bytes} are left"
-        self.reader.went_on()
-        self.has_taken |= size > 0
+        self.reader.note_progress()
+        self.has_received |= size > 0
         if not self.bytes:
             self._budget.holding.pop(self, None)
         self._budget.admit_next()
 
     def close(self) -> None:
-        self._drop = None  # it knows the call, which would live until the collector comes
+        self._drop = None  # It refers to the call, and would keep it alive in a cycle.
         self.release()
         self.leave()
 

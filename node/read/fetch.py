@@ -18,9 +18,9 @@ from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Topic
-from node.read.local import TURN_BYTES, Cursor, LocalSource
+from node.read.local import TURN_BYTES, Cursor, LocalSource, local_voter
 from node.read.offsets import Offsets
-from node.read.request import MESSAGE_BYTES_MAX, Taken
+from node.read.request import MESSAGE_BYTES_MAX
 from node.read.service import ReadService
 from node.replica.local import LocalReplica
 from node.replica.store import row_bytes
@@ -38,7 +38,6 @@ CONFIRMED_S = 5.0
 REMOTE_PARTITIONS_MAX = 64
 _CONFIRMATIONS_MAX = 20_000
 _ROWS_MAX = 1_000
-_TAKEN = Taken(MESSAGE_BYTES_MAX, accepts_zstd=False)
 
 
 @dataclass(slots=True, eq=False)
@@ -63,7 +62,7 @@ class _Confirmation(NamedTuple):
 
 
 class FetchService:
-    """Exists once per node."""
+    """Serves the fetches of a node, and caches the ends that leaders have confirmed."""
 
     def __init__(self, router: PartitionRouter, offsets: Offsets, reading: ReadService) -> None:
         self._router = router
@@ -111,7 +110,7 @@ class FetchService:
     async def _locate(self, partitions: Sequence[FetchedPartition]) -> None:
         unsure, remote = [], 0
         for one in partitions:
-            one.local = local = self._voter(one.group_id)
+            one.local = local = local_voter(self._router, one.group_id)
             remote += local is None
             if local is None and remote > REMOTE_PARTITIONS_MAX:
                 one.refused = RequestRefused("NOT_LEADER", "this node has no replica")
@@ -125,12 +124,6 @@ class FetchService:
                 partial(self._ask_leader, Deadline(ASK_S)),
                 comes_last=lambda one: self._router.is_leaderless(one.group_id),
             )
-
-    def _voter(self, group_id: int) -> LocalReplica | None:
-        local = self._router.local(group_id)
-        if local is None or local.group.failure is not None:
-            return None
-        return local if local.group.configuration.is_voter(local.group.replica_id) else None
 
     def _knows_end(self, one: FetchedPartition, local: LocalReplica) -> bool:
         """Even a leader asks about an offset beyond its end, because it may have been deposed."""
@@ -234,14 +227,10 @@ class FetchService:
         if one.refused is not None or one.offset >= local.store.machine.next_offset:
             return []
         cursor = Cursor(one.partition, one.group_id, one.offset)
-        source = LocalSource(
-            cursor, local, topic_id=one.topic.topic_id, taken=_TAKEN, ready=lambda _source: None
-        )
-        source.close()  # It is used once, and need not listen.
         try:
             if bytes_max < TURN_BYTES:
                 cursor.until = _end_within(local, one.offset, bytes_max)
-            responses = source.take()
+            responses = LocalSource(cursor, local, one.topic.topic_id).take()
         except (CorruptEntry, CorruptRow) as error:
             if await self._router.repair(local, error):
                 return []

@@ -1,7 +1,7 @@
-"""A partition of a Read, from this node's own replica.
+"""Reads a partition from this node's replica.
 
-What a replica has applied is committed, so it is a true prefix of what any leader has (house
-§4.17): reading it needs nobody's permission, and no change of leader disturbs it.
+Applied entries are committed, so they are a prefix of the log of every future leader. Reading them
+needs no check of leadership, and is unaffected by elections.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from cluster.interfaces import CorruptEntry, CorruptRow
+from node.metadata.partition_router import PartitionRouter
 from node.partition.commands import ADDRESSED
 from node.partition.offset_bits import runs
-from node.read.request import Taken, record_skipped
+from node.read.request import MESSAGE_BYTES_MAX, ReceiveLimits, record_skipped
 from node.records.batches import pieces
 from node.records.compression import COMPRESSED, decompressed
 from node.records.ingest import BYTES_LIMIT
@@ -22,64 +23,62 @@ from node.replica.store import row_bytes, row_features
 from node.storage.record_index import RecordRow
 from node.v1 import wire_pb2 as wire
 
-# What a partition gives before it is the next one's turn; one batch in any case.
+# A partition sends this much, and at least one batch, before the next one has its turn.
 TURN_BYTES = 256 << 10
-# A response around the batch: numbers, the topic's identity, tags and lengths.
+# This covers the fields of a response besides its batch.
 _ENVELOPE_BYTES = 256
 _PAUSE_S, _PAUSE_S_MAX = 0.02, 0.5
+_UNLIMITED = ReceiveLimits(MESSAGE_BYTES_MAX, accepts_zstd=False)
 
 
 @dataclass(slots=True, eq=False)
 class Cursor:
-    """Where a Read stands in one partition. Everything below `next_offset` was handed over; nothing
-    at or above `until` is wanted; the partition is known to have what lies below `known_end`.
-
-    `behind_since`: since when the replica here has nothing for it though others may. `failures` in
-    a row, since `failing_since`, of getting it elsewhere."""
+    """Tracks a Read in one partition."""
 
     partition: int
     group_id: int
-    next_offset: int = 0
-    until: int | None = None
-    known_end: int = 0
+    next_offset: int = 0  # Everything below it has been sent.
+    until: int | None = None  # The Read ends before this offset.
+    known_end: int = 0  # The partition is known to reach this offset.
     has_ended: bool = False
-    behind_since: float | None = None
-    failures: int = 0
+    behind_since: float | None = None  # Since then only other replicas may have its next record.
+    failures: int = 0  # consecutive failures to reach another node, since `failing_since`
     failing_since: float | None = None
-    is_trouble_told: bool = False
+    is_error_reported: bool = False
 
     @property
     def pause_s(self) -> float:
-        """Before it is tried again."""
+        """The delay before the next attempt."""
         return min(_PAUSE_S * 2.0 ** min(self.failures, 10), _PAUSE_S_MAX)
 
 
 class LocalSource:
-    """`ready(self)` is called when there may be more to take."""
+    """Reads the records at a cursor, by default uncompressed and in the largest messages."""
 
     def __init__(
-        self,
-        cursor: Cursor,
-        local: LocalReplica,
-        *,
-        topic_id: str,
-        taken: Taken,
-        ready: Callable[[LocalSource], None],
+        self, cursor: Cursor, local: LocalReplica, topic_id: str, limits: ReceiveLimits = _UNLIMITED
     ) -> None:
         self.cursor = cursor
         self.local = local
         self.has_more = True
         self._topic_id = topic_id
-        self._taken = taken
+        self._limits = limits
+        self._ready: Callable[[LocalSource], None] = lambda _source: None
+
+    def listen(self, ready: Callable[[LocalSource], None]) -> None:
+        """Calls `ready` whenever there may be more records, until `close` is called."""
         self._ready = ready
-        local.store.listeners.append(self._moved)
+        self.local.store.listeners.append(self._store_changed)
 
     def close(self) -> None:
-        self.local.store.listeners.remove(self._moved)
+        self.local.store.listeners.remove(self._store_changed)
+
+    def _store_changed(self) -> None:
+        self._ready(self)
 
     def take(self) -> list[wire.ReadResponse]:
-        """About TURN_BYTES as they are sent, or what there is; moves the cursor. Raises
-        CorruptEntry, CorruptRow, when all before it is taken."""
+        """Returns up to about TURN_BYTES of responses, and advances the cursor. Raises CorruptEntry
+        or CorruptRow only when all records before the damage have been returned."""
         cursor, machine = self.cursor, self.local.store.machine
         begin, until = machine.live_offset(cursor.next_offset), cursor.until
         end = machine.next_offset if until is None else min(machine.next_offset, until)
@@ -92,40 +91,36 @@ class LocalSource:
                 batch = self._batch(row)
                 first = max(at, row.base_offset)
                 at = min(row.next_offset, end)
-                # Each batch counts by itself, too: thousands of small ones would hold up the node.
+                # The fixed cost keeps thousands of small batches from stalling the node.
                 size += _ENVELOPE_BYTES + len(batch)
-                if not row_features(row) & ADDRESSED:  # else it came back to one subscription
+                if not row_features(row) & ADDRESSED:  # Others belong to one subscription.
                     responses += self._responses(row, batch, first, at)
         except (CorruptEntry, CorruptRow):
             if at == begin:
                 raise
-        # Without anything found there is no more, whatever the machine says: the replica may be
-        # being deleted.
+        # A replica that is being deleted has no rows, although its state machine reports records.
         has_found = at > begin
         at = machine.live_offset(at)
         cursor.next_offset = at
         if until is not None and at >= until:
-            told = wire.EndOfPartition(partition=cursor.partition, next_offset=at)
-            responses.append(wire.ReadResponse(end_of_partition=told))
+            ended = wire.EndOfPartition(partition=cursor.partition, next_offset=at)
+            responses.append(wire.ReadResponse(end_of_partition=ended))
         self.has_more = has_found and at < machine.next_offset
         return responses
 
     def _batch(self, row: RecordRow) -> bytes:
-        """As the reader takes it. It may be thousands of times as large as what is stored."""
+        """Returns the batch as it is sent, which may be thousands of times its stored size."""
         batch = self.local.store.batch(row)
-        if row_features(row) & COMPRESSED and not self._taken.accepts_zstd:
+        if row_features(row) & COMPRESSED and not self._limits.accepts_zstd:
             return decompressed(batch)
         return batch
 
     def _responses(
         self, row: RecordRow, batch: bytes, first: int, end: int
     ) -> list[wire.ReadResponse]:
-        """Of the batch's records first <= offset < end, without those that readers do not get."""
+        """Returns the visible records of the batch from `first` up to, but excluding, `end`."""
         machine = self.local.store.machine
-        redrives, removed = (
-            machine.redrives,
-            machine.compacted.bits(row.base_offset, row.record_count),
-        )
+        removed = machine.compacted.bits(row.base_offset, row.record_count)
         if removed or not is_dense(batch, row.record_count):
             place, batch = surviving(batch, removed)
             if place is None:
@@ -136,19 +131,19 @@ class LocalSource:
             first, end = max(first, row.base_offset), min(end, row.next_offset)
             if first >= end:
                 return []
-        if not redrives.is_used:
+        if not machine.redrives.is_used:
             return self._deliveries(row, batch, first, end)
         responses: list[wire.ReadResponse] = []
-        for begin, last in runs(first, redrives.present(first, end - first)):
+        for begin, last in runs(first, machine.redrives.present(first, end - first)):
             responses += self._deliveries(row, batch, begin, last + 1)
         return responses
 
     def _deliveries(
         self, row: RecordRow, batch: bytes, first: int, end: int
     ) -> list[wire.ReadResponse]:
-        """Mostly that is the batch as it is."""
+        """Returns the batch unchanged if possible, and otherwise cuts it."""
         response = wire.ReadResponse()
-        delivery = response.delivery  # in place: a message that is put into another one is copied
+        delivery = response.delivery  # Filling it in place avoids a copy of the batch.
         delivery.partition = self.cursor.partition
         delivery.base_offset = row.base_offset
         delivery.next_offset = row.next_offset
@@ -157,30 +152,35 @@ class LocalSource:
         delivery.leader_epoch = self.local.group.term
         delivery.topic_id = self._topic_id
         is_whole = end - first == row.record_count
-        if is_whole and len(batch) + _ENVELOPE_BYTES <= self._taken.message_bytes_max:
+        if is_whole and len(batch) + _ENVELOPE_BYTES <= self._limits.message_bytes_max:
             return [response]
-        return list(cut_delivery(delivery, first=first, end=end, taken=self._taken))
+        return list(cut_delivery(delivery, first=first, end=end, limits=self._limits))
 
-    def _moved(self) -> None:
-        self._ready(self)
+
+def local_voter(router: PartitionRouter, group_id: int) -> LocalReplica | None:
+    """Returns the group's replica on this node if it is a voter and has not failed."""
+    local = router.local(group_id)
+    if local is None or local.group.failure is not None:
+        return None
+    return local if local.group.configuration.is_voter(local.group.replica_id) else None
 
 
 def cut_delivery(
-    delivery: wire.Delivery, *, first: int, end: int, taken: Taken
+    delivery: wire.Delivery, *, first: int, end: int, limits: ReceiveLimits
 ) -> Iterator[wire.ReadResponse]:
-    """The records first <= offset < end of a delivery, not compressed, in messages that fit; what
-    can not fit is skipped."""
+    """Yields the records from `first` up to, but excluding, `end`, uncompressed and in messages
+    that fit the limits. A record that cannot fit is reported as skipped."""
     base_offset = delivery.base_offset
     for piece in pieces(
         delivery.batch,
         first=first - base_offset,
         last=end - base_offset - 1,
-        bytes_max=taken.message_bytes_max - _ENVELOPE_BYTES,
+        bytes_max=limits.message_bytes_max - _ENVELOPE_BYTES,
         uncompressed_bytes_max=BYTES_LIMIT,
     ):
         offset = base_offset + piece.first
         if piece.batch is None:
-            skipped = record_skipped(taken, delivery.partition, offset)
+            skipped = record_skipped(limits, delivery.partition, offset)
             yield wire.ReadResponse(record_skipped=skipped)
         else:
             yield wire.ReadResponse(

@@ -8,7 +8,6 @@ from itertools import islice
 
 from node.metadata.partition_router import PartitionRouter
 from node.read.local import Cursor, LocalSource
-from node.read.request import MESSAGE_BYTES_MAX, Taken
 from node.replica.local import LocalReplica
 from node.rpc.call import Call, Deadline
 from node.storage.record_index import RecordRow
@@ -17,7 +16,6 @@ from quorumq.v1.records_pb2 import RecordBatch
 
 _STEP_ROWS = 1_000
 _CANDIDATES_MAX = 256
-_TAKEN = Taken(MESSAGE_BYTES_MAX, accepts_zstd=False)
 
 
 class NewestRecords:
@@ -58,11 +56,9 @@ async def _find_here(local: LocalReplica, _request: admin.OffsetQuery) -> admin.
 
 def _newest_in(local: LocalReplica, row: RecordRow) -> int:
     cursor = Cursor(local.partition, local.group_id, row.base_offset, until=row.next_offset)
-    source = LocalSource(cursor, local, topic_id="", taken=_TAKEN, ready=lambda _source: None)
-    source.close()
     times_ms = (
         record.timestamp_ms if record.HasField("timestamp_ms") else row.append_time_ms
-        for response in source.take()
+        for response in LocalSource(cursor, local, topic_id="").take()
         for record in RecordBatch.FromString(response.delivery.batch).records.records
     )
     return max(times_ms, default=-1)

@@ -1,7 +1,7 @@
-"""Where partitions begin and end, and what offset belongs to a time.
+"""Finds where partitions begin and end, and which offset belongs to a time.
 
-Asked from the leader, after a ReadIndex: what was acknowledged to anybody before the question is
-counted in the answer (house §4.17).
+The leader answers after a ReadIndex, so a result includes every record that was acknowledged to any
+client before the query.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _SEARCHES_MAX = 64
 
 
 class Offsets:
-    """One per node."""
+    """Sends offset queries to partition leaders, and serves them on this node."""
 
     def __init__(self, router: PartitionRouter) -> None:
         self._router = router
@@ -40,8 +40,8 @@ class Offsets:
             admin.ListOffsetsResponse,
             self._find_here,
         )
-        # (group, time): no record below this offset was created then or later. Stays true for ever,
-        # so a long search goes on where an earlier one ran out of time.
+        # By group and time: all records below this offset were created earlier. That stays true, so
+        # a long search can resume where an earlier one timed out.
         self._searched: dict[tuple[int, int], int] = {}
 
     async def of_partition(
@@ -51,8 +51,8 @@ class Offsets:
         by: pb.TimeBy,
         deadline: Deadline,
     ) -> list[admin.OffsetResult]:
-        """One result a query, all as of one moment after the call. `queries` are of this partition
-        and checked. Raises RequestRefused."""
+        """Returns one result for each validated query of one partition. All results describe the
+        same moment, after the call began. Raises RequestRefused."""
         request = admin.ListOffsetsRequest(queries=queries, by=by)
         response = await self._router.ask(group_id, self._find, request, deadline)
         return list(response.results)
@@ -64,8 +64,8 @@ class Offsets:
         by: pb.TimeBy,
         deadline: Deadline,
     ) -> list[admin.OffsetResult]:
-        """The same for queries of any partitions, checked, in their order: a partition that cannot
-        answer has its error in its results."""
+        """Returns a result for each validated query, in order, with its partition's error if
+        any."""
         places_of: dict[int, list[int]] = {}
         for place, query in enumerate(queries):
             places_of.setdefault(query.partition, []).append(place)
@@ -88,7 +88,7 @@ class Offsets:
                     results[place] = answer[number]
         return [results[place] for place in range(len(queries))]
 
-    # --- where the partition is led --------------------------------------------------------------
+    # --- on the leader ---------------------------------------------------------------------------
 
     async def _find_here(
         self, local: LocalReplica, request: admin.ListOffsetsRequest
@@ -97,7 +97,7 @@ class Offsets:
         await local.group.read_index()
         response = admin.ListOffsetsResponse()
         by_created = request.by == pb.TIME_BY_CREATED
-        # Before anything suspends again: all results are of one moment.
+        # The bounds are read before the next await, so that all results describe one moment.
         machine, times = local.store.machine, _RecordTimes(local.store, by_created=by_created)
         first_offset, next_offset = machine.first_offset, machine.next_offset
         for query in request.queries:
@@ -119,31 +119,27 @@ class Offsets:
                     offset = min(local.store.offset_appended_at(start.time_ms), next_offset)
                 case _:
                     offset = next_offset
+            time_ms = await times.at(machine.live_offset(offset)) if offset < next_offset else None
             response.results.add(
-                partition=local.partition,
-                offset=offset,
-                time_ms=await times.at(machine.live_offset(offset))
-                if offset < next_offset
-                else None,
-                leader_epoch=term,
+                partition=local.partition, offset=offset, time_ms=time_ms, leader_epoch=term
             )
         return response
 
     async def _created_at(self, local: LocalReplica, time_ms: int, end: int) -> int:
-        """The first offset below `end` of a record created at that time or later, else `end`."""
+        """Returns the first offset of a record created at or after the time, or at most `end`."""
         store, key = local.store, (local.group_id, time_ms)
         offset = self._searched.pop(key, 0)
         while offset < end:
             search = store.search_created(time_ms, from_offset=offset)
             if search.row is not None:
-                # The row may have been trimmed up to somewhere within it.
+                # The first records of the row may have been trimmed.
                 first = max(store.machine.first_offset, search.row.base_offset)
                 found = _first_created(store, first, time_ms)
                 if found is not None:
                     return min(found, end)
             offset = end if search.resume_offset is None else search.resume_offset
             self._note_searched(key, min(offset, end))
-            await asyncio.sleep(0)  # up to 1000 rows were looked at
+            await asyncio.sleep(0)  # The search has scanned up to 1,000 rows.
         return end
 
     def _note_searched(self, key: tuple[int, int], offset: int) -> None:
@@ -154,7 +150,7 @@ class Offsets:
 
 
 def check_queries(queries: Sequence[admin.OffsetQuery], by: int) -> None:
-    """What is wrong with them whatever the partitions hold. Raises RequestRefused."""
+    """Raises RequestRefused if a query is invalid regardless of what the partitions hold."""
     check_time_by(by)
     for number, query in enumerate(queries):
         if query.HasField("start"):
@@ -162,15 +158,19 @@ def check_queries(queries: Sequence[admin.OffsetQuery], by: int) -> None:
 
 
 def check_start(field: str, start: pb.StartPosition) -> None:
-    """Raises RequestRefused."""
     match start.WhichOneof("at"):
         case None:
             refuse_unknown_fields(start, field)
             raise bad_request(field, "names no place: offset, time_ms, earliest or latest")
-        case "offset" if start.offset > NUMBER_MAX:
-            raise bad_request(f"{field}.offset", f"{start.offset} is above 2^53-1")
+        case "offset":
+            check_number(f"{field}.offset", start.offset)
         case "time_ms" if not 0 <= start.time_ms <= NUMBER_MAX:
             raise bad_request(f"{field}.time_ms", f"{start.time_ms} is not within 0 to 2^53-1")
+
+
+def check_number(field: str, value: int) -> None:
+    if value > NUMBER_MAX:
+        raise bad_request(field, f"{value} is above 2^53-1")
 
 
 def out_of_range(partition: int, offset: int, *, earliest: int, latest: int) -> RequestRefused:
@@ -188,16 +188,16 @@ def check_time_by(by: int) -> None:
 
 
 class _RecordTimes:
-    """When records were appended or created. To look into a batch takes as long as the batch is
-    large: the last one stays open, and others get their turn before the next."""
+    """Looks up when records were appended or created. Parsing a batch takes time in proportion to
+    its size, so this caches the last one and yields to other tasks before the next."""
 
     def __init__(self, store: PartitionStore, *, by_created: bool) -> None:
         self._store = store
         self._by_created = by_created
-        self._opened: tuple[int, Sequence[bytes]] = 0, ()  # its base offset, its records
+        self._opened: tuple[int, Sequence[bytes]] = 0, ()  # a base offset and the records
 
     async def at(self, offset: int) -> int | None:
-        """None if it was trimmed meanwhile."""
+        """Returns None if the record has been trimmed."""
         row = self._store.find(offset)
         if row is None or not self._by_created:
             return None if row is None else row.append_time_ms
@@ -214,8 +214,8 @@ class _RecordTimes:
 
 
 def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> int | None:
-    """The first offset at or after `first_offset`, in the batch that holds it, of a record created
-    at that time or later."""
+    """Returns the first offset of a record created at or after the time. The search begins at
+    `first_offset` and ends with its batch."""
     stored = _stored(store, first_offset)
     if stored is None:
         return None
@@ -233,6 +233,6 @@ def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> in
 
 
 def _stored(store: PartitionStore, offset: int) -> StoredBatch | None:
-    """The batch that holds the offset, None if it was trimmed."""
+    """Returns the batch that holds the offset, or None if it was trimmed."""
     found = store.read(offset, bytes_max=0)
     return found[0] if found and found[0].row.base_offset <= offset else None

@@ -1,4 +1,4 @@
-"""Commit and GetPositions: how far a stream subscription is, kept by the partitions themselves."""
+"""Serves Commit and GetPositions. Each partition stores its own stream positions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from node.partition.commands import (
     PositionCommitted,
     PositionsCommitted,
 )
-from node.records.ingest import NUMBER_MAX
+from node.read.offsets import check_number
 from node.replica.local import LocalReplica
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request, of_reply
@@ -27,12 +27,13 @@ POSITIONS_MAX = 10_000
 
 
 class PositionService:
-    """One per node."""
+    """Forwards requests to the leaders of their partitions. An invalid request raises
+    RequestRefused, while the failure of one partition is reported in its result."""
 
     def __init__(self, *, router: PartitionRouter, access: CatalogAccess) -> None:
         self._router = router
         self._access = access
-        # In one partition. They look at the subscription_id alone.
+        # These serve one partition, and identify the subscription only by its id.
         self._commit = router.offer(
             "partition.commit_positions",
             pb.CommitRequest,
@@ -50,31 +51,26 @@ class PositionService:
         )
 
     async def commit(self, request: pb.CommitRequest, call: Call) -> pb.CommitResponse:
-        """Raises RequestRefused for what is wrong with the whole request; what is wrong with one
-        partition is in its result."""
         deadline = Deadline.of(call)
         if not 1 <= len(request.positions) <= POSITIONS_MAX:
             raise bad_request(
                 "positions", f"{len(request.positions)} given, 1 to {POSITIONS_MAX} are allowed"
             )
         for number, position in enumerate(request.positions):
-            _check(f"positions[{number}]", position)
-        _check_once("positions", (position.partition for position in request.positions))
-        topic_id = request.topic_id if request.HasField("topic_id") else None
-        topic = await self._router.topic(request.topic, topic_id, deadline)
-        subscription = await self._subscription(topic, request, deadline)
+            _check_position(f"positions[{number}]", position)
+        _check_unique("positions", (position.partition for position in request.positions))
         highest = max(position.partition for position in request.positions)
-        topic = await self._router.with_partition(topic, highest, deadline)
+        topic, subscription = await self._resolve(request, highest, deadline)
         # A session's commit names its generation, and a group cannot start while it has one.
         if not all(position.HasField("generation") for position in request.positions):
             await refuse_active_group(self._access, topic, subscription)
 
         async def commit(position: pb.CommitPosition) -> pb.CommitResult:
             group_id = self._router.group_id(topic, position.partition)
-            asked = pb.CommitRequest(
+            forwarded = pb.CommitRequest(
                 subscription_id=subscription.subscription_id, positions=[position]
             )
-            answer = await self._router.ask(group_id, self._commit, asked, deadline)
+            answer = await self._router.ask(group_id, self._commit, forwarded, deadline)
             return answer.results[0]
 
         answers = await ask_all(
@@ -94,19 +90,16 @@ class PositionService:
     async def get_positions(
         self, request: pb.GetPositionsRequest, call: Call
     ) -> pb.GetPositionsResponse:
-        """The same. Positions come by partition."""
+        """Returns the positions in partition order."""
         deadline = Deadline.of(call)
-        _check_once("partitions", request.partitions)
-        topic_id = request.topic_id if request.HasField("topic_id") else None
-        topic = await self._router.topic(request.topic, topic_id, deadline)
-        subscription = await self._subscription(topic, request, deadline)
+        _check_unique("partitions", request.partitions)
         highest = max(request.partitions, default=0)
-        topic = await self._router.with_partition(topic, highest, deadline)
-        asked = pb.GetPositionsRequest(subscription_id=subscription.subscription_id)
+        topic, subscription = await self._resolve(request, highest, deadline)
+        forwarded = pb.GetPositionsRequest(subscription_id=subscription.subscription_id)
 
         async def get(partition: int) -> pb.PartitionPosition:
             group_id = self._router.group_id(topic, partition)
-            return await self._router.ask(group_id, self._get, asked, deadline)
+            return await self._router.ask(group_id, self._get, forwarded, deadline)
 
         partitions = sorted(request.partitions) or range(topic.partitions)
         answers = await ask_all(
@@ -121,10 +114,12 @@ class PositionService:
             ]
         )
 
-    async def _subscription(
-        self, topic: Topic, request: pb.CommitRequest | pb.GetPositionsRequest, deadline: Deadline
-    ) -> Subscription:
-        """Of kind STREAM. Raises RequestRefused."""
+    async def _resolve(
+        self, request: pb.CommitRequest | pb.GetPositionsRequest, highest: int, deadline: Deadline
+    ) -> tuple[Topic, Subscription]:
+        """Returns the topic, as of its `highest` named partition, and the stream subscription."""
+        topic_id = request.topic_id if request.HasField("topic_id") else None
+        topic = await self._router.topic(request.topic, topic_id, deadline)
         name = request.subscription
         wanted = request.subscription_id if request.HasField("subscription_id") else None
         found = await self._access.known_subscription(topic, name, wanted, deadline)
@@ -132,11 +127,11 @@ class PositionService:
             raise bad_request(
                 "subscription", f"{name} is of kind QUEUE: only a STREAM has positions"
             )
-        return found
+        return await self._router.with_partition(topic, highest, deadline), found
 
 
 async def _commit_here(local: LocalReplica, request: pb.CommitRequest) -> pb.CommitResponse:
-    """May be repeated: the last position stays the last."""
+    """Stores the positions. This is idempotent, because the last position wins."""
     commits = tuple(
         PositionCommit(
             subscription_id=request.subscription_id,
@@ -172,11 +167,9 @@ async def _get_here(local: LocalReplica, request: pb.GetPositionsRequest) -> pb.
     return answer
 
 
-def _check(field: str, position: pb.CommitPosition) -> None:
-    if position.position > NUMBER_MAX:
-        raise bad_request(f"{field}.position", f"{position.position} is above 2^53-1")
-    if position.HasField("generation") and position.generation > NUMBER_MAX:
-        raise bad_request(f"{field}.generation", f"{position.generation} is above 2^53-1")
+def _check_position(field: str, position: pb.CommitPosition) -> None:
+    check_number(f"{field}.position", position.position)
+    check_number(f"{field}.generation", position.generation)
     size = len(position.metadata.encode())
     if size > POSITION_METADATA_BYTES_MAX:
         raise bad_request(
@@ -184,7 +177,7 @@ def _check(field: str, position: pb.CommitPosition) -> None:
         )
 
 
-def _check_once(field: str, partitions: Iterable[int]) -> None:
+def _check_unique(field: str, partitions: Iterable[int]) -> None:
     seen: dict[int, None] = {}
     for number, partition in enumerate(partitions):
         if partition in seen:

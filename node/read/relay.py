@@ -1,4 +1,4 @@
-"""Partitions of a Read that this node has no replica of, from a node that has."""
+"""Reads partitions that have no replica on this node through a node that has one."""
 
 from __future__ import annotations
 
@@ -19,14 +19,16 @@ from quorumq.v1 import messaging_pb2 as pb
 logger = logging.getLogger(__name__)
 
 CONNECT_S = 2.0
-SILENCE_S_MAX = 45.0  # nodes say something every 15 s
+SILENCE_S_MAX = 45.0  # Nodes send a heartbeat every 15 s.
 _BUFFERED_BYTES_MAX = 1 << 20
 
 
 class RelaySource:
-    """`share`: of the reader, in what the node's Reads may hold. `ready(self)` is called when there
-    is something to take, `heard` with each cursor that the node serves, `give_back` with those that
-    it does not (any more), after all that came of them was taken."""
+    """Buffers the responses of a forwarded Read, within the reader's `share` of the budget.
+
+    `ready` is called when there are responses, and `on_served` for each cursor that the node
+    serves. `on_lost` receives the other cursors, once their responses have been taken.
+    """
 
     def __init__(
         self,
@@ -34,15 +36,15 @@ class RelaySource:
         *,
         share: BudgetShare,
         ready: Callable[[RelaySource], None],
-        heard: Callable[[Cursor], None],
-        give_back: Callable[[list[Cursor]], None],
+        on_served: Callable[[Cursor], None],
+        on_lost: Callable[[list[Cursor]], None],
     ) -> None:
         self._cursors = {cursor.partition: cursor for cursor in cursors}
         self._ready = ready
-        self._heard = heard
-        self._give_back = give_back
-        self._buffer: deque[tuple[wire.ReadResponse, int]] = deque()  # with the bytes of its batch
-        self._taken = asyncio.Event()  # or there is room again
+        self._on_served = on_served
+        self._on_lost = on_lost
+        self._buffer: deque[tuple[wire.ReadResponse, int]] = deque()  # with the size of its batch
+        self._taken = asyncio.Event()  # also set when the budget has room again
         self._share = share.part(self._taken.set)
 
     @property
@@ -50,7 +52,7 @@ class RelaySource:
         return bool(self._buffer)
 
     def take(self) -> list[wire.ReadResponse]:
-        """About TURN_BYTES, or what there is."""
+        """Returns up to about TURN_BYTES of responses."""
         responses: list[wire.ReadResponse] = []
         size = 0
         while self._buffer and size < TURN_BYTES:
@@ -62,13 +64,13 @@ class RelaySource:
         return responses
 
     async def run(self, channel: Channel, request: pb.ReadRequest) -> None:
-        """As long as the stream lasts, then all cursors are given back."""
+        """Receives until the stream ends, and then reports all cursors as lost."""
         try:
             await self._run(channel, request)
-            await self._all_taken()
+            await self._until_empty()
         finally:
             self._share.close()
-        self._give_back(list(self._cursors.values()))
+        self._on_lost(list(self._cursors.values()))
 
     async def _run(self, channel: Channel, request: pb.ReadRequest) -> None:
         try:
@@ -87,38 +89,32 @@ class RelaySource:
         responses = aiter(stream)
         while True:
             while self._share.bytes > _BUFFERED_BYTES_MAX or not self._share.has_room():
-                await self._some_taken()  # meanwhile flow control holds the node back
-            self._share.leave()  # nobody knows when there is something to receive
+                await self._until_taken()  # Flow control pauses the other node meanwhile.
+            self._share.leave()  # The next response may take long, so others get the turn.
             try:
                 async with asyncio.timeout(SILENCE_S_MAX):
                     response = await anext(responses)
             except StopAsyncIteration:
                 return
-            match response.WhichOneof("event"):
-                case "delivery":
-                    self._received(response, response.delivery.partition)
-                case "end_of_partition":
-                    end = response.end_of_partition
-                    if reason_of(end.error) == "NOT_LEADER":
-                        await self._refused(end.partition)
-                    else:
-                        self._received(response, end.partition)
-                case "record_skipped":
-                    self._received(response, response.record_skipped.partition)
-                case "status":
-                    self._received(response, response.status.partition)
+            match event := response.WhichOneof("event"):
+                case "end_of_partition" if (
+                    reason_of(response.end_of_partition.error) == "NOT_LEADER"
+                ):
+                    await self._refused(response.end_of_partition.partition)
+                case "delivery" | "end_of_partition" | "record_skipped" | "status":
+                    self._received(response, getattr(response, event).partition)
                 case "heartbeat":
                     for cursor in self._cursors.values():
-                        self._heard(cursor)
+                        self._on_served(cursor)
                 case "go_away":
                     return
-            del response  # while nothing comes it would be kept
+            del response  # An idle stream would otherwise keep it in memory.
 
     def _received(self, response: wire.ReadResponse, partition: int) -> None:
         cursor = self._cursors.get(partition)
         if cursor is None:
             return
-        self._heard(cursor)
+        self._on_served(cursor)
         size = len(response.delivery.batch)
         self._buffer.append((response, size))
         self._share.hold(size)
@@ -127,36 +123,34 @@ class RelaySource:
     async def _refused(self, partition: int) -> None:
         cursor = self._cursors.pop(partition, None)
         if cursor is not None:
-            await self._all_taken()
-            self._give_back([cursor])
+            await self._until_empty()
+            self._on_lost([cursor])
 
-    async def _some_taken(self) -> None:
+    async def _until_taken(self) -> None:
         self._taken.clear()
         await self._taken.wait()
 
-    async def _all_taken(self) -> None:
+    async def _until_empty(self) -> None:
         while self._buffer:
-            await self._some_taken()
+            await self._until_taken()
 
 
 def relay_request(
     request: pb.ReadRequest, topic: Topic, cursors: Iterable[Cursor]
 ) -> pb.ReadRequest:
-    """What the other node is asked for: what is still to come of these partitions. Of one whose
-    first records are gone, the end may lie before that."""
+    """Returns the request for the remaining records of these partitions."""
+    partitions = []
+    for cursor in cursors:
+        start = pb.StartPosition(offset=cursor.next_offset)
+        # Retention may have moved the cursor beyond the requested end.
+        end = None if cursor.until is None else max(cursor.until, cursor.next_offset)
+        partitions.append(
+            pb.ReadPartition(partition=cursor.partition, start=start, until_offset=end)
+        )
     return pb.ReadRequest(
         topic=topic.name,
         topic_id=topic.topic_id,
-        partitions=[
-            pb.ReadPartition(
-                partition=cursor.partition,
-                start=pb.StartPosition(offset=cursor.next_offset),
-                until_offset=None
-                if cursor.until is None
-                else max(cursor.until, cursor.next_offset),
-            )
-            for cursor in cursors
-        ],
+        partitions=partitions,
         max_message_bytes=request.max_message_bytes,
         follow=True,
         accept_codecs=request.accept_codecs,

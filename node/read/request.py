@@ -1,4 +1,4 @@
-"""What a ReadRequest asks for, checked before anything is sent."""
+"""Validates a ReadRequest before anything is sent. The checks raise RequestRefused."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from node.metadata.topics.model import Topic
-from node.read.offsets import check_start, check_time_by
-from node.records.ingest import NUMBER_MAX
+from node.read.offsets import check_number, check_start, check_time_by
 from node.rpc.errors import RequestRefused, bad_request, not_enabled
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
@@ -18,19 +17,19 @@ MESSAGE_BYTES_MIN, MESSAGE_BYTES_MAX = 65_536, 67_108_864
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
-    """What the reader takes in one message. `receipt_bytes`: what comes with each record."""
+class ReceiveLimits:
+    """Describes what a client accepts in one message. Each record adds `receipt_bytes`."""
 
     message_bytes_max: int
     accepts_zstd: bool
     receipt_bytes: int = 0
 
 
-def record_skipped(taken: Taken, partition: int, offset: int) -> wire.RecordSkipped:
-    """The record does not fit into what the reader takes."""
+def record_skipped(limits: ReceiveLimits, partition: int, offset: int) -> wire.RecordSkipped:
+    """Returns the notice that a record exceeds the client's message size limit."""
     text = (
         f"the record at offset {offset} does not fit into"
-        f" max_message_bytes {taken.message_bytes_max}"
+        f" max_message_bytes {limits.message_bytes_max}"
     )
     return wire.RecordSkipped(
         partition=partition,
@@ -40,20 +39,19 @@ def record_skipped(taken: Taken, partition: int, offset: int) -> wire.RecordSkip
     )
 
 
-def check_limits(request: pb.ReadRequest) -> Taken:
-    """Everything but the partitions. Raises RequestRefused."""
-    for field, value in (("max_records", request.max_records), ("max_bytes", request.max_bytes)):
-        if value > NUMBER_MAX:
-            raise bad_request(field, f"{value} is above 2^53-1")
+def check_limits(request: pb.ReadRequest) -> ReceiveLimits:
+    """Validates all fields except the partitions."""
+    check_number("max_records", request.max_records)
+    check_number("max_bytes", request.max_bytes)
     check_time_by(request.by)
-    return Taken(
+    return ReceiveLimits(
         message_bytes_max=check_message_bytes(request.max_message_bytes),
         accepts_zstd=accepts_zstd(request.accept_codecs),
     )
 
 
 def check_message_bytes(value: int) -> int:
-    """The limit that `max_message_bytes` means. Raises RequestRefused."""
+    """Returns the limit that a `max_message_bytes` field stands for."""
     if not value:
         return MESSAGE_BYTES
     if not MESSAGE_BYTES_MIN <= value <= MESSAGE_BYTES_MAX:
@@ -65,7 +63,7 @@ def check_message_bytes(value: int) -> int:
 
 
 def accepts_zstd(codecs: Iterable[int]) -> bool:
-    """Raises RequestRefused for a codec that is not known here."""
+    """Returns whether the codecs include zstd, and rejects any other codec."""
     accepted = list(codecs)
     for number, codec in enumerate(accepted):
         if codec == records_pb2.CODEC_UNSPECIFIED:
@@ -76,7 +74,7 @@ def accepts_zstd(codecs: Iterable[int]) -> bool:
 
 
 def check_partitions(request: pb.ReadRequest, topic: Topic) -> list[pb.ReadPartition]:
-    """What to read: each partition once, with its start. Raises RequestRefused."""
+    """Returns each requested partition once, with its start position."""
     common = request.start
     if request.HasField("start"):
         check_start("start", common)
@@ -104,15 +102,11 @@ def check_partitions(request: pb.ReadRequest, topic: Topic) -> list[pb.ReadParti
         start = wanted.start if wanted.HasField("start") else common
         until = wanted.until_offset if wanted.HasField("until_offset") else None
         if until is not None:
-            _check_until(f"{field}.until_offset", until, start)
+            check_number(f"{field}.until_offset", until)
+            if until < start.offset:
+                text = f"{until} is below the start, offset {start.offset}"
+                raise bad_request(f"{field}.until_offset", text)
         seen[wanted.partition] = pb.ReadPartition(
             partition=wanted.partition, start=start, until_offset=until
         )
     return list(seen.values())
-
-
-def _check_until(field: str, until: int, start: pb.StartPosition) -> None:
-    if until > NUMBER_MAX:
-        raise bad_request(field, f"{until} is above 2^53-1")
-    if until < start.offset:
-        raise bad_request(field, f"{until} is below the start, offset {start.offset}")

@@ -1,4 +1,4 @@
-"""Read: partitions of a topic, without a subscription, through any node."""
+"""Serves Read, which streams a topic's partitions through any node without a subscription."""
 
 from __future__ import annotations
 
@@ -8,106 +8,72 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any
 
-from node.metadata.partition_router import PartitionRouter
-from node.observability.counters import NodeCounters
 from node.read.budget import ReadBudget
-from node.read.offsets import Offsets
 from node.read.request import check_limits, check_partitions
-from node.read.session import ReadSession
+from node.read.session import ReadContext, ReadSession
 from node.records.sparse import delivered_offsets
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, reason_of
-from node.rpc.peer_channel import NodeChannels
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
 # Ends the task of a reader that holds memory and has stopped reading.
 Evict = Callable[[asyncio.Task[Any]], object]
 
-_TELL_ERRORS = ("status", "end_of_partition", "record_skipped")
+_EVENTS_WITH_ERRORS = ("status", "end_of_partition", "record_skipped")
 
 
 class ReadService:
-    """One per node. `draining`: the node goes away, streams end with a GoAway. `wall_ms`: this
-    node's clock, shown in heartbeats. Above `streams_max` a Read is refused with THROTTLED; above
-    `bytes_max`, which clients have not taken yet, Reads wait for their turn."""
+    """Rejects Reads beyond `streams_max` with THROTTLED, and makes them wait while their clients
+    have yet to receive `bytes_max` in total."""
 
-    def __init__(
-        self,
-        *,
-        router: PartitionRouter,
-        offsets: Offsets,
-        channels: NodeChannels,
-        draining: asyncio.Event,
-        counters: NodeCounters,
-        wall_ms: Callable[[], int],
-        streams_max: int,
-        bytes_max: int,
-    ) -> None:
-        self._router = router
-        self._offsets = offsets
-        self._channels = channels
-        self._draining = draining
-        self._counters = counters
-        self._wall_ms = wall_ms
+    def __init__(self, node: ReadContext, *, streams_max: int, bytes_max: int) -> None:
+        self._node = node
+        self._counters = node.counters
         self._streams_max = streams_max
         self.budget = ReadBudget(bytes_max)
 
-    def read(
+    def count_sent(self, delivery: wire.Delivery) -> None:
+        """Counts a delivery to a reader, or to a consumer of a stream subscription."""
+        self._counters.read_records += len(delivered_offsets(delivery))
+        self._counters.read_bytes += len(delivery.batch)
+
+    def read_forwarded(
+        self, request: pb.ReadRequest, call: Call
+    ) -> AsyncGenerator[wire.ReadResponse, None]:
+        """Serves another node. Each partition that cannot be served here ends with NOT_LEADER."""
+        return self.read(request, call, is_forwarded=True)
+
+    async def read(
         self,
         request: pb.ReadRequest,
         call: Call,
         *,
         drop: Callable[[], object] | None = None,
         evict: Evict = asyncio.Task.cancel,
+        is_forwarded: bool = False,
     ) -> AsyncGenerator[wire.ReadResponse, None]:
-        """Raises RequestRefused before anything is sent. Trouble of one partition ends, at most,
-        that partition. `drop`: ends it when it has to make room for others, see BudgetShare, and
-        whoever asks counts what is sent; None = `evict` ends the task that iterates."""
-        return self._read(request, call, is_forwarded=False, drop=drop, evict=evict)
+        """Raises RequestRefused before anything is sent. Later errors end only their partition.
 
-    def read_forwarded(
-        self, request: pb.ReadRequest, call: Call
-    ) -> AsyncGenerator[wire.ReadResponse, None]:
-        """The same for another node: partitions that this node can not serve are refused one by one
-        with NOT_LEADER."""
-        return self._read(request, call, is_forwarded=True, drop=None, evict=asyncio.Task.cancel)
-
-    def count_sent(self, delivery: wire.Delivery) -> None:
-        """To a reader, or to a consumer of a stream subscription."""
-        self._counters.read_records += len(delivered_offsets(delivery))
-        self._counters.read_bytes += len(delivery.batch)
-
-    async def _read(
-        self,
-        request: pb.ReadRequest,
-        call: Call,
-        *,
-        is_forwarded: bool,
-        drop: Callable[[], object] | None,
-        evict: Evict,
-    ) -> AsyncGenerator[wire.ReadResponse, None]:
+        A stalled reader (see BudgetShare) is ended by `drop`, or without one by `evict`, which
+        receives the iterating task. A caller that passes `drop` must call `count_sent` itself.
+        """
         self._refuse_if_full()
-        task = asyncio.current_task()
-        assert task is not None, "a generator runs in the task of who iterates"
+        router, task = self._node.router, asyncio.current_task()
+        assert task is not None, "a generator runs in the task that iterates it"
         self._counters.read_streams_now += 1
         try:
-            taken = check_limits(request)
+            limits = check_limits(request)
             topic_id = request.topic_id if request.HasField("topic_id") else None
-            topic = await self._router.topic(request.topic, topic_id, Deadline.of(call))
+            topic = await router.topic(request.topic, topic_id, Deadline.of(call))
             highest = max((one.partition for one in request.partitions), default=0)
-            topic = await self._router.with_partition(topic, highest, Deadline.of(call))
+            topic = await router.with_partition(topic, highest, Deadline.of(call))
             wanted = check_partitions(request, topic)
             session = ReadSession(
-                router=self._router,
-                offsets=self._offsets,
-                channels=self._channels,
-                draining=self._draining,
-                counters=self._counters,
-                wall_ms=self._wall_ms,
+                self._node,
                 topic=topic,
                 request=request,
-                taken=taken,
+                limits=limits,
                 is_forwarded=is_forwarded,
                 budget=self.budget,
                 drop=drop or partial(evict, task),
@@ -115,22 +81,18 @@ class ReadService:
             async with aclosing(session.responses(wanted)) as responses:
                 async for response in responses:
                     event = response.WhichOneof("event")
-                    if not is_forwarded and event in _TELL_ERRORS:
-                        self._count_error(response)
+                    if not is_forwarded and event in _EVENTS_WITH_ERRORS:
+                        if (notice := getattr(response, event)).HasField("error"):
+                            self._counters.count_error(reason_of(notice.error))
                     elif event == "delivery" and not (is_forwarded or drop):
                         self.count_sent(response.delivery)
                     yield response
-                    del response  # a stream that is idle would keep it
+                    del response  # An idle stream would otherwise keep it in memory.
         finally:
             self._counters.read_streams_now -= 1
 
-    def _count_error(self, response: wire.ReadResponse) -> None:
-        told = getattr(response, response.WhichOneof("event"))
-        if told.HasField("error"):
-            self._counters.count_error(reason_of(told.error))
-
     def _refuse_if_full(self) -> None:
-        if self._draining.is_set():
+        if self._node.draining.is_set():
             raise RequestRefused(
                 "NODE_DRAINING", "the node is shutting down: read through another one"
             )

@@ -1,13 +1,12 @@
-"""One Read under way: its partitions in turn, each from this node's replica or, where there is
-none, from another node.
+"""Serves one Read. Its partitions take turns, each read from this node's replica or another node.
 
-    begin: where? ----> placed: a LocalSource, or part of a RelaySource <---- pause
-           |                        |                       |                   ^
-           +--> refused             +--> ended              +-------------------+
-                                                      replica or stream gone
+    resolve the start ──► placed at a LocalSource or a RelaySource ◄── pause
+           │                    │                   │                    ▲
+           └─► refused          └─► ended           └────────────────────┘
+                                                 the replica or stream is lost
 
-Sources that may have something wait in `_ready` for their turn; a turn is bounded, and nothing is
-read before the stream has taken what came before it.
+Sources that may have responses wait in `_ready`. A turn is bounded, and the next one begins only
+when the stream has accepted the responses of the last.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import dataclass
 
 from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
@@ -26,10 +26,10 @@ from node.metadata.topics.model import Topic
 from node.observability.counters import NodeCounters
 from node.read.budget import BudgetShare, ReadBudget
 from node.read.growth import HeldCursors
-from node.read.local import Cursor, LocalSource, cut_delivery
+from node.read.local import Cursor, LocalSource, cut_delivery, local_voter
 from node.read.offsets import Offsets
 from node.read.relay import RelaySource, relay_request
-from node.read.request import Taken
+from node.read.request import ReceiveLimits
 from node.records.sparse import delivered_offsets
 from node.replica.local import LocalReplica
 from node.rpc.call import HOLD_S, Deadline
@@ -40,48 +40,54 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 
 HEARTBEAT_S, _REVIEW_S = 15.0, 1.0
-# So long nothing is sent while a start may be above the end: then the call can still be refused.
+# While a start may be beyond the end, nothing is sent for this long, so the call can still fail.
 _REFUSE_S = 1.0
-# A replica that has nothing new for so long is left if it has no leader, or less than is known to
-# exist, or a disk without room.
+# A replica with nothing new for this long is abandoned if it has no leader, lacks records that are
+# known to exist, or has a full disk.
 _BEHIND_S_MAX = 5.0
-_BEGINNING_MAX = 64  # partitions whose leaders are asked at a time
+_OFFSET_QUERIES_MAX = 64  # concurrent ones
 
 Source = LocalSource | RelaySource
 
 
+@dataclass(frozen=True, slots=True)
+class ReadContext:
+    """Holds the services of a node that all its Reads use."""
+
+    router: PartitionRouter
+    offsets: Offsets
+    channels: NodeChannels
+    draining: asyncio.Event  # Once it is set, streams end with a GoAway.
+    counters: NodeCounters
+    wall_ms: Callable[[], int]  # for heartbeats
+
+
 class ReadSession:
-    """`is_forwarded`: another node reads this for its client; what has no replica here is answered
-    with NOT_LEADER, offsets are known to be good. `drop`: ends it, see BudgetShare. `responses`
-    once."""
+    """Produces the responses of one Read. Call `responses` only once.
+
+    If the Read `is_forwarded` by another node, its offsets are already validated, and partitions
+    without a replica here end with NOT_LEADER. See BudgetShare for `drop`.
+    """
 
     def __init__(
         self,
+        node: ReadContext,
         *,
-        router: PartitionRouter,
-        offsets: Offsets,
-        channels: NodeChannels,
-        draining: asyncio.Event,
-        counters: NodeCounters,
-        wall_ms: Callable[[], int],
         topic: Topic,
         request: pb.ReadRequest,
-        taken: Taken,
+        limits: ReceiveLimits,
         is_forwarded: bool,
         budget: ReadBudget,
         drop: Callable[[], object],
     ) -> None:
-        self._router = router
-        self._offsets = offsets
-        self._channels = channels
-        self._draining = draining
-        self._counters = counters
-        self._wall_ms = wall_ms
+        self._node = node
+        self._router = node.router
         self._topic = topic
         self._request = request
-        self._taken = taken
+        self._limits = limits
         self._is_forwarded = is_forwarded
-        self._share = BudgetShare(budget, wake=self._wake_up, drop=drop)
+        self._woken = asyncio.Event()
+        self._share = BudgetShare(budget, wake=self._woken.set, drop=drop)
         self._turn_bytes = 0  # of batches
         self._cursors: dict[int, Cursor] = {}  # by partition
         self._unplaced: list[Cursor] = []
@@ -89,16 +95,15 @@ class ReadSession:
         self._announcement: wire.ReadResponse | None = None  # of added partitions
         self._local: dict[int, LocalSource] = {}  # by partition
         self._ready: dict[Source, None] = {}
-        self._news: dict[int, wire.ReadResponse] = {}  # to be sent before all else, by partition
+        self._notices: dict[int, wire.ReadResponse] = {}  # by partition; these are sent first
         self._records_left = request.max_records or None
         self._bytes_left = request.max_bytes or None
         self._has_sent = self._is_full = False
-        # Partitions whose start may be above the end, until their leaders have answered.
+        # Partitions whose start may be beyond the end, until their leaders have answered.
         self._unchecked: dict[int, None] = {}
         self._has_begun = False
-        self._woken: asyncio.Future[None] | None = None
         self._failure: BaseException | None = None
-        self._room_to_begin = asyncio.Semaphore(_BEGINNING_MAX)
+        self._query_slots = asyncio.Semaphore(_OFFSET_QUERIES_MAX)
         self._tasks = TaskGroup("read", on_failure=self._failed)
 
     async def responses(
@@ -113,16 +118,16 @@ class ReadSession:
             self._begin(partition)
         if self._request.follow and (self._held is not None or self._request.partition_epoch):
             self._tasks.start(self._follow_growth(), name="growth")
-        speak_at, review_at = loop.time() + HEARTBEAT_S, loop.time() + _REVIEW_S
+        heartbeat_at, review_at = loop.time() + HEARTBEAT_S, loop.time() + _REVIEW_S
         refuse_until = loop.time() + _REFUSE_S
         try:
             while self._unchecked and self._failure is None and loop.time() < refuse_until:
-                await self._wake(refuse_until)
+                await self._wait(refuse_until)
             self._has_begun = True
             while not self._is_full:
                 if self._failure is not None:
                     raise self._failure
-                if self._draining.is_set():
+                if self._node.draining.is_set():
                     yield wire.ReadResponse(go_away=wire.GoAway(grace_ms=0))
                     raise RequestRefused("NODE_DRAINING", "the node is shutting down")
                 if loop.time() >= review_at:
@@ -131,28 +136,29 @@ class ReadSession:
                 self._place()
                 if (turn := self._turn()) is not None:
                     while turn:
-                        yield turn.popleft()  # what was taken is kept nowhere
-                        speak_at = loop.time() + HEARTBEAT_S
-                        self._share.went_on()
+                        yield turn.popleft()  # No reference to a sent response remains.
+                        heartbeat_at = loop.time() + HEARTBEAT_S
+                        self._share.note_progress()
                     self._share.release()
                     await asyncio.sleep(0)
                 elif all(cursor.has_ended for cursor in self._cursors.values()):
                     return
-                elif loop.time() < speak_at:
-                    await self._wake(min(speak_at, review_at))
+                elif loop.time() < heartbeat_at:
+                    await self._wait(min(heartbeat_at, review_at))
                 else:
-                    speak_at = loop.time() + HEARTBEAT_S
-                    yield wire.ReadResponse(heartbeat=wire.Heartbeat(sent_at_ms=self._wall_ms()))
+                    heartbeat_at = loop.time() + HEARTBEAT_S
+                    heartbeat = wire.Heartbeat(sent_at_ms=self._node.wall_ms())
+                    yield wire.ReadResponse(heartbeat=heartbeat)
         finally:
             self._share.close()
             for local in self._local.values():
                 local.close()
             await self._tasks.cancel_and_wait()
 
-    # --- beginning -------------------------------------------------------------------------------
+    # --- start positions -------------------------------------------------------------------------
 
     def _begin(self, wanted: pb.ReadPartition) -> None:
-        """Where only the leader knows where to begin or to end, it is asked in the background."""
+        """Creates a cursor. Bounds that only the leader knows are resolved in the background."""
         cursor = Cursor(wanted.partition, self._topic.group_ids[wanted.partition])
         self._cursors[cursor.partition] = cursor
         if wanted.HasField("until_offset"):
@@ -160,14 +166,16 @@ class ReadSession:
         start = wanted.start.WhichOneof("at")
         if start == "offset":
             cursor.next_offset = cursor.known_end = wanted.start.offset
-            if not self._is_forwarded and not self._is_within(cursor):
+            if not self._is_forwarded and not self._is_start_applied(cursor):
                 self._unchecked[cursor.partition] = None
         if not self._is_forwarded and (
             not self._request.follow
             or start in ("latest", "time_ms")
             or cursor.partition in self._unchecked
         ):
-            self._tasks.start(self._ask_where(cursor, wanted), name=f"begin {cursor.partition}")
+            self._tasks.start(
+                self._resolve_bounds(cursor, wanted), name=f"begin {cursor.partition}"
+            )
         else:
             self._unplaced.append(cursor)
 
@@ -184,35 +192,35 @@ class ReadSession:
             self._announce_growth()
             for partition in added if self._held is not None else ():
                 self._begin(pb.ReadPartition(partition=partition))
-            self._wake_up()
+            self._woken.set()
 
     def _announce_growth(self) -> None:
         epoch = self._topic.partition_epoch
         if 0 < self._request.partition_epoch < epoch:
             added = pb.PartitionsAdded(partition_epoch=epoch, growths=growth_messages(self._topic))
             self._announcement = wire.ReadResponse(partitions_added=added)
-            self._wake_up()
+            self._woken.set()
 
-    def _is_within(self, cursor: Cursor) -> bool:
-        """Its start is known here to be no offset beyond the end: 0, or one that was applied."""
+    def _is_start_applied(self, cursor: Cursor) -> bool:
+        """Returns whether the start is 0 or applied here, and so not beyond the partition's end."""
         if not cursor.next_offset:
             return True
         local = self._router.local(cursor.group_id)
         return local is not None and local.store.machine.next_offset >= cursor.next_offset
 
-    async def _ask_where(self, cursor: Cursor, wanted: pb.ReadPartition) -> None:
+    async def _resolve_bounds(self, cursor: Cursor, wanted: pb.ReadPartition) -> None:
         queries = [
             admin.OffsetQuery(partition=wanted.partition, start=wanted.start),
             admin.OffsetQuery(partition=wanted.partition),
         ]
-        results = await self._until_answered(cursor, queries)
+        results = await self._query_offsets(cursor, queries)
         self._unchecked.pop(cursor.partition, None)
-        self._wake_up()
+        self._woken.set()
         if results is None:
             return
         first, latest = results
         if first.HasField("error"):
-            self._beyond(cursor, RequestRefused.from_error(first.error))
+            self._reject_start(cursor, RequestRefused.from_error(first.error))
             return
         cursor.next_offset = cursor.known_end = first.offset
         if not self._request.follow:
@@ -220,10 +228,9 @@ class ReadSession:
             cursor.until = end if cursor.until is None else min(cursor.until, end)
             cursor.known_end = max(cursor.known_end, cursor.until)
         self._unplaced.append(cursor)
-        self._wake_up()
 
-    def _beyond(self, cursor: Cursor, refused: RequestRefused) -> None:
-        """The start is above the end: the call is refused, unless it has begun to answer."""
+    def _reject_start(self, cursor: Cursor, refused: RequestRefused) -> None:
+        """Refuses the call, or ends only the partition if responses have been sent."""
         if self._has_begun:
             self._end(cursor, refused)
             return
@@ -233,66 +240,59 @@ class ReadSession:
                 field = f"partitions[{number}].start.offset"
         refused.error.field_violations.add(field=field, description=refused.error.message)
         self._failure = refused
-        self._wake_up()
 
-    async def _until_answered(
+    async def _query_offsets(
         self, cursor: Cursor, queries: Sequence[admin.OffsetQuery]
     ) -> list[admin.OffsetResult] | None:
-        """None if the partition has ended instead. While nobody leads, that is told, and asked
-        again."""
+        """Retries until a leader answers. Returns None if the partition ends first."""
         while not cursor.has_ended:
             try:
-                async with self._room_to_begin:
-                    results = await self._offsets.of_partition(
+                async with self._query_slots:
+                    results = await self._node.offsets.of_partition(
                         cursor.group_id, queries, self._request.by, Deadline(HOLD_S)
                     )
             except RequestRefused as refused:
                 if not refused.error.retriable:
                     self._end(cursor, refused)
                     return None
-                self._failed_once(cursor)
+                self._note_failure(cursor)
                 await asyncio.sleep(cursor.pause_s)
             else:
-                self._is_well(cursor)
+                self._note_success(cursor)
                 return None if cursor.has_ended else results
         return None
 
-    # --- where each partition is read ------------------------------------------------------------
+    # --- placement -------------------------------------------------------------------------------
 
     def _place(self) -> None:
-        """Give every cursor that has none a source."""
+        """Assigns a source to every cursor that has none."""
         if self._held is not None:
             self._unplaced += self._held.release()
         if not self._unplaced:
             return
         cursors, self._unplaced = self._unplaced, []
-        elsewhere: dict[int, list[Cursor]] = {}
+        by_node: dict[int, list[Cursor]] = {}
         for cursor in cursors:
             if cursor.has_ended or (self._held and self._held.hold(self._topic, cursor)):
                 continue
             local = self._serving_replica(cursor)
             if local is not None:
-                self._read_here(cursor, local)
+                self._read_locally(cursor, local)
             elif self._is_forwarded:
-                self._end(
-                    cursor,
-                    RequestRefused("NOT_LEADER", f"no replica on node {self._router.node_id}"),
-                )
+                text = f"no replica on node {self._router.node_id}"
+                self._end(cursor, RequestRefused("NOT_LEADER", text))
             else:
                 node_id = self._router.other_node(cursor.group_id, cursor.failures)
-                elsewhere.setdefault(node_id, []).append(cursor)
-        for node_id, of_node in elsewhere.items():
+                by_node.setdefault(node_id, []).append(cursor)
+        for node_id, of_node in by_node.items():
             if node_id:
-                self._read_there(node_id, of_node)
+                self._read_remotely(node_id, of_node)
             else:
-                self._give_back(of_node)
+                self._retry_later(of_node)
 
     def _serving_replica(self, cursor: Cursor) -> LocalReplica | None:
-        """The replica here if it is a voter and keeps up, as far as can be told."""
-        local = self._router.local(cursor.group_id)
-        if local is None or local.group.failure is not None:
-            return None
-        if not local.group.configuration.is_voter(local.group.replica_id):
+        """Returns this node's replica if it is a voter and appears to keep up."""
+        if (local := local_voter(self._router, cursor.group_id)) is None:
             return None
         next_offset = local.store.machine.next_offset
         if next_offset > cursor.next_offset or (
@@ -305,44 +305,39 @@ class ReadSession:
             cursor.behind_since = now
         return local if now - cursor.behind_since < _BEHIND_S_MAX else None
 
-    def _read_here(self, cursor: Cursor, local: LocalReplica) -> None:
-        source = LocalSource(
-            cursor,
-            local,
-            topic_id=self._topic.topic_id,
-            taken=self._taken,
-            ready=self._is_ready,
-        )
+    def _read_locally(self, cursor: Cursor, local: LocalReplica) -> None:
+        source = LocalSource(cursor, local, self._topic.topic_id, self._limits)
+        source.listen(self._mark_ready)
         self._local[cursor.partition] = source
-        self._is_ready(source)
-        self._is_well(cursor)
+        self._mark_ready(source)
+        self._note_success(cursor)
 
-    def _read_there(self, node_id: int, cursors: Sequence[Cursor]) -> None:
+    def _read_remotely(self, node_id: int, cursors: Sequence[Cursor]) -> None:
         request = relay_request(self._request, self._topic, cursors)
-        self._counters.forwarded_requests += 1
+        self._node.counters.forwarded_requests += 1
         source = RelaySource(
             cursors,
             share=self._share,
-            ready=self._is_ready,
-            heard=self._is_well,
-            give_back=self._give_back,
+            ready=self._mark_ready,
+            on_served=self._note_success,
+            on_lost=self._retry_later,
         )
-        channel = self._channels(node_id)
+        channel = self._node.channels(node_id)
         self._tasks.start(source.run(channel, request), name=f"relay from node {node_id}")
 
-    def _give_back(self, cursors: list[Cursor]) -> None:
+    def _retry_later(self, cursors: list[Cursor]) -> None:
         for cursor in cursors:
             if not cursor.has_ended:
-                self._failed_once(cursor)
+                self._note_failure(cursor)
                 self._tasks.start(self._place_again(cursor), name=f"pause {cursor.partition}")
 
     async def _place_again(self, cursor: Cursor) -> None:
         await asyncio.sleep(cursor.pause_s)
         self._unplaced.append(cursor)
-        self._wake_up()
+        self._woken.set()
 
     def _review(self) -> None:
-        """Once a second: do the replicas here still serve, is the topic still there?"""
+        """Checks that the topic still exists, and that the local replicas can still serve."""
         router = self._router
         if router.catalog.topic(self._topic.number) is None:
             gone = RequestRefused("TOPIC_NOT_FOUND", f"topic {self._topic.name} was deleted")
@@ -367,25 +362,25 @@ class ReadSession:
     # --- turns -----------------------------------------------------------------------------------
 
     def _turn(self) -> deque[wire.ReadResponse] | None:
-        """What is sent next: trouble, else something of a source. None: nothing may be now."""
+        """Returns the next responses, notices first, or None if nothing can be sent now."""
         if self._announcement is not None:
             announcement, self._announcement = self._announcement, None
             return deque([announcement])
-        if self._news:
-            news, self._news = self._news, {}
-            return deque(news.values())
+        if self._notices:
+            notices, self._notices = self._notices, {}
+            return deque(notices.values())
         source = self._next_source()
         if source is None:
             return None
         del self._ready[source]
         self._turn_bytes = 0
-        responses = deque(self._taken_from(source))
+        responses = deque(self._take_from(source))
         self._share.hold(self._turn_bytes)
         return responses
 
     def _next_source(self) -> Source | None:
-        """The one that waited longest, if there is room for what it gives. What relays give is here
-        already, and counts."""
+        """Returns the source that has waited longest, if the budget has room. A relay needs none,
+        because its responses are already counted."""
         if not self._ready:
             self._share.leave()
             return None
@@ -394,47 +389,48 @@ class ReadSession:
             return first
         return next((source for source in self._ready if isinstance(source, RelaySource)), None)
 
-    def _taken_from(self, source: Source) -> list[wire.ReadResponse]:
+    def _take_from(self, source: Source) -> list[wire.ReadResponse]:
         try:
-            taken = self._take_for_relay(source) if self._is_forwarded else source.take()
+            responses = self._take_for_relay(source) if self._is_forwarded else source.take()
         except (CorruptEntry, CorruptRow) as error:
             assert isinstance(source, LocalSource), f"{source} reads no storage"
-            self._corrupt(source, error)
+            self._close(source)
+            self._tasks.start(self._repair(source, error), name=f"repair {source.cursor.partition}")
             return []
         if source.has_more:
-            self._ready[source] = None  # behind all others
-        return [sent for response in taken for sent in self._send(response)]
+            self._ready[source] = None  # It moves behind the others.
+        return [sent for response in responses for sent in self._send(response)]
 
     def _take_for_relay(self, source: Source) -> list[wire.ReadResponse]:
         """Reports a gap at the end by a delivery without a batch, which only nodes understand.
         Their readers may be waiting for the partition to pass the boundary of a growth."""
         assert isinstance(source, LocalSource), "a forwarded Read is not forwarded again"
         cursor, before = source.cursor, source.cursor.next_offset
-        taken = source.take()
+        responses = source.take()
         at = cursor.next_offset
-        if at == before or (taken and taken[-1].delivery.next_offset in (0, at)):
-            return taken
+        if at == before or (responses and responses[-1].delivery.next_offset in (0, at)):
+            return responses
         if self._router.catalog.counters.machine_version < features.GROWTH:
-            return taken
+            return responses
         gap = wire.Delivery(partition=cursor.partition, base_offset=at, next_offset=at)
-        return [*taken, wire.ReadResponse(delivery=gap)]
+        return [*responses, wire.ReadResponse(delivery=gap)]
 
     def _send(self, response: wire.ReadResponse) -> list[wire.ReadResponse]:
-        """The response as far as the limits allow it, counted."""
+        """Returns as much of the response as the Read's limits allow, and counts it."""
         if self._is_full:
             return []
         event = response.WhichOneof("event")
         if event == "delivery":
             return self._send_delivery(response)
         assert event is not None, "a source gave nothing"
-        told = getattr(response, event)
-        cursor = self._cursors[told.partition]
+        notice = getattr(response, event)
+        cursor = self._cursors[notice.partition]
         if cursor.has_ended:
             return []
         if event == "end_of_partition":
-            self._ended(cursor)
+            self._mark_ended(cursor)
         elif event == "record_skipped":
-            cursor.next_offset = max(cursor.next_offset, told.next_offset)
+            cursor.next_offset = max(cursor.next_offset, notice.next_offset)
         return [response]
 
     def _send_delivery(self, response: wire.ReadResponse) -> list[wire.ReadResponse]:
@@ -450,7 +446,7 @@ class ReadSession:
             offsets = delivered_offsets(delivery)
             if (count := len(offsets)) > self._records_left:
                 end = offsets[self._records_left]
-                cut = cut_delivery(delivery, first=base_offset, end=end, taken=self._taken)
+                cut = cut_delivery(delivery, first=base_offset, end=end, limits=self._limits)
                 return [sent for piece in cut for sent in self._send(piece)]
             self._records_left -= count
             self._is_full = self._records_left == 0
@@ -465,88 +461,77 @@ class ReadSession:
         cursor.next_offset = max(cursor.next_offset, delivery.next_offset)
         return [response]
 
-    # --- how a partition fares -------------------------------------------------------------------
+    # --- errors ----------------------------------------------------------------------------------
 
     def _end(self, cursor: Cursor, refused: RequestRefused) -> None:
-        """Nothing more comes of the partition, and why."""
+        """Ends a partition with an error."""
         if cursor.has_ended:
             return
         end = wire.EndOfPartition(
             partition=cursor.partition, next_offset=cursor.next_offset, error=refused.error
         )
-        self._news[cursor.partition] = wire.ReadResponse(end_of_partition=end)
-        self._ended(cursor)
-        self._wake_up()
+        self._notices[cursor.partition] = wire.ReadResponse(end_of_partition=end)
+        self._mark_ended(cursor)
+        self._woken.set()
 
-    def _ended(self, cursor: Cursor) -> None:
+    def _mark_ended(self, cursor: Cursor) -> None:
         cursor.has_ended = True
-        source = self._local.get(cursor.partition)
-        if source is not None:
+        if (source := self._local.get(cursor.partition)) is not None:
             self._close(source)
-
-    def _corrupt(self, source: LocalSource, error: StorageError) -> None:
-        """What is stored here of the record at the cursor is damaged."""
-        self._close(source)
-        self._tasks.start(self._repair(source, error), name=f"repair {source.cursor.partition}")
 
     async def _repair(self, source: LocalSource, error: StorageError) -> None:
         cursor, group = source.cursor, source.local.group
         if await self._router.repair(source.local, error) or group.failure is not None:
             self._unplaced.append(cursor)
-            self._wake_up()
+            self._woken.set()
         else:
             self._end(cursor, refused_of(error))
 
-    def _failed_once(self, cursor: Cursor) -> None:
-        """Nobody can be asked for it. Passes unnoticed unless it lasts."""
+    def _note_failure(self, cursor: Cursor) -> None:
+        """Counts a failure to reach any replica. The client is notified only if it persists."""
         now = asyncio.get_running_loop().time()
         cursor.failures += 1
         if cursor.failing_since is None:
             cursor.failing_since = now
-        elif now - cursor.failing_since >= HOLD_S and not cursor.is_trouble_told:
-            cursor.is_trouble_told = True
-            self._tell(
-                cursor, RequestRefused("NO_LEADER", "no replica of the partition can be read")
-            )
+        elif now - cursor.failing_since >= HOLD_S and not cursor.is_error_reported:
+            cursor.is_error_reported = True
+            text = "no replica of the partition can be read"
+            self._send_status(cursor, RequestRefused("NO_LEADER", text))
 
-    def _is_well(self, cursor: Cursor) -> None:
+    def _note_success(self, cursor: Cursor) -> None:
         cursor.failures, cursor.failing_since = 0, None
-        if cursor.is_trouble_told:
-            cursor.is_trouble_told = False
-            self._tell(cursor, None)
+        if cursor.is_error_reported:
+            cursor.is_error_reported = False
+            self._send_status(cursor, None)
 
-    def _tell(self, cursor: Cursor, trouble: RequestRefused | None) -> None:
-        """None: all is well again."""
+    def _send_status(self, cursor: Cursor, refused: RequestRefused | None) -> None:
+        """Sends the status of a partition. None means that it has recovered."""
         if cursor.has_ended:
             return
         status = wire.PartitionStatus(
-            partition=cursor.partition, error=None if trouble is None else trouble.error
+            partition=cursor.partition, error=None if refused is None else refused.error
         )
-        self._news[cursor.partition] = wire.ReadResponse(status=status)
-        self._wake_up()
+        self._notices[cursor.partition] = wire.ReadResponse(status=status)
+        self._woken.set()
 
-    # --- waking up -------------------------------------------------------------------------------
+    # --- wake-ups --------------------------------------------------------------------------------
 
-    def _is_ready(self, source: Source) -> None:
+    def _mark_ready(self, source: Source) -> None:
         if source not in self._ready:
             self._ready[source] = None
-            self._wake_up()
+            self._woken.set()
 
-    def _wake_up(self) -> None:
-        if self._woken is not None and not self._woken.done():
-            self._woken.set_result(None)
-
-    async def _wake(self, latest: float) -> None:
-        """Returns when something is to be done, at `latest` in any case."""
-        self._woken = asyncio.get_running_loop().create_future()
+    async def _wait(self, latest: float) -> None:
+        """Returns when there is work, or at the loop time `latest`."""
+        self._woken.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(latest):
-                await self._woken
+                await self._woken.wait()
 
     async def _follow_draining(self) -> None:
-        await self._draining.wait()
-        self._wake_up()
+        await self._node.draining.wait()
+        self._woken.set()
 
     def _failed(self, _name: str, error: BaseException) -> None:
         self._failure = error
-        self._wake_up()
+        self._woken.set()

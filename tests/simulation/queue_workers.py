@@ -362,7 +362,7 @@ def left_of_queues(node: SimNode, group_ids: tuple[int, ...]) -> Iterator[str]:
         for queue in local.store.machine.queues if local is not None else ():
             if queue.sessions or queue.row_count:
                 yield f"{len(queue.sessions)} sessions, {queue.row_count} rows of group {group_id}"
-        dispatcher = consuming.leading._dispatchers.get(group_id)
+        dispatcher = consuming.dispatchers._dispatchers.get(group_id)
         if dispatcher is None:
             continue
         if dispatcher._timers or dispatcher._in_flight is not None:

@@ -1,4 +1,4 @@
-"""Dead letters as records: with the headers that tell where one comes from, and without them."""
+"""Adds, reads and removes the headers that describe a dead letter's origin."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from node.v1 import consume_pb2 as pb
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import records_pb2
 
-# What one command holds; one record in any case.
+# A command holds this much, and at least one record.
 BATCH_BYTES, BATCH_RECORDS = 256 << 10, 1_000
 _RETRY_S, _RETRY_S_MAX = 0.1, 10.0
 _GATE_RETRY_S = 0.01
 
 PREFIX = LETTER_PREFIX
 RETURN_PREFIX = "back from "  # of the topic id in the origin of redriven copies
-_FIRST = PREFIX + "reason"  # of those that a dead letter gets
+_FIRST = PREFIX + "reason"  # the first header that a dead letter gets
 _HEADER_BYTES = 256 << 10  # allowed above the largest record
-_TIMES_MAX = 4  # that a record was given up, of which its headers tell
+_DEATHS_MAX = 4  # A record's headers describe this many of its deaths.
 
 LIMITS = BatchLimits(
     record_bytes_max=BYTES_LIMIT + _HEADER_BYTES,
@@ -40,7 +40,7 @@ LIMITS = BatchLimits(
 
 
 class Letter(NamedTuple):
-    """Where a dead letter comes from: names, as they were then. The partition may not be known."""
+    """Describes a dead letter's origin by the names at that time. The partition may be unknown."""
 
     reason: str
     topic: str
@@ -50,8 +50,8 @@ class Letter(NamedTuple):
 
 
 def encoded(headers: Sequence[tuple[str, str | int]]) -> bytes:
-    """The fields of a Record that has only these headers, `reason` first. A record's fields may
-    come in any order, so they are put behind it."""
+    """Returns a Record that has only these headers, of which `reason` must be the first. Protobuf
+    fields may come in any order, so it can be appended to an encoded record."""
     record = records_pb2.Record()
     for name, value in headers:
         header = record.headers.add(name=PREFIX + name)
@@ -68,15 +68,15 @@ def encoded(headers: Sequence[tuple[str, str | int]]) -> bytes:
 
 def letter_of(record: records_pb2.Record) -> Letter | None:
     """Returns how a dead-letter topic's record was last given up, or None for other records."""
-    told = {header.name: header.value for header in record.headers}
-    if _FIRST not in told:
+    headers = {header.name: header.value for header in record.headers}
+    if _FIRST not in headers:
         return None
     return Letter(
-        told[_FIRST].decode(),
-        told[PREFIX + "topic"].decode(),
-        int.from_bytes(told[PREFIX + "partition"], "big"),
-        told[PREFIX + "subscription"].decode(),
-        int.from_bytes(told.get(PREFIX + "last-at-ms", b""), "big"),
+        headers[_FIRST].decode(),
+        headers[PREFIX + "topic"].decode(),
+        int.from_bytes(headers[PREFIX + "partition"], "big"),
+        headers[PREFIX + "subscription"].decode(),
+        int.from_bytes(headers.get(PREFIX + "last-at-ms", b""), "big"),
     )
 
 
@@ -108,28 +108,28 @@ def without_letter(data: bytes, *, is_letter: bool) -> bytes:
     return record.SerializeToString() + exchange_field(exchange)
 
 
-def with_room(record: bytes) -> bytes:
-    """A record that is given up again and again, by subscriptions that name each other's topics,
-    forgets the first times: its headers would grow for ever."""
-    if record.count(_FIRST.encode()) < _TIMES_MAX:
+def without_oldest_deaths(record: bytes) -> bytes:
+    """Drops the oldest dead-letter headers. They would grow without bound if subscriptions name
+    each other's topics."""
+    if record.count(_FIRST.encode()) < _DEATHS_MAX:
         return record
     parsed = records_pb2.Record.FromString(record)
     firsts = [n for n, header in enumerate(parsed.headers) if header.name == _FIRST]
-    if len(firsts) >= _TIMES_MAX:
-        del parsed.headers[firsts[0] : firsts[1 - _TIMES_MAX]]
+    if len(firsts) >= _DEATHS_MAX:
+        del parsed.headers[firsts[0] : firsts[1 - _DEATHS_MAX]]
     return parsed.SerializeToString()
 
 
 def numbered_by(router: PartitionRouter, local: LocalReplica, topic: Topic) -> str:
-    """Whose numbers tell a repeat of what the partition sends. One that lost its majority for good
-    has forgotten the last numbers that it gave, and gives them to other records."""
+    """Returns the id under which destinations deduplicate this partition's letters. It changes with
+    a forced recovery, after which the partition may reuse numbers."""
     group = router.catalog.group(local.group_id)
     recovered_at_ms = 0 if group is None else group.recovered_at_ms
     return f"{topic.topic_id} since {recovered_at_ms}" if recovered_at_ms else topic.topic_id
 
 
 def retry_after_s(failures: int) -> float:
-    """A topic may be missing for months."""
+    """Returns the backoff. Its exponent is capped because a topic may be missing for months."""
     return min(_RETRY_S * 2.0 ** min(failures, 10), _RETRY_S_MAX)
 
 
@@ -146,8 +146,8 @@ async def store_once(
     disk: DiskRoom,
     gate: AppendGate = lambda _local, _append: True,
 ) -> pb.DeadLettersResponse:
-    """On the partition's leader; `append.origin` tells a repeat. Raises RequestRefused."""
-    assert append.origin is not None, "nothing would tell a repeat"
+    """Proposes the Append on the leader, deduplicated by its `origin`. Raises RequestRefused."""
+    assert append.origin is not None, "a repeat could not be detected"
     while True:
         router.refuse_if_full(local, disk_full=disk.full)
         if asyncio.get_running_loop().time() < local.letters_held_until:

@@ -24,10 +24,9 @@ from node.consume.dead_letters.letters import (
     encoded,
     numbered_by,
     retry_after_s,
-    with_room,
+    without_oldest_deaths,
 )
 from node.consume.dead_letters.storing import LetterStore, TargetPartition
-from node.consume.queue.leader.dispatcher import Dispatcher
 from node.consume.queue.leader.planner import EXPIRED, MAXLEN
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.metadata.partition_router import PartitionRouter
@@ -58,7 +57,7 @@ _REJECTED = "rejected"  # the reason that protocol adapters give
 
 
 class _GivenUp(NamedTuple):
-    """Is a record as its source partition stores it."""
+    """Holds a dead letter as its source partition stores it."""
 
     row: DeadLetters
     offset: int
@@ -66,7 +65,7 @@ class _GivenUp(NamedTuple):
 
 
 class DeadLetterMover:
-    """One per node, for the queues that it leads."""
+    """Runs a task for each queue that this node leads and that has dead letters."""
 
     exchanges: DeadLetterRouter  # The composition root sets this.
 
@@ -79,29 +78,29 @@ class DeadLetterMover:
         self._moving: dict[QueueLeader, None] = {}
         self.store = LetterStore(router, disk)
 
-    def move(self, dispatcher: Dispatcher, leader: QueueLeader) -> None:
-        """Until none are left, or this node leads no more."""
+    def move(self, local: LocalReplica, leader: QueueLeader) -> None:
+        """Starts moving the queue's dead letters, until none are left or its leader ends."""
         if leader not in self._moving:
             self._moving[leader] = None
             name = f"dead letters of {leader.queue.subscription_id}"
-            self._tasks.start(self._move_all(dispatcher, leader), name=name)
+            self._tasks.start(self._move_all(local, leader), name=name)
 
-    async def _move_all(self, dispatcher: Dispatcher, leader: QueueLeader) -> None:
+    async def _move_all(self, local: LocalReplica, leader: QueueLeader) -> None:
         failures = 0
         try:
             while leader.queue.dead_letters and not leader.has_ended:
                 try:
-                    if below := await self._moved(dispatcher.local, leader):
+                    if below := await self._move_batch(local, leader):
                         await leader.dead_letters.record_moved(below)
                     failures = 0
                 except (CorruptRow, CorruptEntry) as error:
-                    await self._router.repair(dispatcher.local, error)
+                    await self._router.repair(local, error)
                     failures += 1
                 except RequestRefused as refused:
                     if not failures:
                         logger.warning(
                             "group %d: dead letters of subscription %s wait: %s",
-                            dispatcher.local.group_id,
+                            local.group_id,
                             leader.queue.subscription_id,
                             refused,
                         )
@@ -111,14 +110,14 @@ class DeadLetterMover:
         finally:
             del self._moving[leader]
 
-    async def _moved(self, local: LocalReplica, leader: QueueLeader) -> int:
+    async def _move_batch(self, local: LocalReplica, leader: QueueLeader) -> int:
         """Moves one batch. Returns the number below which all are stored now, or 0 if there are
         none. Raises RequestRefused."""
         settings, queue, target = leader.settings(), leader.queue, None
         is_routed = settings.rules is not None and settings.rules.dead_letter_exchange is not None
         if settings.dead_letter_topic and not is_routed:
             target = await self._router.topic(settings.dead_letter_topic, None, Deadline(_ASK_S))
-        # Only now: while the topic was looked for, its records may have been trimmed.
+        # The row is read after the lookup, during which its records may have been trimmed.
         row = next(iter(queue.dead_letters.values()), None)
         if row is None:
             return 0
@@ -205,7 +204,7 @@ class DeadLetterMover:
         for row, offset, data in batch:
             if row is not last_row:
                 last_row, common = row, self._headers(leader, source, local, row) + row.headers
-            record = with_room(data) + common + encoded([("offset", offset)])
+            record = without_oldest_deaths(data) + common + encoded([("offset", offset)])
             size += len(record)
             if found and size > BATCH_BYTES:
                 break
@@ -215,7 +214,7 @@ class DeadLetterMover:
     def _headers(
         self, leader: QueueLeader, source: Topic, local: LocalReplica, row: DeadLetters
     ) -> bytes:
-        """The same for all records of the row."""
+        """Returns the headers that all records of the row share."""
         subscription = self._router.catalog.subscription_by_id(leader.queue.subscription_id)
         return encoded(
             [
@@ -226,7 +225,7 @@ class DeadLetterMover:
                 ("attempts", row.history.failed_attempts),
                 ("first-at-ms", row.history.failed_at_ms or row.given_up_at_ms),
                 ("last-at-ms", row.given_up_at_ms),
-                *(("history", _told(attempt)) for attempt in row.history.attempts),
+                *(("history", _attempt_text(attempt)) for attempt in row.history.attempts),
             ]
         )
 
@@ -246,7 +245,7 @@ def _death_reason(row: DeadLetters, settings: QueueSettings) -> queues_pb2.Death
     return queues_pb2.DEATH_REASON_REJECTED
 
 
-def _told(attempt: FailedAttempt) -> str:
+def _attempt_text(attempt: FailedAttempt) -> str:
     at = datetime.fromtimestamp(attempt.at_ms / 1000, tz=UTC)
     return f"{at.isoformat(timespec='milliseconds').replace('+00:00', 'Z')} {attempt.reason}"
 
@@ -272,11 +271,11 @@ def _stored_records(local: LocalReplica, queue: Queue) -> Iterator[_GivenUp]:
     next_number = next(iter(queue.dead_letters.values())).first_number
     for row in queue.dead_letters.values():
         if row.first_number != next_number:
-            break  # those between are gone, and a command has numbers without gap
+            break  # The rows between are gone, and a command needs consecutive numbers.
         next_number += row.bits.bit_count()
         for first, last in runs(row.base_offset, row.bits):
             for offset in range(first, last + 1):
-                # What expired together may lie in several batches.
+                # Records that expired together may lie in several batches.
                 if stored is None or not 0 <= offset - stored.row.base_offset < len(bodies):
                     if batch_count == _BATCHES_READ_MAX or read_bytes >= _READ_BYTES_MAX:
                         return

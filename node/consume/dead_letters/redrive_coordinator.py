@@ -1,9 +1,9 @@
-"""Redrives as operations: the node that leads partition 0 of a dead-letter topic asks the leaders
-of its partitions, one after the other, to move the next dead letters (redriver.py).
+"""Runs redrive operations. The leader of a dead-letter topic's partition 0 asks the leader of each
+partition in turn to move its next dead letters (redriver.py).
 
-It keeps nothing that matters. How many an operation has moved is in the log of each partition, and
-what is allowed is told as a sum; so whoever takes over begins anew with the first partition and
-moves none too many.
+The coordinator needs no durable state. Each partition logs how many records an operation has moved,
+and each request states its limit as a total. A successor can thus start again at the first
+partition without moving too many.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from quorumq.v1 import errors_pb2
 
 logger = logging.getLogger(__name__)
 
-_LOOK_S = 0.25
-_TELL_S = 1.0  # each time costs an entry of the controller's log
+_POLL_S = 0.25
+_REPORT_S = 1.0  # Each report costs an entry in the controller's log.
 _ASK_S = 10.0
 _STEP_RECORDS = 1_000
 _NONE_MOVED = (
@@ -45,14 +45,14 @@ _NONE_DELETED = (
 
 @dataclass(slots=True)
 class _Progress:
-    """`moved`: in the partitions before the present one, and `here` in that one."""
+    """Counts the records `moved` in earlier partitions, and `here` in the current one."""
 
     moved: int = 0
     here: int = 0
     stuck_records: int = 0
     stuck: errors_pb2.Error | None = None
-    trouble: str = ""
-    told_at: float = 0.0
+    status: str = ""
+    reported_at: float = 0.0
 
     @property
     def count(self) -> int:
@@ -80,7 +80,7 @@ class RedriveCoordinator:
         seen_version = 0
         rows: list[Operation] = []
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
             catalog = self._access.catalog
             if catalog.version != seen_version:
                 seen_version = catalog.version
@@ -93,7 +93,7 @@ class RedriveCoordinator:
                     self._tasks.start(self._run(row, topic), name=f"redrive {row.operation_id}")
 
     def _is_mine(self, row: Operation, topic: Topic) -> bool:
-        """It goes on, and here."""
+        """Returns whether the operation is still running, and this node coordinates it."""
         known = self._access.catalog.operation(row.operation_id)
         is_running = known is not None and known.state == OperationState.RUNNING
         return is_running and self._router.led_here(topic.group_ids[0]) is not None
@@ -104,16 +104,16 @@ class RedriveCoordinator:
             for partition, group_id in enumerate(topic.group_ids):
                 if selected_offsets(wanted, partition) == []:
                     continue
-                if not await self._empty(row, topic, group_id, wanted, progress):
+                if not await self._drain(row, topic, group_id, wanted, progress):
                     return
                 progress.moved, progress.here = progress.count, 0
             await self._end(row, progress, _NONE_DELETED if wanted.discard else _NONE_MOVED)
-        except RequestRefused as refused:  # of the controller: begun anew, by whoever leads then
+        except RequestRefused as refused:  # The controller has failed, so a leader starts over.
             logger.info("redrive %s goes on later: %s", row.operation_id, refused)
         finally:
             del self._running[row.operation_id]
 
-    async def _empty(
+    async def _drain(
         self,
         row: Operation,
         topic: Topic,
@@ -121,8 +121,7 @@ class RedriveCoordinator:
         wanted: admin.RedriveRequest,
         progress: _Progress,
     ) -> bool:
-        """Returns when all of the partition that is wanted was moved; False = it is not for this
-        node to go on."""
+        """Moves all matching letters of a partition. Returns False if this node must stop first."""
         loop = asyncio.get_running_loop()
         rate, left = wanted.records_per_s_max, wanted.max_records - progress.moved
         position, failures, is_done = 0, 0, False
@@ -144,51 +143,44 @@ class RedriveCoordinator:
             try:
                 answer = await self._router.ask(group_id, step, request, Deadline(_ASK_S))
             except RequestRefused as refused:
-                failures, progress.trouble = failures + 1, f"waits: {refused}"
-                await self._tell(row, progress)
+                failures, progress.status = failures + 1, f"waits: {refused}"
+                await self._report(row, progress)
                 await asyncio.sleep(retry_after_s(failures))
                 continue
-            failures, progress.trouble = 0, ""
+            failures, progress.status = 0, ""
             position, is_done = answer.next_offset, answer.has_ended
             progress.here = answer.count + (progress.here if wanted.dry_run else 0)
             progress.stuck_records += answer.stuck_records
             if answer.HasField("stuck_error"):
                 progress.stuck = progress.stuck or answer.stuck_error
-            await self._tell(row, progress)
+            await self._report(row, progress)
             if rate and not wanted.dry_run:
-                moved = min(progress.here - before, count)  # more, if others did before
+                moved = min(progress.here - before, count)  # It may include a predecessor's moves.
                 await asyncio.sleep(moved / rate - (loop.time() - began_at))
         return True
 
-    async def _tell(self, row: Operation, progress: _Progress, *, is_last: bool = False) -> None:
-        """Raises RequestRefused."""
+    async def _report(self, row: Operation, progress: _Progress, *, is_last: bool = False) -> None:
         now = asyncio.get_running_loop().time()
-        if is_last or now >= progress.told_at + _TELL_S:
-            progress.told_at = now
+        if is_last or now >= progress.reported_at + _REPORT_S:
+            progress.reported_at = now
             is_complete = is_last and progress.stuck is None
             update = c.UpdateOperation(
                 operation_id=row.operation_id,
                 steps_done=progress.count,
                 steps_total=progress.count if is_complete else max(row.steps_total, progress.count),
-                progress=progress.trouble[:200],
+                progress=progress.status[:200],
             )
             await self._access.command(lambda: update, c.Done, Deadline(_ASK_S))
 
-    async def _end(self, row: Operation, progress: _Progress, why_none: str) -> None:
-        """Raises RequestRefused."""
-        await self._tell(row, progress, is_last=True)
+    async def _end(self, row: Operation, progress: _Progress, empty_message: str) -> None:
+        await self._report(row, progress, is_last=True)
+        state, reason = OperationState.SUCCEEDED, ""
+        message = "" if progress.count else empty_message
+        if (stuck := progress.stuck) is not None:
+            state = OperationState.FAILED
+            reason = errors_pb2.Reason.Name(stuck.reason).removeprefix("REASON_")
+            message = f"{progress.stuck_records} dead letters stay where they are: {stuck.message}"
         finish = c.FinishOperation(
-            operation_id=row.operation_id,
-            state=OperationState.SUCCEEDED,
-            message="" if progress.count else why_none,
+            operation_id=row.operation_id, state=state, reason=reason, message=message
         )
-        if progress.stuck is not None:
-            reason = errors_pb2.Reason.Name(progress.stuck.reason).removeprefix("REASON_")
-            finish = c.FinishOperation(
-                operation_id=row.operation_id,
-                state=OperationState.FAILED,
-                reason=reason,
-                message=f"{progress.stuck_records} dead letters stay where they are:"
-                f" {progress.stuck.message}",
-            )
         await self._access.command(lambda: finish, c.Done, Deadline(_ASK_S))

@@ -1,13 +1,10 @@
-"""Dead letters on their way back to the subscription that gave them up: what the leaders of
-partitions do. It mirrors dead_letters.py.
+"""Moves dead letters back to a queue. Runs on partition leaders, and mirrors mover.py.
 
-That they leave is in the log of the dead-letter topic's partition first, with a number each. Then
-they are stored in the partition they came from, which remembers the last number, as records of that
-subscription alone. Then they are gone here. So each arrives once, whoever leads by then, and what
-is on its way arrives though its operation was cancelled.
+The dead-letter topic's partition first logs that the letters are departing, and numbers them. The
+destination stores them for that subscription alone, and remembers the last number. They are then
+removed here. Each thus arrives once under any leader, even if its operation is cancelled meanwhile.
 
-Rejected: to lease the record that is still stored at the source once more. Retention may have taken
-it, and a dead-letter topic is there to keep what the source does not.
+The original record is not leased again instead, because retention may have removed it.
 """
 
 from __future__ import annotations
@@ -17,6 +14,7 @@ import logging
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from cluster import features
@@ -66,29 +64,28 @@ from quorumq.v1 import records_pb2
 
 logger = logging.getLogger(__name__)
 
-# What one step moves, one record in any case, and how many it looks at.
-_STEP_BYTES, _STEP_RECORDS, _LOOKED_AT_MAX = 256 << 10, 1_000, 10_000
-_ASK_S = 2.0  # a step is asked for again after some time: by then it should have answered
-_LOOK_S = 1.0
+# These bound what one step moves, which is at least one record, and what it scans.
+_STEP_BYTES, _STEP_RECORDS, _SCANNED_MAX = 256 << 10, 1_000, 10_000
+_ASK_S = 2.0  # A step should answer before the coordinator repeats it.
+_POLL_S = 1.0
 
 _GONE = RequestRefused("SUBSCRIPTION_NOT_FOUND", "the subscription was deleted meanwhile")
 _FIRST_EPOCH = 1  # Every partition that existed before a growth refuses it.
-# What a partition says of the records themselves: it would say so again.
-_REFUSED_FOR_GOOD = ("MALFORMED_BATCH", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
+# These errors concern the records themselves, so a retry would fail too.
+_PERMANENT_ERRORS = ("MALFORMED_BATCH", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE")
 
 _Original = tuple[Letter | None, records_pb2.Record]
 
 
-@dataclass(frozen=True, slots=True)
-class _Destination:
-    subscription_id: str = ""  # none: they are deleted
+class _Destination(NamedTuple):
+    subscription_id: str = ""  # empty if the letters are discarded
     topic_id: str = ""
     partition: int = 0
 
 
 @dataclass(slots=True)
 class _Found:
-    """What a step moves, by where it goes, and where the next one goes on."""
+    """Holds the offsets that a step moves, by destination, and where the next step starts."""
 
     next_offset: int
     letters: dict[_Destination, list[int]] = field(default_factory=dict)
@@ -97,14 +94,14 @@ class _Found:
     stuck_records: int = 0
     stuck: RequestRefused | None = None
 
-    def stick(self, count: int, why: RequestRefused) -> None:
-        """They have nowhere to go."""
+    def add_stuck(self, count: int, refused: RequestRefused) -> None:
+        """Counts records that have no usable destination."""
         self.stuck_records += count
-        self.stuck = self.stuck or why
+        self.stuck = self.stuck or refused
 
 
 class Redriver:
-    """One per node. `step` moves the next dead letters of a partition, wherever it is led."""
+    """Serves `step`, which moves a partition's next dead letters, and stores those that return."""
 
     def __init__(
         self,
@@ -120,20 +117,13 @@ class Redriver:
         self._access = access
         self._tasks = tasks
         self._locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  # by group
-        self.step = router.offer(
-            "redrive.step",
-            pb.RedriveStepRequest,
-            pb.RedriveStepResponse,
-            self._step_here,
-            changes=True,
-        )
-        # A leader that predates selections lacks this name, so the operation waits and says why.
-        self.selective_step = router.offer(
-            "redrive.selective_step",
-            pb.RedriveStepRequest,
-            pb.RedriveStepResponse,
-            self._step_here,
-            changes=True,
+        # A leader that predates selections lacks the second name, so the operation waits and
+        # reports why.
+        self.step, self.selective_step = (
+            router.offer(
+                name, pb.RedriveStepRequest, pb.RedriveStepResponse, self._step_here, changes=True
+            )
+            for name in ("redrive.step", "redrive.selective_step")
         )
         self._return = router.offer(
             "redrive.return",
@@ -144,18 +134,18 @@ class Redriver:
         )
         tasks.start(self._watch(), name="redrives")
 
-    # --- where dead letters leave ----------------------------------------------------------------
+    # --- on the dead-letter topic's leader -------------------------------------------------------
 
     async def _watch(self) -> None:
-        """What is on its way arrives though nobody asks for more: its operation may have ended."""
+        """Finishes departures that no step will, because their operation may have ended."""
         while True:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
             for local in self._router.consumed():
                 if local.store.machine.redrives.departing and local.group_id not in self._locks:
                     name = f"dead letters leave group {local.group_id}"
-                    self._tasks.start(self._go_on(local), name=name)
+                    self._tasks.start(self._resume(local), name=name)
 
-    async def _go_on(self, local: LocalReplica) -> None:
+    async def _resume(self, local: LocalReplica) -> None:
         try:
             async with self._lock(local):
                 await self._finish(local)
@@ -165,7 +155,7 @@ class Redriver:
             logger.info("group %d: its dead letters still wait: %s", local.group_id, error)
 
     def _lock(self, local: LocalReplica) -> asyncio.Lock:
-        """One at a time looks after a partition: a step that takes long is asked for again."""
+        """Serializes the work on a partition, because a slow step is requested again."""
         return self._locks.setdefault(local.group_id, asyncio.Lock())
 
     async def _step_here(
@@ -180,7 +170,8 @@ class Redriver:
             if wanted.dry_run:
                 state = Redriven(local.store.machine.next_offset, 0)
             else:
-                state = await self._begin(local, request.operation)
+                known = local.store.machine.redrives.state_of(request.operation)
+                state = known or await self._redrive(local, Redrive(UNSTAMPED, request.operation))
             room = request.count_max - state.count
             found = await self._find(local, wanted, request.from_offset, state.end_offset, room)
             if wanted.dry_run:
@@ -196,10 +187,6 @@ class Redriver:
             stuck_error=found.stuck.error if found.stuck is not None else None,
         )
 
-    async def _begin(self, local: LocalReplica, operation: int) -> Redriven:
-        known = local.store.machine.redrives.state_of(operation)
-        return known or await self._redrive(local, Redrive(UNSTAMPED, operation))
-
     async def _move(
         self,
         local: LocalReplica,
@@ -208,32 +195,23 @@ class Redriver:
         offsets: Sequence[int],
         found: _Found,
     ) -> Redriven:
-        """Returns when they are there, or `found` tells why they stay."""
+        """Returns when the records have arrived, or `found` holds the reason refused they stay."""
         bits = 0
         for offset in offsets:
             bits |= 1 << (offset - offsets[0])
-        command = Redrive(
-            UNSTAMPED,
-            operation,
-            offsets[0],
-            bits,
-            to.subscription_id,
-            to.topic_id,
-            to.partition,
-        )
-        state = await self._redrive(local, command)
+        state = await self._redrive(local, Redrive(UNSTAMPED, operation, offsets[0], bits, *to))
         if local.store.machine.redrives.departing is None:
             return state  # deleted
-        why = await self._finish(local)
-        if why is not None and why.reason == "STALE_PARTITIONS":
-            raise why  # The step is repeated, and places them by the new slot map.
-        if why is not None and why.reason in _REFUSED_FOR_GOOD and len(offsets) > 1:
-            # Perhaps because of one of them alone: the others go without it.
+        refused = await self._finish(local)
+        if refused is not None and refused.reason == "STALE_PARTITIONS":
+            raise refused  # The step is repeated, and places them by the new slot map.
+        if refused is not None and refused.reason in _PERMANENT_ERRORS and len(offsets) > 1:
+            # One record may be the cause, so bisection lets the others pass.
             half = len(offsets) // 2
             await self._move(local, operation, to, offsets[:half], found)
             return await self._move(local, operation, to, offsets[half:], found)
-        if why is not None:
-            found.stick(len(offsets), why)
+        if refused is not None:
+            found.add_stuck(len(offsets), refused)
         return local.store.machine.redrives.state_of(operation) or state
 
     async def _redrive(self, local: LocalReplica, command: Redrive | EndRedrive) -> Redriven:
@@ -243,7 +221,7 @@ class Redriver:
         return reply
 
     async def _finish(self, local: LocalReplica) -> RequestRefused | None:
-        """What is on its way arrives, or stays: then this tells why."""
+        """Completes the pending departure. Returns the error if its letters have to stay."""
         letters = local.store.machine.redrives.departing
         if letters is None:
             return None
@@ -254,11 +232,11 @@ class Redriver:
         return refused
 
     async def _send(self, local: LocalReplica, letters: DepartingLetters) -> RequestRefused | None:
-        """Returns when they are stored where they belong, or why they never will be."""
+        """Stores the letters at their destination, or returns the error that rules it out."""
         deadline, catalog = Deadline(_ASK_S), self._router.catalog
         target = catalog.topic_by_id(letters.topic_id)
         if target is None or target.growths or letters.partition >= target.partitions:
-            await self._access.current(deadline)  # a node that has just started knows little
+            await self._access.current(deadline)  # The catalog of a restarted node may be behind.
         target, source = catalog.topic_by_id(letters.topic_id), catalog.topic(local.topic)
         if target is None:
             return _GONE
@@ -266,7 +244,7 @@ class Redriver:
             raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
         originals, records, notes = await _read_departing(catalog, local, source, letters)
         if not records:
-            return None  # retention was faster
+            return None  # Retention has removed them.
         request = pb.DeadLettersRequest(
             topic_id=numbered_by(self._router, local, source),
             partition=local.partition,
@@ -282,12 +260,12 @@ class Redriver:
         except RequestRefused as refused:
             if refused.reason == "SUBSCRIPTION_NOT_FOUND":
                 return _GONE
-            if refused.reason in (*_REFUSED_FOR_GOOD, "STALE_PARTITIONS"):
+            if refused.reason in (*_PERMANENT_ERRORS, "STALE_PARTITIONS"):
                 return refused
             raise
         return None
 
-    # --- which ones ------------------------------------------------------------------------------
+    # --- selection -------------------------------------------------------------------------------
 
     async def _find(
         self,
@@ -297,7 +275,7 @@ class Redriver:
         end: int,
         count_max: int,
     ) -> _Found:
-        """The next ones, `count_max` at most. Raises CorruptRow, CorruptEntry, RequestRefused."""
+        """Selects up to `count_max` letters. Raises CorruptRow, CorruptEntry or RequestRefused."""
         catalog = self._router.catalog
         if (topic := catalog.topic(local.topic)) is None:
             raise RequestRefused("TOPIC_NOT_FOUND", "the dead-letter topic was deleted")
@@ -305,9 +283,9 @@ class Redriver:
         recognizer = LetterRecognizer(catalog, topic, local)
         selected = selected_offsets(wanted, local.partition)
         found = _Found(_next_candidate(local, selected, pending.next_candidate(position), end))
-        looked_at_max = found.next_offset + _LOOKED_AT_MAX
+        scan_end = found.next_offset + _SCANNED_MAX
         queues: dict[tuple[str, str], tuple[Topic, Subscription] | RequestRefused] = {}
-        while found.next_offset < min(end, looked_at_max):
+        while found.next_offset < min(end, scan_end):
             await asyncio.sleep(0)
             for row, offset, body in _pending_records(local, pending, found.next_offset, end):
                 if found.count >= min(count_max, _STEP_RECORDS) or found.size >= _STEP_BYTES:
@@ -328,7 +306,7 @@ class Redriver:
                     if (names := (letter.topic, letter.subscription)) not in queues:
                         queues[names] = await self._queue_of(letter, wanted)
                     if isinstance(queue := queues[names], RequestRefused):
-                        found.stick(1, _without_names(queue, wanted))
+                        found.add_stuck(1, _without_names(queue, wanted))
                         continue
                     partition = _partition_of(queue[0], letter, record)
                     destination = _Destination(
@@ -337,7 +315,7 @@ class Redriver:
                 found.letters.setdefault(destination, []).append(offset)
                 found.count += 1
                 found.size += len(body)
-            # What left before may be gone: then nothing is read there, up to the end perhaps.
+            # Redriven letters may have been removed, and a read would not advance past that gap.
             found.next_offset = _next_candidate(local, selected, found.next_offset, end)
         return found
 
@@ -367,12 +345,11 @@ class Redriver:
             return RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
         return topic, row
 
-    # --- where they come back --------------------------------------------------------------------
+    # --- on the destination's leader -------------------------------------------------------------
 
     async def _store_here(
         self, local: LocalReplica, request: pb.DeadLettersRequest
     ) -> pb.DeadLettersResponse:
-        """On the leader of the partition that they came from."""
         subscription_id = request.subscription_id
         if self._router.catalog.is_deleted(subscription_id):
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"{subscription_id} was deleted")
@@ -380,7 +357,7 @@ class Redriver:
         if local.store.machine.queues.get(subscription_id) is None:
             raise RequestRefused("NO_LEADER", f"{subscription_id} has not begun here yet")
         append, _ = ingest(request.batch, LIMITS, has_producer=False)
-        # It gets them at once and all, whatever delay or time to live they had.
+        # The records are delivered at once, regardless of their former delay or time to live.
         columns = command_pb2.Columns.FromString(append.columns)
         kept = command_pb2.Columns(subscription_id=subscription_id, priorities=columns.priorities)
         kept.redrive_notes = request.redrive_notes

@@ -80,7 +80,7 @@ class LetterStore:
             request.first_number,
             int.from_bytes(request.bits, "little"),
         )
-        version = features.ROUTED_LETTERS if origin.bits else 2
+        version = features.ROUTED_LETTERS if origin.bits else features.QUEUES
         await self._router.ensure_machine_version(local, version)
         if not origin.bits:
             # A dead-letter topic delivers at once and in order, whatever the records ask for.

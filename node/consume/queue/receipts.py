@@ -1,5 +1,5 @@
-"""The strings by which records of a Pull are settled. Each says all that a settlement needs, and is
-fenced by the lease in it."""
+"""Encodes and parses receipts, the strings that settle the records of a Pull. A receipt holds
+everything that a settlement needs, and is fenced by its lease id."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ _RECEIPT = re.compile(rf"(([\w-]+)\.([0-9a-f]{{1,4}})\.{_HEX}\.{_HEX}\.)([0-9a-f
 
 
 def receipts_of(subscription_id: str, delivery: wire.Delivery) -> list[str]:
-    """One for each record. The checksum is for those who cut it: what is left would name another
-    record."""
+    """Returns one for each record. The checksum keeps a truncated one from naming another."""
     head = f"{subscription_id}.{delivery.partition:x}.{delivery.lease_id:x}."
     head_crc = crc32(head.encode())
     ends = [
@@ -30,29 +29,28 @@ def receipts_of(subscription_id: str, delivery: wire.Delivery) -> list[str]:
 
 
 def subscription_of(receipt: str, name: str) -> str:
-    """Its identity. Raises RequestRefused."""
+    """Returns the subscription id. Raises RequestRefused."""
     return _parsed(receipt, name)[0]
 
 
 def without_receipts(
     settlement: pb.Settlement, subscription_id: str, name: str
 ) -> tuple[pb.Settlement, ...]:
-    """The same by leases and offsets, so that there is a result for each receipt. Raises
-    RequestRefused."""
+    """Converts receipts to leases and offsets, with one result for each. Raises RequestRefused."""
     if settlement.partition or settlement.lease_id or settlement.ranges:
         raise bad_request(f"{name}.receipts", "stand in place of partition, lease_id and ranges")
-    told = []
+    parsed = []
     for number, receipt in enumerate(settlement.receipts):
         place = f"{name}.receipts[{number}]"
         of_subscription, *numbers = _parsed(receipt, place)
         if of_subscription != subscription_id:
             raise bad_request(place, "is of another subscription than the request")
-        told.append(numbers)
+        parsed.append(numbers)
     found = []
     action = pb.Settlement()
     action.CopyFrom(settlement)
     action.ClearField("receipts")
-    for (partition, lease_id), receipts in groupby(told, lambda numbers: numbers[:2]):
+    for (partition, lease_id), receipts in groupby(parsed, lambda numbers: numbers[:2]):
         ranges = [pb.OffsetRange(first=offset, last=offset) for *_, offset in receipts]
         # Extend has one result for all its ranges, but each receipt needs its own.
         parts = [[one] for one in ranges] if settlement.HasField("extend") else [ranges]
@@ -64,7 +62,7 @@ def without_receipts(
 
 
 def _parsed(receipt: str, name: str) -> tuple[str, int, int, int]:
-    """Identity of the subscription, partition, lease, offset."""
+    """Returns the subscription id, the partition, the lease id and the offset."""
     found = _RECEIPT.fullmatch(receipt)
     if found is None or int(found[6], 16) != crc32(found[1].encode()):
         raise bad_request(name, "has an invalid receipt. Pass it exactly as Pull returned it")

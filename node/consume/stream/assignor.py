@@ -1,31 +1,27 @@
-"""Which partitions each consumer of a stream subscription should have: as many as the others, and
-as few of them moved as possible.
+"""Assigns the partitions of a stream subscription evenly, and moves as few of them as possible.
 
-Nothing here is a promise. Whose a partition is stands in its own log; who is told to have it takes
-it when it is free. So it does no harm that whoever has just begun to share out knows only some of
-the consumers: each keeps what it has, and those not heard of lose nothing.
+An assignment is only advice. Ownership is recorded in each partition's log, and a consumer acquires
+an assigned partition once it is free. A new coordinator may therefore know only some consumers:
+each keeps what it owns, and the unknown ones lose nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-# Consumers ask every second what they should have.
+# A silent member is removed this long before its timeout. Members poll every second.
 EARLY_MS = 1_500
 
 
 @dataclass(slots=True)
 class SharingConsumer:
-    """A consumer. `wanted`: it takes only these, empty = any. `owned`: what it has; `share`: what
-    it should have. `name` and the node that serves it are for operators."""
-
     timeout_ms: int
     silent_ms: int = 0
-    wanted: frozenset[int] = frozenset()
+    wanted: frozenset[int] = frozenset()  # It accepts only these partitions, or any if empty.
     owned: frozenset[int] = frozenset()
-    share: dict[int, None] = field(default_factory=dict)
-    name: str = ""
+    share: dict[int, None] = field(default_factory=dict)  # the partitions assigned to it
+    name: str = ""  # for operators, like `node_id`
     node_id: int = 0
 
     def takes(self, partition: int) -> bool:
@@ -33,25 +29,18 @@ class SharingConsumer:
 
 
 class ConsumerGroup:
-    """Of one subscription of a topic with so many partitions."""
+    """Holds the members of one subscription and their assignments."""
 
     def __init__(self, partitions: int) -> None:
         self._partitions = partitions
-        self._members: dict[str, SharingConsumer] = {}  # by session id
-
-    def __len__(self) -> int:
-        return len(self._members)
-
-    def members(self) -> Iterator[tuple[str, SharingConsumer]]:
-        """By session id."""
-        return iter(self._members.items())
+        self.members: dict[str, SharingConsumer] = {}  # by session id
 
     def share_of(self, session_id: str) -> list[int]:
-        """Sorted; none for a consumer that left."""
-        member = self._members.get(session_id)
+        """Returns the assigned partitions in order, or none if the consumer has left."""
+        member = self.members.get(session_id)
         return sorted(member.share) if member is not None else []
 
-    def heard(
+    def record_heartbeat(
         self,
         session_id: str,
         *,
@@ -62,47 +51,47 @@ class ConsumerGroup:
         name: str = "",
         node_id: int = 0,
     ) -> list[int]:
-        """A consumer tells where it is. What it should have."""
+        """Updates a member, and returns its assignment."""
         if silent_ms > timeout_ms - EARLY_MS:
-            self.left(session_id)
-            return sorted(owned)  # until its session is over
-        known = self._members.get(session_id)
+            self.remove(session_id)
+            return sorted(owned)  # It keeps them until its session expires.
+        known = self.members.get(session_id)
         member = known or SharingConsumer(timeout_ms)
         former, member.wanted = member.wanted, frozenset(wanted)
         member.timeout_ms, member.silent_ms, member.owned = timeout_ms, silent_ms, frozenset(owned)
         member.name, member.node_id = name, node_id
         if known is None:
-            self._take_over(member)
-            self._members[session_id] = member
+            self._adopt_owned(member)
+            self.members[session_id] = member
         if known is None or former != member.wanted:
-            self._share_out()
+            self._rebalance()
         return self.share_of(session_id)
 
     def grow(self, partitions: int) -> None:
-        """Shares out the partitions that the topic has gained, if any."""
+        """Assigns the partitions that the topic has gained, if any."""
         if partitions > self._partitions:
             self._partitions = partitions
-            self._share_out()
+            self._rebalance()
 
-    def left(self, session_id: str) -> None:
-        if self._members.pop(session_id, None) is not None:
-            self._share_out()
+    def remove(self, session_id: str) -> None:
+        if self.members.pop(session_id, None) is not None:
+            self._rebalance()
 
     def pass_time(self, elapsed_ms: int) -> None:
-        """Consumers that are silent have their partitions promised to others, who then wait for the
-        moment when the sessions are over."""
+        """Reassigns the partitions of silent members shortly before their sessions expire, so that
+        the next owners are already waiting."""
         lost = []
-        for session_id, member in self._members.items():
+        for session_id, member in self.members.items():
             member.silent_ms += elapsed_ms
             if member.silent_ms > member.timeout_ms - EARLY_MS:
                 lost.append(session_id)
         for session_id in lost:
-            del self._members[session_id]
+            del self.members[session_id]
         if lost:
-            self._share_out()
+            self._rebalance()
 
-    def _take_over(self, newcomer: SharingConsumer) -> None:
-        """What it has stays its own, unless somebody else says to have it."""
+    def _adopt_owned(self, newcomer: SharingConsumer) -> None:
+        """Assigns a new member what it owns, unless another member also claims to own it."""
         for partition in sorted(newcomer.owned):
             holder = self._holder(partition)
             if holder is None or partition not in holder.owned:
@@ -111,39 +100,38 @@ class ConsumerGroup:
                 newcomer.share[partition] = None
 
     def _holder(self, partition: int) -> SharingConsumer | None:
-        return next((m for m in self._members.values() if partition in m.share), None)
+        return next((m for m in self.members.values() if partition in m.share), None)
 
-    def _share_out(self) -> None:
+    def _rebalance(self) -> None:
         held: dict[int, None] = {}
-        for member in self._members.values():
+        for member in self.members.values():
             member.share = {p: None for p in member.share if member.takes(p)}
             held.update(member.share)
         for partition in range(self._partitions):
             if partition not in held:
-                takers = [m for m in self._members.values() if m.takes(partition)]
+                takers = [m for m in self.members.values() if m.takes(partition)]
                 if takers:
                     min(takers, key=lambda m: len(m.share)).share[partition] = None
-        poor_ones = members = list(self._members.values())
-        while poor_ones:
-            poor = min(poor_ones, key=lambda member: len(member.share))
-            if max(len(member.share) for member in members) < len(poor.share) + 2:
+        receivers = members = list(self.members.values())
+        while receivers:
+            receiver = min(receivers, key=lambda member: len(member.share))
+            if max(len(member.share) for member in members) < len(receiver.share) + 2:
                 break
-            if not _feed(poor, members):
-                # Nor will there be anything for it later: nobody gets more than who gives it.
-                poor_ones = [member for member in poor_ones if member is not poor]
+            if not _move_one(receiver, members):
+                # Later moves cannot help it, because no receiver overtakes its donor.
+                receivers = [member for member in receivers if member is not receiver]
 
 
-def _feed(poor: SharingConsumer, members: Sequence[SharingConsumer]) -> bool:
-    """Give it a partition of one who should have at least two more, rather of who should have most.
-    Whether there was one."""
-    for rich in reversed(sorted(members, key=lambda member: len(member.share))):
-        if len(rich.share) < len(poor.share) + 2:
+def _move_one(receiver: SharingConsumer, members: Sequence[SharingConsumer]) -> bool:
+    """Moves a partition from the most loaded member that has at least two more, if there is one."""
+    for donor in reversed(sorted(members, key=lambda member: len(member.share))):
+        if len(donor.share) < len(receiver.share) + 2:
             break
-        movable = [partition for partition in rich.share if poor.takes(partition)]
+        movable = [partition for partition in donor.share if receiver.takes(partition)]
         if movable:
-            # Rather one that it has not got yet.
-            partition = max(movable, key=lambda p: (p not in rich.owned, p))
-            del rich.share[partition]
-            poor.share[partition] = None
+            # A partition that it does not own yet is cheaper to move.
+            partition = max(movable, key=lambda p: (p not in donor.owned, p))
+            del donor.share[partition]
+            receiver.share[partition] = None
             return True
     return False

@@ -1,4 +1,4 @@
-"""The commits of a consumer of a stream subscription, on their way to the partitions."""
+"""Forwards a stream consumer's commits to the leaders of its partitions."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from node.consume.stream.feed import StreamFeed
 from node.rpc.call import Deadline
 from quorumq.v1 import messaging_pb2 as pb
 
-COMMITS_MAX = 1_000  # unanswered commits of a consumer: it is read no further
+COMMITS_MAX = 1_000  # A consumer with this many unanswered commits is not read further.
 _RETRY_S = 0.1
 
 
 class StreamCommits:
-    """Each is answered once. No partition waits for another one. `commit_one` asks the leader."""
+    """Answers each commit once, and partitions independently. `commit_one` calls the leader."""
 
     def __init__(
         self,
@@ -35,13 +35,13 @@ class StreamCommits:
         # By partition: the last one that was refused as retriable, unless a later one is stored.
         self._refused: dict[int, pb.CommitPosition] = {}
         self._unanswered = 0
-        self._answered = asyncio.Event()  # set for a moment
+        self._answered = asyncio.Event()  # only pulsed
 
     async def add(self, commit: pb.CommitPosition) -> None:
-        """Waits while too many are unanswered."""
+        """Queues a commit, and blocks while too many are unanswered."""
         while self._unanswered >= COMMITS_MAX:
             await self._answered.wait()
-        self._feed.asked(commit.partition, _generation(commit), commit.position)
+        self._feed.commit_requested(commit.partition, _generation(commit), commit.position)
         self._unanswered += 1
         waiting = self._waiting.get(commit.partition)
         if waiting is not None:
@@ -55,8 +55,8 @@ class StreamCommits:
             await self._answered.wait()
 
     async def finish(self, partition: int, deadline: Deadline) -> None:
-        """Returns when its commits are answered. A consumer that has closed can not repeat the last
-        one, so that is done here: until it is stored or refused for good, or the time is over."""
+        """Waits for the partition's results. A consumer that has closed cannot retry its last
+        commit, so this does, until it is stored, fails permanently or the deadline passes."""
         while partition in self._waiting:
             await self._answered.wait()
         last = self._refused.pop(partition, None)
@@ -66,9 +66,8 @@ class StreamCommits:
             await asyncio.sleep(_RETRY_S)
 
     async def _commit_all(self, partition: int) -> None:
-        """One at a time: those that came meanwhile are one, the last. If there is something wrong
-        with that, the one before it counts. If the partition does not answer, that is said of all:
-        to ask for each would take minutes."""
+        """Sends only the last of the waiting commits, and the one before it if that is invalid. A
+        retriable error answers all of them, because trying each would take minutes."""
         waiting = self._waiting[partition]
         while waiting:
             generation, same = next(groupby(waiting, _generation))
@@ -87,11 +86,11 @@ class StreamCommits:
             elif result.error.retriable:
                 if generation is None and (owned := self._feed.owned.get(partition)):
                     last.generation = owned.generation
-                if last.HasField("generation"):  # else a late repeat could undo a later owner's
+                if last.HasField("generation"):  # Or a retry could undo a later owner's commit.
                     self._refused[partition] = last
             for _ in range(count):
-                self._stream.say(committed=pb.Committed(result=result))
-            await self._stream.room_for_answers()
+                self._stream.send(committed=pb.Committed(result=result))
+            await self._stream.until_responses_drain()
             self._unanswered -= count
             self._answered.set()
             self._answered.clear()

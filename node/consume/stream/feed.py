@@ -1,10 +1,10 @@
-"""The records of the partitions that a consumer of a stream subscription has, within its window.
+"""Sends a stream consumer the records of the partitions that it owns, within its window.
 
-They come by one Read from this node's replicas (node/read/), which begins anew when the consumer
-gets, loses or pauses a partition: where each goes on is known here.
+One Read (node/read/) supplies them. It restarts from the offsets kept here whenever the consumer
+gains, loses or pauses a partition.
 
-A record takes room in the window until the consumer asks to commit it. While its partition has no
-leader that can not be done, and the other partitions need the room.
+A record leaves the window when its commit is requested, not when that is stored. Otherwise a
+partition without a leader would occupy the window that the others need.
 """
 
 from __future__ import annotations
@@ -20,61 +20,53 @@ from dataclasses import dataclass, field
 from cluster.tasks import TaskGroup
 from node.consume.consumer_stream import ConsumerStream
 from node.read.local import cut_delivery
-from node.read.request import Taken
+from node.read.request import ReceiveLimits
 from node.records.sparse import delivered_offsets
 from node.rpc.errors import RequestRefused
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import errors_pb2
 
 _RETRY_S = 0.5
-# A consumer may commit only once it has more: so a batch that does not fit into what is left of the
-# window waits no longer before it is cut.
+# A batch that does not fit is then cut, as a consumer may need more before it commits.
 _FILL_S = 0.05
-# A partition that stores no commits for so long holds up the others no longer.
+# A partition that stores no commit for this long stops delaying the others.
 _STORE_S = 0.5
-
 
 _Batches = deque[tuple[Sequence[int], int]]
 
 
 @dataclass(slots=True, eq=False)
 class OwnedPartition:
-    """What the consumer has. All below `next_offset` was sent; `is_ending`: nothing more will be.
-    `held`: the offsets and bytes of what it has not asked to commit; `sent`: of what is
-    not committed. `unstored`: how many records it has asked to commit that are not. `is_late`: it
-    is read no further until a commit is stored. `position`: all below it is committed.
-    `arrived_offset`: all below it came on an older stream of the consumer."""
-
     partition: int
     group_id: int
     generation: int
     stream: int
-    next_offset: int
-    position: int = 0
-    arrived_offset: int = 0
-    is_ending: bool = False
-    is_trouble_told: bool = False
-    is_late: bool = False
-    unstored: int = 0
-    held: _Batches = field(default_factory=deque)
-    sent: _Batches = field(default_factory=deque)
+    next_offset: int  # Everything below it has been sent.
+    position: int = 0  # Everything below it is committed.
+    arrived_offset: int = 0  # Everything below it arrived on an older stream of the consumer.
+    is_ending: bool = False  # Nothing more will be sent.
+    is_error_reported: bool = False
+    is_late: bool = False  # It is not read until a commit is stored.
+    unstored: int = 0  # records whose commit is requested and not stored
+    held: _Batches = field(default_factory=deque)  # offsets and sizes without a commit request
+    sent: _Batches = field(default_factory=deque)  # those without a stored commit
 
-    def ask(self, position: int) -> tuple[int, int]:
-        """Records and bytes that the consumer holds no more, since it asks to commit this."""
+    def request_commit(self, position: int) -> tuple[int, int]:
+        """Notes a commit request. Returns the records and bytes that leave the window."""
         records, size = _take_below(position, self.held)
         self.unstored += records
         return records, size
 
     def commit(self, position: int) -> tuple[int, int]:
-        """The same once it is committed."""
-        freed = self.ask(position)
+        """Notes a stored commit. Returns the records and bytes that leave the window."""
+        freed = self.request_commit(position)
         self.position = max(self.position, position)
         self.unstored -= _take_below(position, self.sent)[0]
         return freed
 
 
 def _take_below(position: int, batches: _Batches) -> tuple[int, int]:
-    """Records and bytes that are below it."""
+    """Removes the records below the position, and returns their count and size."""
     records = size = 0
     while batches and position > batches[0][0][0]:
         offsets, batch_bytes = batches.popleft()
@@ -88,7 +80,7 @@ def _take_below(position: int, batches: _Batches) -> tuple[int, int]:
 
 
 class StreamFeed:
-    """`read(starts)`: a Read that follows, by partition the offset where it begins."""
+    """Delivers records. `read` opens a following Read at an offset for each partition."""
 
     def __init__(
         self,
@@ -96,7 +88,7 @@ class StreamFeed:
         read: Callable[[dict[int, int]], AsyncGenerator[wire.ReadResponse, None]],
         *,
         count_sent: Callable[[wire.Delivery], None],
-        taken: Taken,
+        limits: ReceiveLimits,
         window_records: int,
         window_bytes: int,
     ) -> None:
@@ -106,20 +98,20 @@ class StreamFeed:
         self._stream = stream
         self._read = read
         self._count_sent = count_sent
-        self._taken = taken
+        self._limits = limits
         self._paused: dict[int, None] = {}
         self._held_records = self._held_bytes = 0
-        self._changed = asyncio.Event()  # what is to be read
-        self._freed = asyncio.Event()  # set for a moment: the consumer may be given more
+        self._changed = asyncio.Event()  # restarts the Read
+        self._freed = asyncio.Event()  # pulsed when the window may have room
 
-    # --- what the consumer has -------------------------------------------------------------------
+    # --- ownership and commits -------------------------------------------------------------------
 
     def add(self, owned: OwnedPartition) -> None:
         self.owned[owned.partition] = owned
         self._changed.set()
 
     def end(self, owned: OwnedPartition) -> None:
-        """Nothing more is sent of it."""
+        """Stops sending the partition's records."""
         owned.is_ending = True
         self._changed.set()
 
@@ -138,11 +130,10 @@ class StreamFeed:
                 self._paused.pop(partition, None)
         self._changed.set()
 
-    def asked(self, partition: int, generation: int | None, position: int) -> None:
-        """The consumer asks to commit it."""
+    def commit_requested(self, partition: int, generation: int | None, position: int) -> None:
         owned = self.owned.get(partition)
         if owned is not None and generation in (None, owned.generation):
-            self._free(*owned.ask(position))
+            self._free(*owned.request_commit(position))
 
     def committed(self, partition: int, generation: int | None, position: int) -> None:
         owned = self.owned.get(partition)
@@ -153,17 +144,16 @@ class StreamFeed:
                 self._changed.set()
 
     async def all_committed(self, owned: OwnedPartition) -> None:
-        """Of what was sent, on this stream and older ones."""
+        """Returns when everything sent on this stream and on older ones is committed."""
         while owned.sent or owned.position < owned.arrived_offset:
             await self._freed.wait()
 
-    def widen(self, window_records: int, window_bytes: int) -> None:
-        """Or make it smaller."""
+    def set_window(self, window_records: int, window_bytes: int) -> None:
         self.window_records, self.window_bytes = window_records, window_bytes
         self._free(0, 0)
 
-    def read_again(self) -> None:
-        """What was read and does not fit into the window yet has to make room for others."""
+    def restart_read(self) -> None:
+        """Restarts the Read, to free the memory of records that do not fit into the window yet."""
         self._changed.set()
 
     def _free(self, records: int, size: int) -> None:
@@ -175,7 +165,7 @@ class StreamFeed:
     # --- sending ---------------------------------------------------------------------------------
 
     async def run(self, tasks: TaskGroup) -> None:
-        """Until cancelled."""
+        """Runs a Read, and restarts it after every change."""
         while True:
             self._changed.clear()
             partitions = {
@@ -191,10 +181,10 @@ class StreamFeed:
                 await asyncio.wait([reading])
 
     async def _read_all(self, partitions: dict[int, OwnedPartition]) -> None:
-        """What can not be read for now is tried again with the others, by another Read."""
+        """Delivers the responses of one Read, and schedules a restart if a partition fails."""
         if not partitions:
             return
-        while self._left(1, 0) <= 0:  # what is read would only wait here
+        while self._fitting(1, 0) <= 0:  # Records read now would only wait in memory.
             await self._freed.wait()
         starts = {partition: owned.next_offset for partition, owned in partitions.items()}
         loop = asyncio.get_running_loop()
@@ -211,44 +201,43 @@ class StreamFeed:
                     elif event == "status":
                         status = response.status
                         error = status.error if status.HasField("error") else None
-                        self._tell(partitions[status.partition], error)
+                        self._send_status(partitions[status.partition], error)
                     elif event == "end_of_partition":
                         end = response.end_of_partition
-                        self._tell(partitions[end.partition], end.error)
+                        self._send_status(partitions[end.partition], end.error)
                         loop.call_later(_RETRY_S, self._changed.set)
         except RequestRefused as refused:
             for owned in partitions.values():
-                self._tell(owned, refused.error)
+                self._send_status(owned, refused.error)
         loop.call_later(_RETRY_S, self._changed.set)
 
-    def _tell(self, owned: OwnedPartition, trouble: errors_pb2.Error | None) -> None:
-        """None: all is well again."""
-        if trouble is not None or owned.is_trouble_told:
-            owned.is_trouble_told = trouble is not None
-            status = wire.PartitionStatus(partition=owned.partition, error=trouble)
-            self._stream.say(status=status)
+    def _send_status(self, owned: OwnedPartition, error: errors_pb2.Error | None) -> None:
+        """Sends the status of a partition. None means that it has recovered."""
+        if error is not None or owned.is_error_reported:
+            owned.is_error_reported = error is not None
+            self._stream.send_status(owned.partition, error)
 
     async def _deliver(self, owned: OwnedPartition, delivery: wire.Delivery) -> None:
-        """As it was stored, as long as the window takes all of it."""
-        self._tell(owned, None)
+        """Sends the batch unchanged if it fits into the window, and otherwise in pieces."""
+        self._send_status(owned, None)
         offsets, size, done = delivered_offsets(delivery), len(delivery.batch), 0
         while done < len(offsets):
-            await self._stream.room()
+            await self._stream.until_deliveries_drain()
             if 0 < owned.unstored >= self.window_records:
                 await self._commits_stored(owned)
-            # Last: a window that was closed stays empty.
-            count = await self._room(len(offsets) - done, size)
+            # This wait comes last, so that nothing is sent after the window has closed.
+            count = await self._until_fitting(len(offsets) - done, size)
             if owned.is_ending:
                 return
             first, end = offsets[done], offsets[done + count - 1] + 1
-            if first < owned.position:  # it had come on an older stream, and is committed by now
+            if first < owned.position:  # It arrived on an older stream, and is now committed.
                 owned.next_offset = min(owned.position, delivery.next_offset)
                 done = bisect_left(offsets, owned.position)
                 continue
             if count == len(offsets):
                 self._send(owned, delivery)
             else:
-                for piece in cut_delivery(delivery, first=first, end=end, taken=self._taken):
+                for piece in cut_delivery(delivery, first=first, end=end, limits=self._limits):
                     if piece.HasField("delivery"):
                         self._send(owned, piece.delivery)
                     else:
@@ -264,16 +253,16 @@ class StreamFeed:
         self._held_records += len(offsets)
         self._held_bytes += size
         self._count_sent(delivery)
-        self._stream.say(delivery=delivery)
+        self._stream.send(delivery=delivery)
 
     def _skip(self, owned: OwnedPartition, skipped: wire.RecordSkipped) -> None:
         if not owned.is_ending:
             owned.next_offset = skipped.next_offset
-            self._stream.say(record_skipped=skipped)
+            self._stream.send(record_skipped=skipped)
 
     async def _commits_stored(self, owned: OwnedPartition) -> None:
-        """Returns when less than a window of records waits for it. If that takes long, the others
-        are read without this partition."""
+        """Returns when less than a window of records awaits a stored commit. If that takes long,
+        the Read restarts without this partition."""
         try:
             async with asyncio.timeout(_STORE_S):
                 while 0 < owned.unstored >= self.window_records:
@@ -281,26 +270,26 @@ class StreamFeed:
         except TimeoutError:
             owned.is_late = True
             self._changed.set()
-            await asyncio.Event().wait()  # until the Read is cancelled, which begins anew
+            await asyncio.Event().wait()  # until the restart cancels this task
 
-    async def _room(self, records: int, size: int) -> int:
-        """How many of these records may be sent now, at least one."""
+    async def _until_fitting(self, records: int, size: int) -> int:
+        """Waits until at least one of these records may be sent, and returns how many."""
         loop = asyncio.get_running_loop()
         fill_at: float | None = None
-        while (left := self._left(records, size)) < records:
+        while (left := self._fitting(records, size)) < records:
             if left > 0:
                 fill_at = fill_at or loop.time() + _FILL_S
                 if not self._held_records or loop.time() >= fill_at:
                     return left
             else:
-                fill_at = None  # the consumer made its window smaller
+                fill_at = None  # The consumer has reduced its window.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(fill_at):
                     await self._freed.wait()
         return records
 
-    def _left(self, records: int, size: int) -> int:
-        """How many of these records fit. One always fits into what is left of the bytes."""
+    def _fitting(self, records: int, size: int) -> int:
+        """Returns how many of these records fit. One always fits into the remaining bytes."""
         left = min(records, self.window_records - self._held_records)
         bytes_left = self.window_bytes - self._held_bytes
         if left <= 0 or bytes_left <= 0:

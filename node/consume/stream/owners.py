@@ -1,10 +1,11 @@
-"""What leaders do for stream subscriptions: each says who has its partition, and the leader of
-partition 0 which partitions each consumer should have. While partition 0 has no leader, the first
-partition that has one takes that role.
+"""Serves stream subscriptions on partition leaders.
 
-Nobody has a partition but by a command in its own log (house §4.8). All else here is soft: a new
-leader gives every owner one full timeout, and a new leader of partition 0 is told by the consumers
-what they have.
+Each leader records the owner of its partition. The leader of partition 0 also computes the
+assignment, or, while it has no leader, that of the first partition that has one.
+
+Ownership changes only through a command in the partition's own log, so there is never more than one
+owner. The rest is not replicated: a new leader gives every owner a full timeout, and a new
+coordinator learns from the consumers what they own.
 """
 
 from __future__ import annotations
@@ -30,21 +31,21 @@ logger = logging.getLogger(__name__)
 
 _TICK_S = 0.5
 _EXPIRY_RETRY_MS = 1_000
-# A subscription that was created so long ago has begun in every partition, or will not.
-_BEGINS_MS = 30_000
-_KICKED_MAX = 1_000  # consumers that were perhaps not told yet
+# A subscription of this age has a start position in every partition, or will never get one.
+_CREATION_MS = 30_000
+_KICKED_MAX = 1_000  # consumers that may not have been notified yet
 
 
 class PartitionOwners:
-    """One per node. The operations are asked by consumers' sessions (session.py)."""
+    """Serves the calls of stream sessions (session.py), and expires silent owners."""
 
     def __init__(self, router: PartitionRouter, tasks: TaskGroup, order: GrowthOrder) -> None:
         self._order = order
         self._router = router
         self._tasks = tasks
         self._silent_ms: dict[tuple[object, ...], int] = {}
-        self._members: dict[tuple[int, int, str], ConsumerGroup] = {}  # group, term, subscription
-        self._kicked: dict[tuple[int, str], str] = {}  # what a session of a group is to be told
+        self._groups: dict[tuple[int, int, str], ConsumerGroup] = {}  # group, term, subscription
+        self._kicked: dict[tuple[int, str], str] = {}  # messages by group and session id
         self.share = router.offer(
             "partition.share", own.ShareRequest, own.ShareResponse, self._share, relays=True
         )
@@ -71,7 +72,7 @@ class PartitionOwners:
         )
         tasks.start(self._watch(), name="partition-owners")
 
-    # --- who should have what --------------------------------------------------------------------
+    # --- assignment ------------------------------------------------------------------------------
 
     async def _share(self, local: LocalReplica, request: own.ShareRequest) -> own.ShareResponse:
         topic = self._router.catalog.topic(local.topic)
@@ -80,14 +81,15 @@ class PartitionOwners:
         term = local.store.leader_term
         if request.leader_term != term:
             return own.ShareResponse(leader_term=term)
-        self._refuse_kicked(local, request.session_id)
+        if message := self._kicked.get((local.group_id, request.session_id)):
+            raise RequestRefused("SESSION_EXPIRED", message)
         key = (local.group_id, term, request.subscription_id)
-        members = self._members.setdefault(key, ConsumerGroup(topic.partitions))
-        members.grow(topic.partitions)
+        group = self._groups.setdefault(key, ConsumerGroup(topic.partitions))
+        group.grow(topic.partitions)
         if request.is_leaving:
-            members.left(request.session_id)
+            group.remove(request.session_id)
             return own.ShareResponse(leader_term=term)
-        share = members.heard(
+        share = group.record_heartbeat(
             request.session_id,
             timeout_ms=request.session_timeout_ms,
             silent_ms=request.silent_ms,
@@ -98,7 +100,7 @@ class PartitionOwners:
         )
         return own.ShareResponse(partitions=share, leader_term=term)
 
-    # --- who has it ------------------------------------------------------------------------------
+    # --- ownership -------------------------------------------------------------------------------
 
     async def _take(
         self, local: LocalReplica, request: own.TakePartitionRequest
@@ -110,25 +112,25 @@ class PartitionOwners:
         while True:
             positions = local.store.machine.positions
             owner = positions.owners.get(request.subscription_id)
-            is_its_own = owner is not None and owner.session_id == request.session_id
-            if not is_its_own and (owner is not None or request.is_coming_back):
+            is_owner = owner is not None and owner.session_id == request.session_id
+            if not is_owner and (owner is not None or request.is_coming_back):
                 return own.TakePartitionResponse()
-            if not is_its_own and self._has_group(local, request.subscription_id):
+            if not is_owner and self._has_group(local, request.subscription_id):
                 return own.TakePartitionResponse()
             known = positions.get(request.subscription_id)
-            if known is None and self._may_begin(local, request.subscription_id):
+            if known is None and self._is_being_created(local, request.subscription_id):
                 return own.TakePartitionResponse()
-            assigned = await self._assign(
-                local,
+            command = AssignPartition(
+                local.store.stamp(),
                 request.subscription_id,
-                generation=known.generation if known is not None else 0,
-                stream=owner.stream if owner is not None else 0,
-                session_id=request.session_id,
-                timeout_ms=request.session_timeout_ms,
+                known.generation if known is not None else 0,
+                owner.stream if owner is not None else 0,
+                request.session_id,
+                request.session_timeout_ms,
             )
-            if assigned is None:
-                continue  # somebody was faster
-            # It may have been silent for long before.
+            if (assigned := await _assign(local, command)) is None:
+                continue  # The owner has changed meanwhile.
+            # A returning owner may have been silent for a long time.
             self._silent_ms[_key(local, request.subscription_id, assigned.generation)] = 0
             return own.TakePartitionResponse(
                 generation=assigned.generation, stream=assigned.stream, position=assigned.position
@@ -148,35 +150,28 @@ class PartitionOwners:
             return False
         return not await self._order.may_begin(local, subscription_id)
 
-    def _may_begin(self, local: LocalReplica, subscription_id: str) -> bool:
-        """Whether the subscription is being created: whoever does so says where it begins here."""
+    def _is_being_created(self, local: LocalReplica, subscription_id: str) -> bool:
+        """Returns whether the subscription is so new that its creator may still set its start."""
         row = self._router.catalog.subscription_by_id(subscription_id)
-        return row is None or local.store.stamp().wall_time_ms < row.created_at_ms + _BEGINS_MS
+        return row is None or local.store.stamp().wall_time_ms < row.created_at_ms + _CREATION_MS
 
     async def _give_back(
         self, local: LocalReplica, request: own.GiveBackPartitionRequest
     ) -> own.GiveBackPartitionResponse:
-        """If it was lost before, nothing is left to do."""
-        await self._assign(
-            local,
-            request.subscription_id,
-            generation=request.generation,
-            stream=request.stream,
-        )
+        await _release(local, request.subscription_id, request.generation, request.stream)
         return own.GiveBackPartitionResponse()
 
     async def _keep(
         self, _local: LocalReplica, request: own.KeepPartitionsRequest
     ) -> own.KeepPartitionsResponse:
-        """A leader that was replaced and has not heard of it may know less than the consumer: only
-        what is newer counts."""
+        """Records a heartbeat. A deposed leader may know less than the consumer, so only a newer
+        generation or stream is reported as a loss."""
         answer = own.KeepPartitionsResponse()
         for kept in request.partitions:
-            local = self._router.led_here(kept.group_id)
-            known = None
-            if local is not None:
-                known = local.store.machine.positions.get(request.subscription_id)
-            if local is None or known is None or known.generation < kept.generation:
+            if (local := self._router.led_here(kept.group_id)) is None:
+                continue
+            known = local.store.machine.positions.get(request.subscription_id)
+            if known is None or known.generation < kept.generation:
                 continue
             if known.generation > kept.generation:
                 answer.lost.append(kept.group_id)
@@ -189,34 +184,11 @@ class PartitionOwners:
                 self._silent_ms[key] = request.silent_ms
         return answer
 
-    async def _assign(
-        self,
-        local: LocalReplica,
-        subscription_id: str,
-        *,
-        generation: int,
-        stream: int,
-        session_id: str = "",
-        timeout_ms: int = 0,
-    ) -> PartitionAssigned | None:
-        """None if somebody was faster. Raises as `propose`."""
-        command = AssignPartition(
-            local.store.stamp(), subscription_id, generation, stream, session_id, timeout_ms
-        )
-        try:
-            reply = await propose(local, command)
-        except RequestRefused as refused:
-            if refused.reason != "STALE_GENERATION":
-                raise
-            return None
-        assert isinstance(reply, PartitionAssigned), f"{reply!r} to an AssignPartition"
-        return reply
-
     # --- operators -------------------------------------------------------------------------------
 
     def sessions(self, local: LocalReplica, subscription_id: str) -> Iterator[admin.SessionInfo]:
-        """Who has the partition; and for partition 0 all consumers, which it hears of within
-        seconds. A session may come twice."""
+        """Yields the owner, and on the coordinator all members, which it learns of within seconds.
+        A session may appear twice."""
         positions = local.store.machine.positions
         if (owner := positions.owners.get(subscription_id)) is not None:
             known = positions.get(subscription_id)
@@ -227,8 +199,8 @@ class PartitionOwners:
                 silent_ms=self._silent_ms.get(_key(local, subscription_id, known.generation), 0),
                 session_timeout_ms=owner.timeout_ms,
             )
-        members = self._members.get((local.group_id, local.store.leader_term, subscription_id))
-        for session_id, member in members.members() if members is not None else ():
+        group = self._groups.get((local.group_id, local.store.leader_term, subscription_id))
+        for session_id, member in group.members.items() if group is not None else ():
             yield admin.SessionInfo(
                 session_id=session_id,
                 consumer_name=member.name,
@@ -238,36 +210,32 @@ class PartitionOwners:
             )
 
     async def kick(self, local: LocalReplica, request: consume.KickRequest) -> bool:
-        """Take the partition from the session; partition 0 tells its consumer. Without a message
-        nothing is done. Whether it was known here."""
+        """Returns whether the session is known here. If the request has a message, this revokes the
+        partition, and the coordinator sends the message to the consumer."""
         subscription_id, session_id = request.subscription_id, request.session_id
-        members = self._members.get((local.group_id, local.store.leader_term, subscription_id))
-        is_known = members is not None and any(name == session_id for name, _ in members.members())
+        group = self._groups.get((local.group_id, local.store.leader_term, subscription_id))
+        is_known = group is not None and session_id in group.members
         positions = local.store.machine.positions
         known, owner = positions.get(subscription_id), positions.owners.get(subscription_id)
         owns = known is not None and owner is not None and owner.session_id == session_id
         if not request.message:
             return is_known or owns
-        if members is not None and is_known:
+        if group is not None and is_known:
             self._kicked[local.group_id, session_id] = request.message
             if len(self._kicked) > _KICKED_MAX:
                 del self._kicked[next(iter(self._kicked))]
-            members.left(session_id)
+            group.remove(session_id)
         if known is None or owner is None or owner.session_id != session_id:
             return is_known
-        await self._assign(local, subscription_id, generation=known.generation, stream=owner.stream)
+        await _release(local, subscription_id, known.generation, owner.stream)
         return True
 
-    def _refuse_kicked(self, local: LocalReplica, session_id: str) -> None:
-        if message := self._kicked.get((local.group_id, session_id)):
-            raise RequestRefused("SESSION_EXPIRED", message)
-
-    # --- silence ---------------------------------------------------------------------------------
+    # --- timeouts --------------------------------------------------------------------------------
 
     async def _watch(self) -> None:
         async for elapsed_ms in passing_ms(_TICK_S):
             self._expire_owners(elapsed_ms)
-            self._forget_members(elapsed_ms)
+            self._expire_members(elapsed_ms)
 
     def _expire_owners(self, elapsed_ms: int) -> None:
         silent: dict[tuple[object, ...], int] = {}
@@ -279,33 +247,48 @@ class PartitionOwners:
                 key = _key(local, subscription_id, known.generation)
                 silent[key] = self._silent_ms.get(key, 0) + elapsed_ms
                 if silent[key] > owner.timeout_ms:
-                    silent[key] -= _EXPIRY_RETRY_MS  # if it comes to nothing
-                    lost = own.GiveBackPartitionRequest(
-                        subscription_id=subscription_id,
-                        generation=known.generation,
-                        stream=owner.stream,
-                    )
-                    self._tasks.start(self._expire(local, lost), name=f"expire-{local.group_id}")
+                    silent[key] -= _EXPIRY_RETRY_MS  # in case the proposal fails
+                    expiry = _expire(local, subscription_id, known.generation, owner.stream)
+                    self._tasks.start(expiry, name=f"expire-{local.group_id}")
         self._silent_ms = silent
 
-    async def _expire(self, local: LocalReplica, lost: own.GiveBackPartitionRequest) -> None:
-        try:
-            await self._give_back(local, lost)
-        except Exception as error:  # a bug is logged by refused_of
-            logger.info("group %d: an owner stays: %s", local.group_id, refused_of(error))
-
-    def _forget_members(self, elapsed_ms: int) -> None:
-        for key, members in list(self._members.items()):
+    def _expire_members(self, elapsed_ms: int) -> None:
+        for key, group in list(self._groups.items()):
             group_id, term, _ = key
             local = self._router.led_here(group_id)
             if local is None or local.store.leader_term != term:
-                del self._members[key]
+                del self._groups[key]
                 continue
-            members.pass_time(elapsed_ms)
-            if not len(members):
-                del self._members[key]
+            group.pass_time(elapsed_ms)
+            if not group.members:
+                del self._groups[key]
+
+
+async def _assign(local: LocalReplica, command: AssignPartition) -> PartitionAssigned | None:
+    """Returns None if the owner has changed meanwhile. Raises the errors of `propose`."""
+    try:
+        reply = await propose(local, command)
+    except RequestRefused as refused:
+        if refused.reason != "STALE_GENERATION":
+            raise
+        return None
+    assert isinstance(reply, PartitionAssigned), f"{reply!r} to an AssignPartition"
+    return reply
+
+
+async def _release(local: LocalReplica, subscription_id: str, generation: int, stream: int) -> None:
+    """Frees the partition, unless this owner has already lost it."""
+    stamp = local.store.stamp()
+    await _assign(local, AssignPartition(stamp, subscription_id, generation, stream, "", 0))
+
+
+async def _expire(local: LocalReplica, subscription_id: str, generation: int, stream: int) -> None:
+    try:
+        await _release(local, subscription_id, generation, stream)
+    except Exception as error:  # `refused_of` logs unexpected errors.
+        logger.info("group %d: an owner stays: %s", local.group_id, refused_of(error))
 
 
 def _key(local: LocalReplica, subscription_id: str, generation: int) -> tuple[object, ...]:
-    """Of an owner's silence: a new leader, or a new owner, begins at 0."""
+    """Returns the key of an owner's silence, which restarts with each leader and each owner."""
     return local.group_id, local.store.leader_term, subscription_id, generation

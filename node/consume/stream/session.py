@@ -1,12 +1,12 @@
-"""A consumer of a stream subscription, on the node that serves it.
+"""Serves a consumer of a stream subscription. Runs on the node that holds its connection.
 
-    coordinating leader ──── what it should have ──► take / revoke ──► StreamFeed ──► consumer
+    coordinating leader ──────── assignment ───────► take / revoke ──► StreamFeed ──► consumer
                                                       │                                  │
     leader of each partition ◄── take, keep, give back ┘◄────────── commit ──────────────┘
 
-A partition that should go to another consumer is read no further. When the consumer has committed
-all that it got, or its time is over, the partition is given back, and the next owner goes on there:
-so nothing is delivered twice.
+Delivery stops for a partition that is assigned to another consumer. It is released when the
+consumer has committed all that it received, or its grace period ends. The next owner starts at the
+committed position, so an orderly handover repeats no record.
 """
 
 from __future__ import annotations
@@ -16,55 +16,56 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
 from cluster.tasks import TaskGroup
-from node.consume.consumer_stream import WINDOW_BYTES, ConsumerStream, checked_window, unexpected
+from node.consume.consumer_stream import (
+    WINDOW_BYTES,
+    ConsumerStream,
+    SessionRequest,
+    checked_window,
+    unexpected,
+)
 from node.consume.stream.commits import StreamCommits
 from node.consume.stream.feed import OwnedPartition, StreamFeed
 from node.consume.stream.heartbeats import StreamHeartbeats
 from node.consume.stream.owners import PartitionOwners
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.topics.model import Subscription, Topic
 from node.metadata.topics.subscription_settings import revoke_timeout_ms
 from node.read.positions import PositionService
-from node.read.request import Taken
+from node.read.request import ReceiveLimits
 from node.read.service import ReadService
 from node.rpc.call import HOLD_S, Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from node.rpc.fan_out import ask_all
-from node.v1 import consume_pb2 as consume
 from node.v1 import share_pb2 as own
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
-_ALIVE_S = 1.0
-_BACK_S = 2.0  # of taking back what has a leader; elections mostly take less
-_RETRY_S = 0.1  # of taking up to 32 partitions that others still have
+_HEARTBEAT_S = 1.0
+_RECLAIM_S = 2.0  # for reclaiming partitions that have a leader; most elections take less
+_RETRY_S = 0.1  # between attempts to acquire up to 32 partitions that others still own
 _CLOSE_S_MAX = 2.0
 _PROBE_S = 0.6  # This is long enough to try two relays.
 _FAILOVER_S = 3.0  # An ordinary election should not move the assignment to another partition.
 
 
 class StreamSession:
-    """`consumer`: who it is, checked. Raises RequestRefused from `run`."""
+    """Acquires and releases partitions as the assignment changes, and handles the requests."""
 
     def __init__(
         self,
-        *,
+        request: SessionRequest,
+        stream: ConsumerStream,
         router: PartitionRouter,
         owners: PartitionOwners,
         reading: ReadService,
         positions: PositionService,
-        topic: Topic,
-        subscription: Subscription,
-        consumer: consume.OpenConsumer,
-        opened: pb.OpenSession,
-        stream: ConsumerStream,
     ) -> None:
+        opened, consumer = request.opened, request.consumer
         self._router = router
         self._owners = owners
         self._reading = reading
         self._positions = positions
-        self._topic = topic
-        self._subscription = subscription
+        self._topic = request.topic
+        self._subscription = request.subscription
         self._consumer = consumer
         self._opened = opened
         self._stream = stream
@@ -72,23 +73,23 @@ class StreamSession:
             self._stream,
             self._read,
             count_sent=reading.count_sent,
-            taken=Taken(consumer.message_bytes_max, consumer.accepts_zstd),
+            limits=ReceiveLimits(consumer.message_bytes_max, consumer.accepts_zstd),
             window_records=opened.window_records,
             window_bytes=opened.window_bytes or WINDOW_BYTES,
         )
-        self._share: Sequence[int] = ()  # what it should have
-        self._had = {last.partition: last for last in opened.last_offsets}
+        self._assigned: Sequence[int] = ()  # the assigned partitions
+        self._previous = {last.partition: last for last in opened.last_offsets}
         # It may still have these from an older stream: their leaders have not answered yet.
         self._returning: dict[int, None] = {}
-        self._late: asyncio.Task[None] | None = None  # asks for those without a leader
+        self._reclaiming: asyncio.Task[None] | None = None  # asks for those without a leader
         self._coordinator = 0  # the partition whose leader computes the assignment
-        self._sharing_term = 0  # of that leader
-        self._is_shared = asyncio.Event()  # there may be something to take
-        self._is_taken = asyncio.Event()  # nothing is being taken
-        self._is_taken.set()
-        self._troubled: dict[int, None] = {}  # partitions of which the consumer was told trouble
+        self._coordinator_term = 0  # of that leader
+        self._may_acquire = asyncio.Event()  # There may be a partition to acquire.
+        self._acquisitions_done = asyncio.Event()  # No acquisition is in flight.
+        self._acquisitions_done.set()
+        self._failing: dict[int, None] = {}  # partitions whose error has been reported
         self._is_all_paused = False  # which includes partitions that are added later
-        self._heard_at = asyncio.get_running_loop().time()
+        self._heartbeat_at = asyncio.get_running_loop().time()
         self._tasks = TaskGroup("consume stream")
         self._commits = StreamCommits(stream, self._feed, self._tasks, self._commit_one)
         self._heartbeats = StreamHeartbeats(
@@ -101,20 +102,20 @@ class StreamSession:
         )
 
     async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
-        """Until the consumer ends its side, or the session is lost."""
-        self._stream.say_opened(
+        """Returns when the consumer ends its side. Raises RequestRefused if the session is lost."""
+        self._stream.send_opened(
             self._consumer, topic_id=self._topic.topic_id, node_id=self._router.node_id
         )
         async with self._tasks as tasks:
-            sharing = tasks.start(self._follow_share(), name="share")
-            tasks.start(self._take_all(requests, sharing), name="requests")
-            tasks.start(self._take_share(), name="take")
+            polling = tasks.start(self._poll_assignment(), name="share")
+            tasks.start(self._handle_all(requests, polling), name="requests")
+            tasks.start(self._acquire_assigned(), name="take")
             tasks.start(self._follow_growth(), name="growth")
             tasks.start(self._feed.run(tasks), name="feed")
-            tasks.start(self._keep_alive(), name="alive")
+            tasks.start(self._forward_heartbeats(), name="alive")
             tasks.start(self._heartbeats.relay_forever(), name="relay")
             tasks.start(self._stream.follow_draining(), name="draining")
-            tasks.start(self._stream.break_silence(), name="heartbeat")
+            tasks.start(self._stream.send_heartbeats(), name="heartbeat")
             try:
                 await self._stream.write_all()
             finally:
@@ -132,35 +133,34 @@ class StreamSession:
             follow=True,
             accept_codecs=self._opened.accept_codecs,
         )
-        return self._reading.read(request, self._stream.call, drop=self._feed.read_again)
+        return self._reading.read(request, self._stream.call, drop=self._feed.restart_read)
 
-    # --- what the consumer says ------------------------------------------------------------------
+    # --- requests --------------------------------------------------------------------------------
 
-    async def _take_all(
-        self, requests: AsyncIterator[pb.ConsumeRequest], sharing: asyncio.Task[None]
+    async def _handle_all(
+        self, requests: AsyncIterator[pb.ConsumeRequest], polling: asyncio.Task[None]
     ) -> None:
         try:
             async for request in requests:
-                self._heard_at = asyncio.get_running_loop().time()
+                self._heartbeat_at = asyncio.get_running_loop().time()
                 if request.WhichOneof("command") == "close":
-                    sharing.cancel()
+                    polling.cancel()
                     await self._close()
                     break
-                await self._take(request)
+                await self._handle(request)
         except RequestRefused as refused:
             self._stream.refuse(refused)
         await self._commits.all_answered()
         self._stream.end()
 
-    async def _take(self, request: pb.ConsumeRequest) -> None:
-        """Raises RequestRefused."""
+    async def _handle(self, request: pb.ConsumeRequest) -> None:
         feed = self._feed
         match request.WhichOneof("command"):
             case "commit":
                 await self._commits.add(request.commit)
             case "set_window":
                 window = request.set_window
-                feed.widen(
+                feed.set_window(
                     checked_window(window.window_records), window.window_bytes or feed.window_bytes
                 )
             case "pause" | "resume" as command:
@@ -191,52 +191,52 @@ class StreamSession:
             return pb.CommitResult(partition=commit.partition, error=refused.error)
 
     async def _close(self) -> None:
-        """The others get each partition as soon as its commits are stored, or given up."""
+        """Releases each partition as soon as its commits are stored or have failed."""
         expiry = Deadline(self._consumer.session_timeout_ms / 1000)
         self._stream.close()
-        if self._late is not None:
-            self._late.cancel()
-        self._share = ()
-        with contextlib.suppress(RequestRefused):  # then it is missed soon
-            await self._ask_share(is_leaving=True)
-        await self._is_taken.wait()  # what is asked for may be given
+        if self._reclaiming is not None:
+            self._reclaiming.cancel()
+        self._assigned = ()
+        with contextlib.suppress(RequestRefused):  # The coordinator will soon time it out.
+            await self._request_assignment(is_leaving=True)
+        await self._acquisitions_done.wait()  # An acquisition in flight may still succeed.
 
-        async def let_go(partition: int) -> None:
+        async def release(partition: int) -> None:
             await self._commits.finish(partition, expiry)
             owned = self._feed.owned.get(partition)
             if partition in self._returning and not self._lacks_leader(partition):
-                owned = await self._ask_partition(partition, _CLOSE_S_MAX, is_coming_back=True)
+                owned = await self._request_ownership(partition, _CLOSE_S_MAX, is_coming_back=True)
             if owned is not None:
-                await self._give_back(owned)
+                await self._release(owned)
 
-        await ask_all(self._held(), let_go, comes_last=self._lacks_leader)
+        await ask_all(self._held(), release, comes_last=self._lacks_leader)
 
     def _held(self) -> list[int]:
-        """Its partitions, with those that it had on an older stream and may still have."""
-        return [*self._feed.owned, *(p for p in self._returning if p in self._had)]
+        """Returns the owned partitions, and those of an older stream that may still be owned."""
+        return [*self._feed.owned, *(p for p in self._returning if p in self._previous)]
 
-    # --- what it should have ---------------------------------------------------------------------
+    # --- assignment ------------------------------------------------------------------------------
 
-    async def _follow_share(self) -> None:
+    async def _poll_assignment(self) -> None:
         if self._opened.HasField("session_id"):
-            await self._come_back()
+            await self._resume()
         while True:
             await self._restore_coordinator()
             try:
-                answer = await self._ask_share()
+                answer = await self._request_assignment()
             except RequestRefused as refused:
                 if refused.error.retriable and self._set_coordinator(self._first_led_partition()):
                     continue
-                self._say_trouble(self._coordinator, refused)
+                self._report_error(self._coordinator, refused)
             else:
-                if answer.leader_term != self._sharing_term:
-                    self._sharing_term = answer.leader_term
+                if answer.leader_term != self._coordinator_term:
+                    self._coordinator_term = answer.leader_term
                     continue
-                self._say_well(self._coordinator)
+                self._report_recovery(self._coordinator)
                 # The coordinator may hear of added partitions before this node does.
-                self._share = tuple(p for p in answer.partitions if p < self._topic.partitions)
+                self._assigned = tuple(p for p in answer.partitions if p < self._topic.partitions)
                 self._balance()
-            await asyncio.sleep(_ALIVE_S)
+            await asyncio.sleep(_HEARTBEAT_S)
 
     async def _follow_growth(self) -> None:
         async for topic, added in self._router.growths(self._topic):
@@ -266,11 +266,11 @@ class StreamSession:
         """Returns whether the coordinator changed."""
         if partition == self._coordinator:
             return False
-        self._say_well(self._coordinator)
-        self._coordinator, self._sharing_term = partition, 0
+        self._report_recovery(self._coordinator)
+        self._coordinator, self._coordinator_term = partition, 0
         return True
 
-    async def _ask_share(self, *, is_leaving: bool = False) -> own.ShareResponse:
+    async def _request_assignment(self, *, is_leaving: bool = False) -> own.ShareResponse:
         """Asks the leader of the coordinating partition. Raises RequestRefused."""
         consumer = self._consumer
         request = own.ShareRequest(
@@ -281,7 +281,7 @@ class StreamSession:
             wanted=self._opened.partitions,
             owned=self._held(),
             is_leaving=is_leaving,
-            leader_term=self._sharing_term,
+            leader_term=self._coordinator_term,
             consumer_name=consumer.consumer_name,
             node_id=consumer.node_id,
         )
@@ -291,79 +291,78 @@ class StreamSession:
             self._topic.group_ids[self._coordinator], self._owners.share, request, deadline
         )
 
-    async def _come_back(self) -> None:
-        """What the consumer still has stays its own, also if whoever shares out has never heard of
-        it: its node may have died with the leader of partition 0. A consumer that tells what it had
-        does not wait for partitions without a leader."""
+    async def _resume(self) -> None:
+        """Reclaims what the session still owns. The coordinator may never have heard of it, if it
+        failed together with the consumer's node. A consumer that lists its former partitions does
+        not wait for those without a leader."""
         self._returning = dict.fromkeys(self._opened.partitions or range(self._topic.partitions))
-        await self._take_back(_BACK_S if self._had else HOLD_S)
+        await self._reclaim(_RECLAIM_S if self._previous else HOLD_S)
         if self._returning:
-            self._late = self._tasks.start(self._take_back_late(), name="take back")
+            self._reclaiming = self._tasks.start(self._reclaim_remaining(), name="reclaim")
 
-    async def _take_back_late(self) -> None:
+    async def _reclaim_remaining(self) -> None:
         while self._returning:
-            for partition, refused in (await self._take_back(HOLD_S)).items():
-                self._say_trouble(partition, refused)
+            for partition, refused in (await self._reclaim(HOLD_S)).items():
+                self._report_error(partition, refused)
             await asyncio.sleep(_RETRY_S)
 
-    async def _take_back(self, within_s: float) -> dict[int, RequestRefused]:
-        """By partition, why it is not known yet whose it is."""
+    async def _reclaim(self, within_s: float) -> dict[int, RequestRefused]:
+        """Returns the error of each partition whose ownership is still unknown."""
 
         async def take(partition: int) -> bool:
-            taken = await self._ask_partition(partition, within_s, is_coming_back=True)
+            owned = await self._request_ownership(partition, within_s, is_coming_back=True)
             del self._returning[partition]
-            self._say_well(partition)
-            if taken is not None:
-                self._share = tuple(dict.fromkeys((*self._share, partition)))
-                self._add(taken)
-            elif partition in self._had:  # it was silent for too long
-                generation = self._had[partition].generation
-                self._stream.say(revoked=pb.Revoked(partition=partition, generation=generation))
-            self._is_shared.set()
+            self._report_recovery(partition)
+            if owned is not None:
+                self._assigned = tuple(dict.fromkeys((*self._assigned, partition)))
+                self._add(owned)
+            elif partition in self._previous:  # Its ownership has expired.
+                generation = self._previous[partition].generation
+                self._stream.send(revoked=pb.Revoked(partition=partition, generation=generation))
+            self._may_acquire.set()
             return True
 
         partitions = list(self._returning)
         answers = await ask_all(partitions, take, comes_last=self._lacks_leader)
-        told = zip(partitions, answers, strict=True)
-        return {partition: one for partition, one in told if isinstance(one, RequestRefused)}
+        results = zip(partitions, answers, strict=True)
+        return {partition: one for partition, one in results if isinstance(one, RequestRefused)}
 
     def _balance(self) -> None:
-        self._is_shared.set()
+        self._may_acquire.set()
         for owned in list(self._feed.owned.values()):
-            if owned.partition not in self._share and not owned.is_ending:
+            if owned.partition not in self._assigned and not owned.is_ending:
                 self._tasks.start(self._revoke(owned), name=f"revoke {owned.partition}")
 
-    async def _take_share(self) -> None:
-        """What it should have, as soon as it is free."""
+    async def _acquire_assigned(self) -> None:
+        """Acquires each assigned partition as soon as it is free."""
         while True:
             known = self._feed.owned.keys() | self._returning.keys()
-            missing = [p for p in self._share if p not in known]
+            missing = [p for p in self._assigned if p not in known]
             if missing:
-                self._is_taken.clear()
-                await ask_all(missing, self._take_partition, comes_last=self._lacks_leader)
-                self._is_taken.set()
+                self._acquisitions_done.clear()
+                await ask_all(missing, self._acquire, comes_last=self._lacks_leader)
+                self._acquisitions_done.set()
                 await asyncio.sleep(_RETRY_S * max(1, len(missing) // 32))
             else:
-                self._is_shared.clear()
-                await self._is_shared.wait()
+                self._may_acquire.clear()
+                await self._may_acquire.wait()
 
-    async def _take_partition(self, partition: int) -> None:
-        """If it is free."""
+    async def _acquire(self, partition: int) -> None:
         try:
-            taken = await self._ask_partition(partition, _ALIVE_S)
+            owned = await self._request_ownership(partition, _HEARTBEAT_S)
         except RequestRefused as refused:
-            self._say_trouble(partition, refused)
+            self._report_error(partition, refused)
             return
-        self._say_well(partition)
-        if taken is not None and partition in self._share:
-            self._add(taken)
-        elif taken is not None:  # meanwhile it should go to somebody else
-            await self._give_back(taken)
+        self._report_recovery(partition)
+        if owned is not None and partition in self._assigned:
+            self._add(owned)
+        elif owned is not None:  # It was reassigned meanwhile.
+            await self._release(owned)
 
-    async def _ask_partition(
+    async def _request_ownership(
         self, partition: int, within_s: float, *, is_coming_back: bool = False
     ) -> OwnedPartition | None:
-        """None: it is not the consumer's yet. Raises RequestRefused."""
+        """Returns None if the consumer cannot own the partition yet. Raises RequestRefused."""
         group_id = self._topic.group_ids[partition]
         request = own.TakePartitionRequest(
             subscription_id=self._consumer.subscription_id,
@@ -371,33 +370,35 @@ class StreamSession:
             session_timeout_ms=self._consumer.session_timeout_ms,
             is_coming_back=is_coming_back,
         )
-        taken = await self._router.ask(group_id, self._owners.take, request, Deadline(within_s))
-        if not taken.generation:
+        owned = await self._router.ask(group_id, self._owners.take, request, Deadline(within_s))
+        if not owned.generation:
             return None
-        had = self._had.get(partition)
+        previous = self._previous.get(partition)
         return OwnedPartition(
             partition,
             group_id,
-            taken.generation,
-            taken.stream,
-            next_offset=taken.position,
-            position=taken.position,
-            arrived_offset=had.next_offset if had and had.generation == taken.generation else 0,
+            owned.generation,
+            owned.stream,
+            next_offset=owned.position,
+            position=owned.position,
+            arrived_offset=previous.next_offset
+            if previous and previous.generation == owned.generation
+            else 0,
         )
 
-    def _add(self, taken: OwnedPartition) -> None:
-        self._stream.say(
+    def _add(self, owned: OwnedPartition) -> None:
+        self._stream.send(
             assigned=pb.Assigned(
-                partition=taken.partition, generation=taken.generation, position=taken.next_offset
+                partition=owned.partition, generation=owned.generation, position=owned.next_offset
             )
         )
-        self._feed.add(taken)
+        self._feed.add(owned)
 
     async def _revoke(self, owned: OwnedPartition) -> None:
-        """Returns when others can have it. Without a leader, who stores commits, it has longer."""
+        """Releases a partition after its grace period, which is extended while it has no leader."""
         grace_ms = revoke_timeout_ms(self._subscription.settings)
         self._feed.end(owned)
-        self._stream.say(
+        self._stream.send(
             revoking=pb.Revoking(
                 partition=owned.partition, generation=owned.generation, grace_ms=grace_ms
             )
@@ -408,20 +409,20 @@ class StreamSession:
             wait_s = max(wait_s, _RETRY_S)  # a grace of 0 would keep the node busy
             if not self._lacks_leader(owned.partition):
                 finishing.cancel()
-        await self._give_back(owned)
+        await self._release(owned)
         self._revoked(owned)
 
     def _revoked(self, owned: OwnedPartition) -> None:
         if self._feed.owned.get(owned.partition) is owned:
-            self._had.pop(owned.partition, None)
+            self._previous.pop(owned.partition, None)
             self._feed.remove(owned)
-            self._stream.say(
+            self._stream.send(
                 revoked=pb.Revoked(partition=owned.partition, generation=owned.generation)
             )
-            self._balance()  # it may be the consumer's again
+            self._balance()  # It may have been assigned to this consumer again.
 
-    async def _give_back(self, owned: OwnedPartition) -> None:
-        """Without a leader that answers it is lost as if the consumer had died."""
+    async def _release(self, owned: OwnedPartition) -> None:
+        """Releases a partition. If no leader answers, it is released by the session timeout."""
         request = own.GiveBackPartitionRequest(
             subscription_id=self._consumer.subscription_id,
             generation=owned.generation,
@@ -437,33 +438,33 @@ class StreamSession:
             except RequestRefused:
                 await asyncio.sleep(_RETRY_S)
 
-    def _say_trouble(self, partition: int, refused: RequestRefused) -> None:
-        """Once. What does not pass ends the stream."""
+    def _report_error(self, partition: int, refused: RequestRefused) -> None:
+        """Reports a retriable error once. Any other error ends the stream."""
         if not refused.error.retriable:
             self._stream.refuse(refused)
-        elif partition not in self._troubled:
-            self._troubled[partition] = None
-            self._stream.say(status=wire.PartitionStatus(partition=partition, error=refused.error))
+        elif partition not in self._failing:
+            self._failing[partition] = None
+            self._stream.send_status(partition, refused.error)
 
-    def _say_well(self, partition: int) -> None:
-        if partition in self._troubled:
-            del self._troubled[partition]
-            self._stream.say(status=wire.PartitionStatus(partition=partition))
+    def _report_recovery(self, partition: int) -> None:
+        if partition in self._failing:
+            del self._failing[partition]
+            self._stream.send_status(partition)
 
-    # --- signs of life ---------------------------------------------------------------------------
+    # --- heartbeats ------------------------------------------------------------------------------
 
     def _silent_ms(self) -> int:
-        return int((asyncio.get_running_loop().time() - self._heard_at) * 1000)
+        return int((asyncio.get_running_loop().time() - self._heartbeat_at) * 1000)
 
-    async def _keep_alive(self) -> None:
-        """They are the consumer's own: none is made here."""
+    async def _forward_heartbeats(self) -> None:
+        """Reports the consumer's own silence to the leaders, and never generates a heartbeat."""
         loop = asyncio.get_running_loop()
         while True:
             slept_at = loop.time()
-            await asyncio.sleep(_ALIVE_S)
-            late_s = loop.time() - slept_at - _ALIVE_S
-            if late_s > _ALIVE_S:  # this process stood still, not the consumer
-                self._heard_at = min(loop.time(), self._heard_at + late_s)
+            await asyncio.sleep(_HEARTBEAT_S)
+            late_s = loop.time() - slept_at - _HEARTBEAT_S
+            if late_s > _HEARTBEAT_S:  # This process was paused, not the consumer.
+                self._heartbeat_at = min(loop.time(), self._heartbeat_at + late_s)
             if self._silent_ms() > self._consumer.session_timeout_ms:
                 text = f"nothing was heard for {self._consumer.session_timeout_ms} ms"
                 self._stream.refuse(RequestRefused("SESSION_EXPIRED", text))
@@ -484,5 +485,5 @@ class StreamSession:
         for owned in partitions:
             if owned.group_id in answer.lost and self._feed.owned.get(owned.partition) is owned:
                 # The consumer may have been kicked, so the coordinator must assign it again.
-                self._share = tuple(p for p in self._share if p != owned.partition)
+                self._assigned = tuple(p for p in self._assigned if p != owned.partition)
                 self._revoked(owned)

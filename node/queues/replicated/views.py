@@ -50,13 +50,13 @@ class QueueViews:
     def __init__(
         self,
         router: PartitionRouter,
-        leading: DispatcherRegistry,
+        dispatchers: DispatcherRegistry,
         declarations: QueueDeclarations,
         dead_letters: DeadLetterRouter,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
-        self._leading = leading
+        self._dispatchers = dispatchers
         self._declarations = declarations
         self._dead_letters = dead_letters
         self._tasks = tasks
@@ -70,11 +70,11 @@ class QueueViews:
         self.purge = router.offer(
             "queue.purge", pb.PurgeQueueRequest, pb.PurgeQueueResponse, self._purge, changes=True
         )
-        leading.on_abandoned = self._delete_soon
+        dispatchers.on_abandoned = self._delete_soon
 
     def admit(self, local: LocalReplica, append: commands.Append) -> bool:
         """Is the node's AppendGate."""
-        verdict = self._leading.admit(local, append)
+        verdict = self._dispatchers.admit(local, append)
         if isinstance(verdict, bool):
             return verdict
         leader, overflow = verdict
@@ -96,7 +96,7 @@ class QueueViews:
         """Returns the queue's leader once its counts are current. Raises RequestRefused."""
         await local.group.read_index()
         try:
-            _, leader = self._leading.queue_leader(local.group_id, subscription_id)
+            _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
         except RequestRefused as refused:
             if refused.reason != "NO_LEADER":
                 raise
@@ -107,7 +107,7 @@ class QueueViews:
                 await leader.catch_up()
         if not leader.lifetime.is_abandoned() and leader.lifetime.usage == Usage.UNUSED:
             await _route_dead_letters(leader)
-        _, leader = self._leading.queue_leader(local.group_id, subscription_id)
+        _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
         if leader.lifetime.is_abandoned():
             # The caller may want to declare the queue again, so it must be gone first.
             await self._delete(local, leader)

@@ -24,7 +24,7 @@ class SharedSession:
 
     async def attach(self, consumers, *, is_exclusive=False):
         found = await self.queue.api.queues.find(self.queue.name, ANYONE)
-        self.link = self.queue.leader_node.services._consuming.leading.link()
+        self.link = self.queue.leader_node.services._consuming.dispatchers.link()
         opened = link_pb.OpenConsumer(
             subscription_id=found.subscription_id,
             session_id=self.session_id,

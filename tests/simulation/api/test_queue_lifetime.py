@@ -17,7 +17,7 @@ from tests.simulation.api.test_queue_limits import into
 async def test_a_consumer_counts_while_its_session_is_being_opened(cluster):
     queue = await declared(cluster, auto_delete=True)
     found = await queue.api.queues.find("q", ANYONE)
-    links = [queue.leader_node.services._consuming.leading.link() for _ in range(2)]
+    links = [queue.leader_node.services._consuming.dispatchers.link() for _ in range(2)]
     for number, link in enumerate(links):
         opened = {
             "subscription_id": found.subscription_id,

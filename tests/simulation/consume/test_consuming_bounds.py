@@ -47,7 +47,7 @@ from tests.simulation.reading_harness import (
 
 def dispatcher_of(cluster: SimCluster) -> Dispatcher:
     """Of partition 0."""
-    return leading_node(cluster).services._consuming.leading.dispatcher(group_of(cluster))
+    return leading_node(cluster).services._consuming.dispatchers.dispatcher(group_of(cluster))
 
 
 def queue_leader(cluster: SimCluster) -> QueueLeader:
@@ -329,9 +329,9 @@ def test_a_consumer_that_asks_and_never_reads_is_heard_no_further() -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(0.5):
                 while said < 5_000:
-                    stream.say(settled=pb.Settled(settle_id=said))
+                    stream.send(settled=pb.Settled(settle_id=said))
                     said += 1
-                    await stream.room_for_answers()
+                    await stream.until_responses_drain()
         assert said < 1_100
         writing.cancel()
         await asyncio.wait([writing])
@@ -398,9 +398,11 @@ def test_a_consumer_without_zstd_gets_no_more_than_it_takes(is_waiting: bool) ->
 
 def test_a_leader_that_hears_of_a_new_subscription_late_is_waited_for() -> None:
     async def scenario(cluster: SimCluster) -> None:
-        leading, is_late = leading_node(cluster).services._consuming.leading, True
-        settings_of = leading._settings_of
-        leading._settings_of = lambda name: None if is_late else settings_of(name)
+        registry, is_late = leading_node(cluster).services._consuming.dispatchers, True
+        settings_of = registry._context.settings_of
+        registry._context = registry._context._replace(
+            settings_of=lambda name: None if is_late else settings_of(name)
+        )
         await create_queue(cluster)
         await store(cluster, batch_of([record(b"one")]))
         async with SimConsumer(cluster, 1, window_records=10) as consumer:

@@ -321,7 +321,7 @@ def test_idle_long_polls_leave_the_leader_alone_but_miss_nothing() -> None:
 
         polls = [asyncio.create_task(poll(5_000 + 10 * n)) for n in range(90)]
         await asyncio.sleep(10.0)
-        registry = leading_node(cluster).services._consuming.leading
+        registry = leading_node(cluster).services._consuming.dispatchers
         (state,) = cluster.leader(group_of(cluster)).store.machine.queues
         _, leader = registry.queue_leader(group_of(cluster), state.subscription_id)
         before = leader.lifetime.pull_count

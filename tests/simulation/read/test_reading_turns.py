@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from node.read.local import TURN_BYTES, Cursor, LocalSource
-from node.read.request import MESSAGE_BYTES, Taken
+from node.read.request import MESSAGE_BYTES, ReceiveLimits
 from node.v1 import wire_pb2 as wire
 from tests.simulation.cluster import SimCluster
 from tests.simulation.reading_harness import (
@@ -27,12 +27,10 @@ def turns(cluster: SimCluster, *, accepts_zstd: bool) -> Iterator[list[wire.Read
         Cursor(partition=0, group_id=group_of(cluster)),
         local,
         topic_id="t",
-        taken=Taken(MESSAGE_BYTES, accepts_zstd=accepts_zstd),
-        ready=lambda _source: None,
+        limits=ReceiveLimits(MESSAGE_BYTES, accepts_zstd=accepts_zstd),
     )
     while source.has_more:
         yield source.take()
-    source.close()
 
 
 @pytest.mark.parametrize("value_bytes", [0, 1_000, 100_000])

@@ -15,7 +15,7 @@ def hear(
     """`owned` None = what it was told to have."""
     heard = {"timeout_ms": 5_000, "silent_ms": 0, "wanted": (), **fields}
     has = members.share_of(name) if owned is None else owned
-    members.heard(name, owned=has, **heard)  # type: ignore[arg-type]
+    members.record_heartbeat(name, owned=has, **heard)  # type: ignore[arg-type]
 
 
 def shares(members: ConsumerGroup, names: str) -> list[list[int]]:
@@ -32,7 +32,7 @@ def test_each_has_as_many_as_the_others_and_few_are_moved() -> None:
     hear(members, "b")
     hear(members, "c")
     assert shares(members, "abc") == [[0, 1, 2], [4, 5], [3, 6]]
-    members.left("a")
+    members.remove("a")
     assert sorted(map(len, shares(members, "bc"))) == [3, 4]
     assert set(members.share_of("b")) >= {4, 5}
     assert set(members.share_of("c")) >= {3, 6}
@@ -101,7 +101,7 @@ def test_every_partition_has_one_and_shares_differ_by_one(
             hear(members, name)
             present[name] = None
         elif event == "leave":
-            members.left(name)
+            members.remove(name)
             present.pop(name, None)
         else:  # the leader of partition 0 changes; everybody says what it has
             owned = {n: members.share_of(n) for n in present}

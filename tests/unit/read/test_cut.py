@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.read.local import cut_delivery
-from node.read.request import Taken
+from node.read.request import ReceiveLimits
 from node.records.compression import decompressed
 from node.records.ingest import FEATURES
 from node.v1 import wire_pb2 as wire
@@ -60,7 +60,10 @@ def test_every_record_is_delivered_once_or_told_to_be_too_large(
     offset = BASE + first
     delivery = delivery_of(sizes, compressed=compressed)
     for cut in cut_delivery(
-        delivery, first=offset, end=BASE + end, taken=Taken(MESSAGE_BYTES, accepts_zstd=compressed)
+        delivery,
+        first=offset,
+        end=BASE + end,
+        limits=ReceiveLimits(MESSAGE_BYTES, accepts_zstd=compressed),
     ):
         data_bytes = cut.SerializeToString()
         assert len(data_bytes) <= MESSAGE_BYTES
@@ -82,8 +85,8 @@ def test_every_record_is_delivered_once_or_told_to_be_too_large(
 
 def test_a_record_too_large_says_where_reading_goes_on() -> None:
     delivery = delivery_of([10, 100_000], compressed=False)
-    taken = Taken(MESSAGE_BYTES, accepts_zstd=False)
-    _, told = cut_delivery(delivery, first=BASE, end=BASE + 2, taken=taken)
+    limits = ReceiveLimits(MESSAGE_BYTES, accepts_zstd=False)
+    _, told = cut_delivery(delivery, first=BASE, end=BASE + 2, limits=limits)
     skipped = told.record_skipped
     assert (skipped.partition, skipped.offset, skipped.next_offset) == (2, BASE + 1, BASE + 2)
     assert not skipped.error.retriable

@@ -8,7 +8,7 @@ import pytest
 
 from node.metadata.topics.model import Topic
 from node.read.offsets import check_queries
-from node.read.request import MESSAGE_BYTES, Taken, check_limits, check_partitions
+from node.read.request import MESSAGE_BYTES, ReceiveLimits, check_limits, check_partitions
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
@@ -33,7 +33,7 @@ def violated(refused: RequestRefused) -> list[str]:
 
 
 def test_defaults() -> None:
-    assert check_limits(pb.ReadRequest()) == Taken(MESSAGE_BYTES, accepts_zstd=False)
+    assert check_limits(pb.ReadRequest()) == ReceiveLimits(MESSAGE_BYTES, accepts_zstd=False)
     earliest = pb.StartPosition(earliest={})
     everything = [pb.ReadPartition(partition=n, start=earliest) for n in range(3)]
     assert check_partitions(pb.ReadRequest(), TOPIC) == everything
@@ -41,7 +41,7 @@ def test_defaults() -> None:
 
 def test_what_a_reader_takes() -> None:
     request = pb.ReadRequest(max_message_bytes=65_536, accept_codecs=[records_pb2.CODEC_ZSTD])
-    assert check_limits(request) == Taken(65_536, accepts_zstd=True)
+    assert check_limits(request) == ReceiveLimits(65_536, accepts_zstd=True)
     assert check_limits(pb.ReadRequest(max_message_bytes=67_108_864)).message_bytes_max == 1 << 26
 
 

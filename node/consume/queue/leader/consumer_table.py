@@ -10,7 +10,7 @@ from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.consumers import ConsumerSelector
 from node.partition.queue import Queue
 from node.partition.queue_rows import within
-from node.read.request import Taken
+from node.read.request import ReceiveLimits
 
 _ENDED_PULLS_MAX = 1_000
 
@@ -37,7 +37,7 @@ class ConsumerTable:
         self._is_new = True
         self._queue = queue
         self._by_id: dict[str, AttachedConsumer] = {}
-        self._groups: dict[tuple[Taken, bool], _BacklogGroup] = {}
+        self._groups: dict[tuple[ReceiveLimits, bool], _BacklogGroup] = {}
         self._changed: dict[AttachedConsumer, None] = {}  # since the last `notify_backlog`
         self._pulls: dict[str, dict[str, None]] = {}  # session ids by caller; some have ended
         self._pulls_added = 0
@@ -78,7 +78,7 @@ class ConsumerTable:
     def add(self, consumer: AttachedConsumer) -> None:
         self._by_id[consumer.session.session_id] = consumer
         self.opening[consumer] = None
-        key = consumer.taken, consumer.is_pooled
+        key = consumer.limits, consumer.is_pooled
         self._groups.setdefault(key, _BacklogGroup()).members[consumer] = None
         consumer.is_standby = self.active_session_id not in ("", consumer.session.session_id)
         consumer.credit_changed = self._credit_changed
@@ -114,7 +114,7 @@ class ConsumerTable:
         self._changed.pop(consumer, None)
         self._volunteers.pop(consumer, None)
         self.selector.remove(consumer)
-        key = consumer.taken, consumer.is_pooled
+        key = consumer.limits, consumer.is_pooled
         del self._groups[key].members[consumer]
         if not self._groups[key].members:
             del self._groups[key]
@@ -192,7 +192,11 @@ class ConsumerTable:
             consumer.sync(applied_index, self._queue.held_by[session])
 
     def notify_backlog(
-        self, has_supply: bool, has_oversized_for: Callable[[Taken], bool], *, has_suspects: bool
+        self,
+        has_supply: bool,
+        has_oversized_for: Callable[[ReceiveLimits], bool],
+        *,
+        has_suspects: bool,
     ) -> None:
         """Notifies consumers of the records that no supply report announces to them.
 
@@ -201,8 +205,8 @@ class ConsumerTable:
         its credit here only while the queue `has_suspects` that it may lease now.
         """
         changed, self._changed = self._changed, {}
-        for (taken, is_pooled), group in self._groups.items():
-            has_backlog = (has_supply and not is_pooled) or has_oversized_for(taken)
+        for (limits, is_pooled), group in self._groups.items():
+            has_backlog = (has_supply and not is_pooled) or has_oversized_for(limits)
             if has_backlog != group.has_backlog:
                 group.has_backlog = has_backlog
                 changed.update(group.members)
@@ -210,7 +214,7 @@ class ConsumerTable:
                 changed.update((c, None) for c in self.selector.in_flight if c in group.members)
         for consumer in changed:
             if consumer.number:
-                group = self._groups[consumer.taken, consumer.is_pooled]
+                group = self._groups[consumer.limits, consumer.is_pooled]
                 has_backlog = group.has_backlog or (has_suspects and consumer.awaits_suspect)
                 consumer.set_backlog(has_backlog and not consumer.is_standby)
 

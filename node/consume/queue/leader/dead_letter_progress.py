@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
+from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.scheduling.scheduler import LeaseScheduler
-from node.metadata.topics.subscription_settings import QueueSettings
-from node.partition.queue import Queue
 from node.partition.queue_turn import QueueTurn
 
 
@@ -17,17 +15,9 @@ class DeadLetterProgress:
     Waiters resume after a turn that leaves no moved dead letter behind, or when the leader ends.
     """
 
-    def __init__(
-        self,
-        queue: Queue,
-        scheduler: LeaseScheduler,
-        settings: Callable[[], QueueSettings],
-        wake: Callable[[], None],
-    ) -> None:
-        self._queue = queue
+    def __init__(self, context: QueueContext, scheduler: LeaseScheduler) -> None:
+        self._queue, _, self._settings, self._wake = context
         self._scheduler = scheduler
-        self._settings = settings
-        self._wake = wake
         self._moved_below = 0  # a dead letter number, or 0 if there is nothing to record
         self._waiters: list[asyncio.Future[None]] = []
         self._has_ended = False

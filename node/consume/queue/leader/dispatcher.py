@@ -16,6 +16,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
+from typing import NamedTuple
 
 from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRefused, RandomSource
 from cluster.interfaces import StorageError
@@ -40,36 +41,29 @@ _IDLE_POLLS_PER_TICK = 32
 SettingsOf = Callable[[str], QueueSettings | None]  # by subscription id; None if it was deleted
 
 
-class Dispatcher:
-    """Owns the queue leaders of one partition for one Raft term.
+class DispatcherContext(NamedTuple):
+    """Holds what all dispatchers of a node share."""
 
-    `settings_of` looks up a subscription in the catalog. `on_dead_letters` is called when a queue
-    has dead letters to move, and `on_damage` when stored data must be repaired.
-    """
+    settings_of: SettingsOf
+    random: RandomSource
+    order: GrowthOrder
+    on_dead_letters: Callable[[LocalReplica, QueueLeader], None]  # A queue has some to move.
+    on_damage: Callable[[LocalReplica, StorageError], None]  # Stored data must be repaired.
+
+
+class Dispatcher:
+    """Owns the queue leaders of one partition for one Raft term."""
 
     def __init__(
-        self,
-        local: LocalReplica,
-        *,
-        topic_id: str,
-        settings_of: SettingsOf,
-        random: RandomSource,
-        reader: BatchReader,
-        on_dead_letters: Callable[[Dispatcher, QueueLeader], None],
-        on_damage: Callable[[LocalReplica, StorageError], None],
-        order: GrowthOrder,
+        self, local: LocalReplica, topic_id: str, reader: BatchReader, node: DispatcherContext
     ) -> None:
-        self._order = order
         self.local = local
         self.term = local.store.leader_term
         self.has_ended = False
         self._topic_id = topic_id
-        self._settings_of = settings_of
-        self._random = random
         self._reader = reader
         self._budget = reader.budget
-        self._on_dead_letters = on_dead_letters
-        self._on_damage = on_damage
+        self._node = node
         self._queues: dict[int, QueueLeader] = {}  # by number
         self._declared: dict[int, QueueLeader] = {}  # those that have QueueRules
         self._synced_changes = -1  # the state machine's count of added and removed queues
@@ -220,7 +214,7 @@ class Dispatcher:
                 self._add(queue.number, queue.subscription_id)
 
     def _add(self, number: int, subscription_id: str) -> None:
-        settings = self._settings_of(subscription_id)
+        settings = self._node.settings_of(subscription_id)
         queue = self.local.store.machine.queues.numbered(number)
         if settings is None or queue is None:
             return  # It was deleted, and node/replica/maintenance.py will drop it.
@@ -228,24 +222,24 @@ class Dispatcher:
 
         def current_settings() -> QueueSettings:
             nonlocal known
-            known = self._settings_of(subscription_id) or known
+            known = self._node.settings_of(subscription_id) or known
             return known
 
         def on_dead_letters() -> None:
             if (leader := self._queues.get(number)) is not None:
-                self._on_dead_letters(self, leader)
+                self._node.on_dead_letters(self.local, leader)
 
-        wake, order = partial(self._request_turn, number), self._order
+        wake, order = partial(self._request_turn, number), self._node.order
         self._queues[number] = QueueLeader(
             queue,
             self._reader,
             topic_id=self._topic_id,
             settings=current_settings,
-            random=self._random,
+            random=self._node.random,
             wake=wake,
             wake_later=partial(self._request_turn, number, later=True),
             on_dead_letters=on_dead_letters,
-            on_damage=lambda error: self._on_damage(self.local, error),
+            on_damage=partial(self._node.on_damage, self.local),
             hold=QueueHold(order, self.local, queue, wake) if order.is_added(self.local) else None,
         )
         if settings.rules is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Self
 
@@ -48,12 +49,11 @@ class LeaderLink:
         self._watches: dict[int, tuple[QueueLeader, SupplyWatcher]] = {}  # by partition
         self._reports: dict[int, pb.SupplyReport] = {}  # only the latest one is worth sending
         self._responses: deque[pb.ConsumeLinkResponse] = deque()
-        self._woken: asyncio.Future[None] | None = None
+        self._woken = asyncio.Event()
         self._burst_messages = self._pending_acks = 0
 
     async def write(self, request: pb.ConsumeLinkRequest) -> None:
-        """Handles a request of the serving node. Raises RequestRefused unless the first is
-        `open`."""
+        """Handles a request. Raises RequestRefused unless the first one is `open`."""
         kind = request.WhichOneof("request")
         if self._consumer is None:
             if kind != "open":
@@ -117,8 +117,8 @@ class LeaderLink:
                     return response
             else:
                 self._burst_messages = 1
-                self._woken = asyncio.get_running_loop().create_future()
-                await self._woken
+                self._woken.clear()
+                await self._woken.wait()
                 if self._pending_acks and not self._responses:
                     # The result of an entry follows its leases by one iteration of the loop. If it
                     # is sent first, both can reach the consumer in one message.
@@ -203,7 +203,7 @@ class LeaderLink:
 
     def _respond(self, **response: Any) -> None:
         self._responses.append(pb.ConsumeLinkResponse(**response))
-        self._wake()
+        self._woken.set()
 
     def _reject(self, partition: int, why: NotLeader | RequestRefused) -> None:
         refused = why if isinstance(why, RequestRefused) else RequestRefused("NOT_LEADER", str(why))
@@ -215,15 +215,11 @@ class LeaderLink:
             self._reject(partition, report)
         else:
             self._reports[partition] = report
-            self._wake()
+            self._woken.set()
 
     def _mark_changed(self, consumer: AttachedConsumer) -> None:
         self._changed[consumer] = None
-        self._wake()
-
-    def _wake(self) -> None:
-        if self._woken is not None and not self._woken.done():
-            self._woken.set_result(None)
+        self._woken.set()
 
     async def _next_response(self, consumer: AttachedConsumer) -> pb.ConsumeLinkResponse | None:
         partition = consumer.partition
@@ -235,7 +231,7 @@ class LeaderLink:
             detached = pb.Detached(partition=partition, error=consumer.detached.error)
             return pb.ConsumeLinkResponse(detached=detached)
         if consumer.skipped:
-            skipped = record_skipped(consumer.taken, partition, consumer.skipped.popleft())
+            skipped = record_skipped(consumer.limits, partition, consumer.skipped.popleft())
             return pb.ConsumeLinkResponse(record_skipped=skipped)
         while consumer.unsent:
             delivery = await attached.next_delivery(self._repair)
@@ -246,15 +242,13 @@ class LeaderLink:
         return None if state is None else pb.ConsumeLinkResponse(state=state)
 
 
+@dataclass(slots=True, eq=False)
 class AttachedPartition:
     """Builds the deliveries of one partition for a consumer."""
 
-    def __init__(
-        self, local: LocalReplica, leader: QueueLeader, consumer: AttachedConsumer
-    ) -> None:
-        self.local = local
-        self.leader = leader
-        self.consumer = consumer
+    local: LocalReplica
+    leader: QueueLeader
+    consumer: AttachedConsumer
 
     async def next_delivery(self, repair: Repair) -> wire.Delivery | None:
         """Returns the next unsent lease, or None if it was settled or lost meanwhile."""
@@ -284,7 +278,7 @@ class AttachedPartition:
             lease,
             stored,
             reader,
-            consumer.taken,
+            consumer.limits,
             partition=consumer.partition,
             topic_id=self.leader.topic_id,
             leader_term=self.local.group.term,

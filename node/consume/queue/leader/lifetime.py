@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from enum import Enum, auto
 
 from node.consume.queue.leader.census import ConsumerCensus
+from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.leader.dead_letter_progress import DeadLetterProgress
-from node.metadata.topics.subscription_settings import QueueRules, QueueSettings
-from node.partition.queue import Queue
+from node.metadata.topics.subscription_settings import QueueRules
 from node.replica.store import PartitionStore
 from node.rpc.errors import RequestRefused
 
@@ -34,21 +33,14 @@ class QueueLifetime:
     """
 
     def __init__(
-        self,
-        queue: Queue,
-        store: PartitionStore,
-        census: ConsumerCensus,
-        dead_letters: DeadLetterProgress,
-        settings: Callable[[], QueueSettings],
+        self, context: QueueContext, census: ConsumerCensus, dead_letters: DeadLetterProgress
     ) -> None:
         self.usage = Usage.IN_USE
         self.pull_count = 0  # It includes pulls that found nothing, which leave no session.
         self.waiting_pulls = 0  # Without `idle_expiry_ms`, pulls wait on their own nodes instead.
-        self._queue = queue
-        self._store = store
+        self._queue, self._store, self._settings, _ = context
         self._census = census
         self._dead_letters = dead_letters
-        self._settings = settings
         self._pulls_seen = 0
         self._idle_ms: int | None = None  # None until the first tick after a use
         self._unused_at_offset = 0

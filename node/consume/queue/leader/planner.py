@@ -6,16 +6,15 @@ from collections.abc import Callable
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.consume.queue.leader.consumer_table import ConsumerTable
+from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.leader.settle_calls import SettlementBatch
 from node.consume.queue.leader.supply import SupplyReporter
 from node.consume.queue.scheduling.scheduler import LeaseScheduler
 from node.growth.order import QueueHold
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.commands import Append, Stamp
-from node.partition.queue import Queue
 from node.partition.queue_turn import QueueTurn
 from node.produce.overflow import Overflow
-from node.replica.store import PartitionStore
 from node.rpc.errors import refused_of
 
 # The reasons of dead letters that outlived their TTL, and that exceeded the queue's length.
@@ -32,26 +31,20 @@ class LeasePlanner:
 
     def __init__(
         self,
-        queue: Queue,
-        store: PartitionStore,
+        context: QueueContext,
         consumers: ConsumerTable,
         scheduler: LeaseScheduler,
         supply: SupplyReporter,
         hold: QueueHold | None,
-        settings: Callable[[], QueueSettings],
-        wake: Callable[[], None],
         on_damage: Callable[[StorageError], None],
     ) -> None:
-        self._queue = queue
-        self._store = store
+        self._queue, self._store, self._settings, self._wake = context
         self._consumers = consumers
         self._scheduler = scheduler
         self._supply = supply
         self._hold = hold
-        self._settings = settings
-        self._wake = wake
         self._on_damage = on_damage
-        self._turn_settings = settings()
+        self._turn_settings = context.settings()
         # The end offset and the withdrawals at the latest turn, unless it could requeue records.
         self._planned_at: tuple[int, int] | None = None
 

@@ -17,6 +17,7 @@ from cluster.api import RandomSource
 from cluster.interfaces import StorageError
 from node.consume.queue.leader import legacy_turns
 from node.consume.queue.leader.consumer_table import ConsumerTable
+from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.leader.dead_letter_progress import DeadLetterProgress
 from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.leader.lease_expiry import LeaseExpiry
@@ -75,22 +76,17 @@ class QueueLeader:
         self._on_dead_letters = on_dead_letters
         self._synced_below = queue.next_id  # a row id
 
+        context = QueueContext(queue, reader.store, settings, wake)
         consumers = self.consumers = ConsumerTable(queue)
         isolation = SuspectIsolation(queue, consumers)
         scheduler = self.scheduler = LeaseScheduler(queue, reader, settings(), isolation)
         self.supply = SupplyReporter(consumers)
         self.lease_expiry = LeaseExpiry(queue)
-        self.dead_letters = DeadLetterProgress(queue, scheduler, settings, wake)
-        self.lifetime = QueueLifetime(
-            queue, reader.store, consumers.census, self.dead_letters, settings
-        )
-        self.sessions = QueueSessions(
-            queue, reader.store, consumers, isolation, scheduler, self.lifetime, settings, wake
-        )
-        self.settlements = QueueSettlements(queue, reader, self.sessions, random, wake)
-        self.planner = LeasePlanner(
-            queue, reader.store, consumers, scheduler, self.supply, hold, settings, wake, on_damage
-        )
+        self.dead_letters = DeadLetterProgress(context, scheduler)
+        self.lifetime = QueueLifetime(context, consumers.census, self.dead_letters)
+        self.sessions = QueueSessions(context, consumers, scheduler, isolation, self.lifetime)
+        self.settlements = QueueSettlements(context, reader, self.sessions, random)
+        self.planner = LeasePlanner(context, consumers, scheduler, self.supply, hold, on_damage)
         self._add_rows(sorted((*queue.leases, *queue.dead_letters)))
 
     @property

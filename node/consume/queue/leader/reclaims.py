@@ -7,6 +7,7 @@ therefore apply settlements with the old receipt to the new lease.
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Sequence
 from contextlib import suppress
 
 from cluster.interfaces import CorruptEntry, CorruptRow
@@ -72,7 +73,7 @@ class LeaseReclaims:
                 found.append(Reclaim(entry, lease_id, offset, 0))
         return found
 
-    def column(self, found: list[Reclaim], key_order: KeyOrderPolicy | None) -> tuple[int, ...]:
+    def column(self, found: Sequence[Reclaim], key_order: KeyOrderPolicy | None) -> tuple[int, ...]:
         """Returns the turn's `reclaimed`, without what would break the order of a key."""
         column: list[int] = []
         for one in found:

@@ -18,7 +18,7 @@ from cluster.api import NotLeader, RandomSource
 from cluster.interfaces import CorruptEntry, StorageError
 from cluster.tasks import TaskGroup
 from node.consume.passing_time import passing_ms
-from node.consume.queue.leader.dispatcher import Dispatcher, SettingsOf
+from node.consume.queue.leader.dispatcher import Dispatcher, DispatcherContext, SettingsOf
 from node.consume.queue.leader.leader_link import LeaderLink
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.scheduling.batch_reader import BatchCache, BatchReader
@@ -55,16 +55,16 @@ class DispatcherRegistry:
         settings_of: SettingsOf,
         random: RandomSource,
         tasks: TaskGroup,
-        on_dead_letters: Callable[[Dispatcher, QueueLeader], None],
+        on_dead_letters: Callable[[LocalReplica, QueueLeader], None],
     ) -> None:
         self._router = router
-        self._settings_of = settings_of
-        self._random = random
         self._tasks = tasks
-        self._on_dead_letters = on_dead_letters
         self.on_abandoned: Callable[[LocalReplica, QueueLeader], None] = lambda *_: None
         self.growth_order = GrowthOrder(router, tasks)
         self.budget = WorkBudget()
+        self._context = DispatcherContext(
+            settings_of, random, self.growth_order, on_dead_letters, self._start_repair
+        )
         self._batches = BatchCache()
         self._dispatchers: dict[int, Dispatcher] = {}  # by group
         self._repairing: dict[tuple[int, int], None] = {}  # group and entry, or 0 for derived rows
@@ -84,7 +84,7 @@ class DispatcherRegistry:
         just created through another node causes NO_LEADER instead, which callers retry.
         """
         dispatcher = self.dispatcher(group_id)
-        is_known = self._settings_of(subscription_id) is not None
+        is_known = self._context.settings_of(subscription_id) is not None
         if not is_known and not self._router.catalog.is_deleted(subscription_id):
             text = f"node {self._router.node_id} has not heard of the subscription yet"
             raise RequestRefused("NO_LEADER", text)
@@ -109,21 +109,12 @@ class DispatcherRegistry:
         if known is None or known.has_ended or known.term != local.store.leader_term:
             if known is not None:
                 known.end()
-            known = self._dispatchers[local.group_id] = Dispatcher(
-                local,
-                topic_id=self._topic_id(local),
-                settings_of=self._settings_of,
-                random=self._random,
-                reader=BatchReader(local.store, self.budget, self._batches),
-                on_dead_letters=self._on_dead_letters,
-                on_damage=self._start_repair,
-                order=self.growth_order,
-            )
+            topic = self._router.catalog.topic(local.topic)
+            topic_id = topic.topic_id if topic else ""  # A deleted topic loses its replicas soon.
+            reader = BatchReader(local.store, self.budget, self._batches)
+            known = Dispatcher(local, topic_id, reader, self._context)
+            self._dispatchers[local.group_id] = known
         return known
-
-    def _topic_id(self, local: LocalReplica) -> str:
-        topic = self._router.catalog.topic(local.topic)
-        return "" if topic is None else topic.topic_id  # A deleted topic loses its replicas soon.
 
     def close(self) -> None:
         while self._dispatchers:

@@ -15,18 +15,16 @@ from itertools import islice
 from cluster import features
 from cluster.interfaces import CorruptEntry, CorruptRow
 from node.consume.queue.leader.consumer_table import ConsumerTable
+from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.leader.lifetime import QueueLifetime, abandoned, is_only_partition
 from node.consume.queue.leader.session_closings import SessionClosings
 from node.consume.queue.leader.settle_calls import SettlementBatch
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.scheduler import LeaseScheduler
-from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.presence import SessionPresence
-from node.partition.queue import Queue
 from node.partition.queue_rows import Lease
 from node.partition.queue_turn import QueueTurn, SessionOpening
-from node.replica.store import PartitionStore
 from node.rpc.errors import RequestRefused
 
 _ONE_CONSUMER = SessionPresence(1, is_exclusive=False)
@@ -47,24 +45,18 @@ class QueueSessions:
 
     def __init__(
         self,
-        queue: Queue,
-        store: PartitionStore,
+        context: QueueContext,
         consumers: ConsumerTable,
-        isolation: SuspectIsolation,
         scheduler: LeaseScheduler,
+        isolation: SuspectIsolation,
         lifetime: QueueLifetime,
-        settings: Callable[[], QueueSettings],
-        wake: Callable[[], None],
     ) -> None:
-        self.closings = SessionClosings(queue, wake)
-        self._queue = queue
-        self._store = store
+        self.closings = SessionClosings(context)
+        self._queue, self._store, self._settings, self._wake = context
         self._consumers = consumers
         self._isolation = isolation
         self._scheduler = scheduler
         self._lifetime = lifetime
-        self._settings = settings
-        self._wake = wake
         self._affected: list[str] = []  # ids of sessions that may lose records in the latest turn
 
     def attach(self, consumer: AttachedConsumer, *, is_shared: bool) -> None:
@@ -256,7 +248,7 @@ class QueueSessions:
     def _lease_bytes(self, consumer: AttachedConsumer, lease: Lease) -> int:
         with contextlib.suppress(CorruptRow, CorruptEntry):  # repaired when the records are read
             if (stored := self._store.find(lease.base_offset)) is not None:
-                batch_bytes = self._scheduler.sizes.about(stored, consumer.taken)
+                batch_bytes = self._scheduler.sizes.estimate(stored, consumer.limits)
                 return lease.bits.bit_count() * batch_bytes // stored.record_count
         return 0
 

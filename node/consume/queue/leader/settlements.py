@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from cluster import features
 from cluster.api import RandomSource
 from node.consume.queue.leader.ack_batching import AckBatcher
+from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.leader.late_settlements import LateSettlements
 from node.consume.queue.leader.reclaims import LeaseReclaims
-from node.consume.queue.leader.retry_times import with_due_times
 from node.consume.queue.leader.sessions import QueueSessions
 from node.consume.queue.leader.settle_calls import SettleCall, SettlementBatch
 from node.consume.queue.scheduling.attached import AttachedConsumer
@@ -18,12 +18,13 @@ from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.scheduler import LeaseScheduler
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.commands import Stamp
-from node.partition.queue import Queue
 from node.partition.queue_turn import QueueTurn
 from node.v1 import consume_pb2 as pb
 
 _SETTLEMENTS_PER_TURN = 10_000  # They take each replica 20 ms to apply.
 _RETRY_ROWS_MAX = 10_000  # see QueueTurn.retry_rows_max
+_JITTER_PERCENT = 20  # Records that failed together are not all retried together.
+_ROUNDING_DIVISOR = 64  # A retry may be late by this fraction of its delay, to share a row.
 
 
 class QueueSettlements:
@@ -35,21 +36,18 @@ class QueueSettlements:
 
     def __init__(
         self,
-        queue: Queue,
+        context: QueueContext,
         reader: BatchReader,
         sessions: QueueSessions,
         random: RandomSource,
-        wake: Callable[[], None],
     ) -> None:
-        self.acks = AckBatcher(wake)
+        self._queue, self._store, _, self._wake = context
+        self.acks = AckBatcher(context.wake)
         self.purged_below = 0  # The latest purge spared the leases with lower ids.
-        self._late = LateSettlements(queue)
-        self.reclaims = LeaseReclaims(queue, reader, self._late)
-        self._queue = queue
-        self._store = reader.store
+        self._late = LateSettlements(context.queue)
+        self.reclaims = LeaseReclaims(context.queue, reader, self._late)
         self._sessions = sessions
         self._random = random
-        self._wake = wake
         self._waiting: list[SettleCall] = []
         self._in_flight: Sequence[SettleCall] = ()
         self._error: Exception | None = None  # set once the leader has ended
@@ -77,9 +75,7 @@ class QueueSettlements:
             self._wake()
         batch = SettlementBatch.of(self._in_flight)
         if batch.returned:
-            batch.returned = with_due_times(
-                batch.returned, self._queue, now, settings, self._random
-            )
+            self._set_due_times(batch.returned, now, settings)
         self.reclaims.redirect(batch)
         if settings.accept_late_acks:
             batch.late_acks = self._late.redirect(batch)
@@ -107,6 +103,20 @@ class QueueSettlements:
             settlements += sum(call.counts()) + len(call.request.extended_ranges) // 3
             count += 1
         return count
+
+    def _set_due_times(self, returned: list[int], now: Stamp, settings: QueueSettings) -> None:
+        """Replaces the delays of SettleRequests by the wall times of a QueueTurn. A failure without
+        a delay gets the backoff of the subscription."""
+        for at in range(0, len(returned), 5):
+            lease_id, has_failed, delay = returned[at], returned[at + 3], returned[at + 4]
+            delay_ms = delay - 1
+            if not delay:
+                lease = self._queue.leases.get(lease_id) if has_failed else None
+                delay_ms = settings.retry_after_ms(lease.history.failed_attempts) if lease else 0
+                delay_ms -= delay_ms * self._random.randrange(0, _JITTER_PERCENT + 1) // 100
+            step_ms = max(1, delay_ms // _ROUNDING_DIVISOR)
+            due_at_ms = -(-(now.wall_time_ms + delay_ms) // step_ms) * step_ms
+            returned[at + 4] = due_at_ms if delay_ms else 0
 
     def add_to(
         self,

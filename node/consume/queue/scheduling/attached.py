@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 
 from node.consume.queue.receipts import RECEIPT_BYTES_MAX
-from node.read.request import Taken
+from node.read.request import ReceiveLimits
 from node.rpc.errors import RequestRefused
 from node.v1 import consume_pb2 as pb
 
@@ -14,7 +14,7 @@ _MORE_COMES = pb.BACKLOG_STATE_UNSPECIFIED
 _IDLE = pb.BACKLOG_STATE_IDLE
 _STARVED = pb.BACKLOG_STATE_STARVED
 
-# Leases that wait for a slow link: a consumer with more is given no others.
+# A consumer gets no further lease while this many wait for its link.
 _UNSENT_MAX = 64
 
 
@@ -45,7 +45,7 @@ class AttachedConsumer:
         self.last_lease_id = last_lease_id
         self.comes_back = comes_back
         pulls = not session.session_timeout_ms  # its records come with receipts
-        self.taken = Taken(
+        self.limits = ReceiveLimits(
             session.message_bytes_max, session.accepts_zstd, RECEIPT_BYTES_MAX if pulls else 0
         )
         self.priority = session.priority
@@ -124,7 +124,7 @@ class AttachedConsumer:
         if is_recall or not self._unused()[0]:
             self._report()
         elif state.backlog == _STARVED:
-            state.backlog = _MORE_COMES  # if it is starved still, that is news
+            state.backlog = _MORE_COMES  # so that a new starvation is reported
         self.credit_changed(self)
         self._wake()
 

@@ -115,7 +115,7 @@ class ConsumerSelector:
                 if len(self._ranks) > 1:
                     self._ranks = dict(sorted(self._ranks.items(), reverse=True))
             self._ranks[priority][consumer] = None
-            if not consumer.taken.accepts_zstd:
+            if not consumer.limits.accepts_zstd:
                 self._without_zstd.add(consumer)
             if consumer.weight > 1:
                 self._weighted.add(consumer)

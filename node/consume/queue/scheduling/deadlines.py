@@ -30,8 +30,7 @@ class Deadlines(Generic[R]):
         return self._heap[0][0] if self._heap else None
 
     def watch(self, row_id: int) -> None:
-        """Adds a row. Entries of removed or extended rows stay until their time, or until there are
-        too many."""
+        """Adds a row. Stale entries stay until their time, or until there are too many."""
         if not (time_ms := self._time_of(self._rows[row_id])):
             return
         heappush(self._heap, (time_ms, row_id))

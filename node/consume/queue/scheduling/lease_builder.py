@@ -45,7 +45,7 @@ class LeaseBuilder:
     @property
     def is_full(self) -> bool:
         """Whether further leases have to wait for the next entry."""
-        return self.count >= LEASES_MAX or self._sizes.looked_bytes > LOOKED_BYTES_MAX
+        return self.count >= LEASES_MAX or self._sizes.read_bytes > LOOKED_BYTES_MAX
 
     @property
     def is_open(self) -> bool:
@@ -106,14 +106,14 @@ class LeaseBuilder:
         self, consumer: AttachedConsumer, stored: RecordRow, base_offset: int, bits: int
     ) -> tuple[int, int]:
         """Returns the lowest bits that the consumer can receive, and their size."""
-        taken = consumer.taken
-        batch_bytes = self._sizes.whole(stored, taken)
+        limits = consumer.limits
+        batch_bytes = self._sizes.whole(stored, limits)
         count = self.records_max(consumer, batch_bytes, stored.record_count)
-        if self._sizes.fits_whole(stored, taken):
+        if self._sizes.fits_whole(stored, limits):
             bits = lowest(bits, count)
         else:
             first, last = next(runs(base_offset, bits))
-            count = self._sizes.fitting(stored, first, min(count, last - first + 1), taken)
+            count = self._sizes.fitting(stored, first, min(count, last - first + 1), limits)
             bits = run_bits(first - base_offset, count)
         return bits, bits.bit_count() * batch_bytes // stored.record_count
 

@@ -1,13 +1,11 @@
-"""A lease as the message that brings its records to the consumer."""
+"""Builds the message that delivers a lease's records to its consumer."""
 
 from __future__ import annotations
-
-from collections.abc import Sequence
 
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.partition.offset_bits import runs
 from node.partition.queue_rows import Lease
-from node.read.request import Taken
+from node.read.request import ReceiveLimits
 from node.records.batches import RECORD_OVERHEAD_BYTES, records_of
 from node.records.compression import COMPRESSED, decompressed
 from node.records.ingest import BYTES_LIMIT
@@ -15,30 +13,20 @@ from node.replica.store import row_features
 from node.storage.record_index import RecordRow
 from node.v1 import wire_pb2 as wire
 
-# A message around the batch: numbers, the topic's identity, ranges, tags and lengths.
+# This covers the fields of a delivery besides its batch.
 ENVELOPE_BYTES = 4_096
 
 
-def fits_whole(size: int, record_count: int, taken: Taken) -> bool:
-    """Whether a batch of `size` bytes, as the consumer takes it, fits into one message."""
-    size += record_count * taken.receipt_bytes
-    return size + ENVELOPE_BYTES <= taken.message_bytes_max
+def fits_whole(size: int, record_count: int, limits: ReceiveLimits) -> bool:
+    """Returns whether a batch that is sent as `size` bytes fits into one message."""
+    size += record_count * limits.receipt_bytes
+    return size + ENVELOPE_BYTES <= limits.message_bytes_max
 
 
 def record_sizes(batch: bytes) -> list[int]:
-    """What each record of a stored batch takes in a message of its own kind."""
+    """Returns the encoded size of each record of a stored batch."""
     records = records_of(batch, uncompressed_bytes_max=BYTES_LIMIT)
     return [len(record) + RECORD_OVERHEAD_BYTES for record in records]
-
-
-def fitting_records(sizes: Sequence[int], place: int, count: int, taken: Taken) -> int:
-    """How many records from `place` on, at most `count`, fit into one message together."""
-    left = taken.message_bytes_max - ENVELOPE_BYTES
-    for number in range(count):
-        left -= sizes[place + number] + taken.receipt_bytes
-        if left < 0:
-            return number
-    return count
 
 
 def delivery_of(
@@ -46,21 +34,21 @@ def delivery_of(
     lease: Lease,
     row: RecordRow,
     reader: BatchReader,
-    taken: Taken,
+    limits: ReceiveLimits,
     *,
     partition: int,
     topic_id: str,
     leader_term: int,
     expires_at_ms: int | None,
 ) -> wire.Delivery:
-    """The whole batch as it was stored if at least half of its records are leased, else those
-    alone. `expires_at_ms`: by this node's wall clock."""
+    """Sends the whole stored batch if at least half of its records are leased, and otherwise only
+    those. `expires_at_ms` is by this node's wall clock."""
     leased = list(runs(lease.base_offset, lease.bits))
     base_offset, is_whole = row.base_offset, 2 * lease.bits.bit_count() >= row.record_count
     batch = reader.store.batch(row) if is_whole else b""
-    if is_whole and row_features(row) & COMPRESSED and not taken.accepts_zstd:
+    if is_whole and row_features(row) & COMPRESSED and not limits.accepts_zstd:
         batch = decompressed(batch)
-    if not (is_whole and fits_whole(len(batch), row.record_count, taken)):
+    if not (is_whole and fits_whole(len(batch), row.record_count, limits)):
         places = [n - base_offset for first, last in leased for n in range(first, last + 1)]
         batch = reader.select(row, places)
         base_offset = leased[0][0]

@@ -9,7 +9,7 @@ from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.policy import Invalidate
 from node.partition.offset_bits import offsets_of
 from node.partition.queue_rows import Waiting
-from node.read.request import Taken
+from node.read.request import ReceiveLimits
 
 _Record = tuple[int, int]  # row, and place in it
 
@@ -23,10 +23,10 @@ class OversizedRecords:
 
     def __init__(self, invalidate: Invalidate) -> None:
         self._invalidate = invalidate
-        self._withheld: dict[frozenset[Taken], OrderedDict[_Record, None]] = {}
+        self._withheld: dict[frozenset[ReceiveLimits], OrderedDict[_Record, None]] = {}
         self._withheld_bits: dict[int, int] = {}  # by row
         # By row and place. This outlasts a new offer, or two consumers would reject it in turns.
-        self._exceeded: dict[int, dict[int, frozenset[Taken]]] = {}
+        self._exceeded: dict[int, dict[int, frozenset[ReceiveLimits]]] = {}
 
     def __len__(self) -> int:
         return sum(map(len, self._withheld.values()))
@@ -45,34 +45,34 @@ class OversizedRecords:
     def add(self, row_id: int, place: int, consumers: Iterable[AttachedConsumer]) -> None:
         """Withholds a record that none of these consumers can receive."""
         exceeded = self._exceeded.setdefault(row_id, {})
-        limits = exceeded.get(place, frozenset()).union(consumer.taken for consumer in consumers)
-        exceeded[place] = limits
-        self._withheld.setdefault(limits, OrderedDict())[row_id, place] = None
+        tried = exceeded.get(place, frozenset()).union(consumer.limits for consumer in consumers)
+        exceeded[place] = tried
+        self._withheld.setdefault(tried, OrderedDict())[row_id, place] = None
         self._withheld_bits[row_id] = self._withheld_bits.get(row_id, 0) | 1 << place
 
-    def has_exceeded(self, row_id: int, place: int, taken: Taken) -> bool:
-        return taken in self._exceeded.get(row_id, {}).get(place, ())
+    def has_exceeded(self, row_id: int, place: int, limits: ReceiveLimits) -> bool:
+        return limits in self._exceeded.get(row_id, {}).get(place, ())
 
-    def has_any_for(self, taken: Taken) -> bool:
-        return any(taken not in limits for limits in self._withheld)
+    def has_any_for(self, limits: ReceiveLimits) -> bool:
+        return any(limits not in tried for tried in self._withheld)
 
     def offer(self, consumers: Iterable[AttachedConsumer]) -> None:
         """Releases as many records as consumers with untried limits have credit for."""
-        for limits, records in list(self._withheld.items()):
-            credit = sum(one.records_left for one in consumers if one.taken not in limits)
+        for tried, records in list(self._withheld.items()):
+            credit = sum(one.records_left for one in consumers if one.limits not in tried)
             for _ in range(min(credit, len(records))):
                 self._release(*next(iter(records)))
 
     def clear(self) -> None:
-        """Releases all records, so that a new consumer is offered them or told about them."""
+        """Releases all records, so that a new consumer receives them or a notice about them."""
         for row_id in self._exceeded:
             self._invalidate(row_id)
         self._withheld, self._withheld_bits, self._exceeded = {}, {}, {}
 
     def _release(self, row_id: int, place: int) -> None:
-        limits = self._exceeded[row_id][place]
-        del self._withheld[limits][row_id, place]
-        if not self._withheld[limits]:
-            del self._withheld[limits]
+        tried = self._exceeded[row_id][place]
+        del self._withheld[tried][row_id, place]
+        if not self._withheld[tried]:
+            del self._withheld[tried]
         self._withheld_bits[row_id] ^= 1 << place
         self._invalidate(row_id)

@@ -26,9 +26,9 @@ class ProposedAppend:
         end = base_offset + self.record_count
         while self.is_plain and position < end and leases.is_open:
             consumer = leases.consumers.current
-            taken = consumer.taken
-            size = self.size_bytes if taken.accepts_zstd else self.decompressed_bytes
-            if size is None or not fits_whole(size, self.record_count, taken):
+            limits = consumer.limits
+            size = self.size_bytes if limits.accepts_zstd else self.decompressed_bytes
+            if size is None or not fits_whole(size, self.record_count, limits):
                 break
             count = min(end - position, leases.records_max(consumer, size, self.record_count))
             leases.lease_range(position, count, count * size // self.record_count)

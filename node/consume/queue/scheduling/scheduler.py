@@ -32,7 +32,7 @@ from node.partition.offset_bits import first_bit, lowest
 from node.partition.queue import Queue
 from node.partition.queue_turn import Eviction, GrantsAhead, RecordGroup, Selection, Sorting
 from node.produce.overflow import Overflow
-from node.read.request import Taken
+from node.read.request import ReceiveLimits
 from node.records.compression import COMPRESSED
 
 
@@ -97,8 +97,7 @@ class LeaseScheduler:
 
     @property
     def is_caught_up(self) -> bool:
-        """Whether all due records are leased, or will be by entries that are proposed, and no
-        consumer is isolated."""
+        """Whether applied or proposed entries lease all due records, and isolation is inactive."""
         is_at_end = self._queue.cursor == self._store.machine.next_offset
         if not (self._appends.is_caught_up and is_at_end):
             return False
@@ -129,9 +128,9 @@ class LeaseScheduler:
         """The length of the queue, which is exact once new records are classified."""
         return self._length.ready_records(self.backlog)
 
-    def has_oversized_for(self, taken: Taken) -> bool:
+    def has_oversized_for(self, limits: ReceiveLimits) -> bool:
         """Returns whether a record that was too large for others may fit these limits."""
-        return self.plan.capacity > 0 and self.backlog.oversized.has_any_for(taken)
+        return self.plan.capacity > 0 and self.backlog.oversized.has_any_for(limits)
 
     def reoffer_oversized(self) -> None:
         self.backlog.oversized.clear()
@@ -186,7 +185,7 @@ class LeaseScheduler:
             if settings.rules is not None:  # A delayed record arrives when it becomes due.
                 promoted = (group for one in plan.sorted if one.source for group in one.groups)
                 self._promised += sum(group.bits.bit_count() for group in promoted)
-            read_us = self.sizes.looked_bytes // BYTES_PER_US
+            read_us = self.sizes.read_bytes // BYTES_PER_US
             self._reader.budget.spend(LEASE_US * leases.count + read_us)
         self.is_classifying_all &= plan.is_partial
         self.supply = self._supply(settings)
@@ -251,7 +250,7 @@ class LeaseScheduler:
     def _lease_builder(
         self, consumers: ConsumerSelector, settings: QueueSettings, index: int, available: int
     ) -> LeaseBuilder:
-        self.sizes.looked_bytes = 0
+        self.sizes.read_bytes = 0
         leased = self._queue.leased_records + consumers.proposed_records
         is_paused = self._queue.is_backpressured or self.is_held
         return LeaseBuilder(

@@ -56,7 +56,7 @@ class SuspectPolicy:
                 row, place = self._queue.waiting[row_id], first_bit(bits)
                 if leases.capacity <= 0 or not backlog.expiry.eligible(row_id, row):
                     return
-                if not backlog.oversized.has_exceeded(row_id, place, consumer.taken):
+                if not backlog.oversized.has_exceeded(row_id, place, consumer.limits):
                     stored = self._reader.find(row.base_offset + place)
                     if leases.lease_to(consumer, stored, row_id, row, 1 << place):
                         suspects.take(row_id, 1 << place)

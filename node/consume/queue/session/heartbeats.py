@@ -21,10 +21,10 @@ class HeartbeatRelay:
     """Batches heartbeats by partition and subscription, and sends them through another node."""
 
     def __init__(
-        self, router: PartitionRouter, leading: DispatcherRegistry, tasks: TaskGroup
+        self, router: PartitionRouter, dispatchers: DispatcherRegistry, tasks: TaskGroup
     ) -> None:
         self._router = router
-        self._leading = leading
+        self._dispatchers = dispatchers
         self._tasks = tasks
         self._pending: dict[tuple[int, str], list[str]] = {}
         self._operation = router.offer(
@@ -48,7 +48,7 @@ class HeartbeatRelay:
         del self._pending[group_id, subscription_id]
 
     async def _record(self, local: LocalReplica, request: pb.Heartbeats) -> pb.ConsumerAlive:
-        _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         for session_id in request.session_ids:
             leader.sessions.record_heartbeat(session_id)
         return pb.ConsumerAlive()

@@ -1,5 +1,4 @@
-"""A consumer's stream between the node that serves it and one that leads partitions, as the former
-sees it."""
+"""Implements the serving node's end of a consumer's link to a node that leads partitions."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 
 class LinkStream(Protocol):
-    """Of quorumq.channel.RequestStream: to another node, or this one's own LeaderLink."""
+    """Is a quorumq.channel.RequestStream to another node, or this node's own LeaderLink."""
 
     def __aiter__(self) -> Self: ...
     async def __anext__(self) -> pb.ConsumeLinkResponse: ...
@@ -26,8 +25,8 @@ class LinkStream(Protocol):
 
 
 class NodeLink:
-    """`received(link, response)` may suspend: then the leader sends no more, and soon gives no
-    more. `ended(link)` is told once, however it ended."""
+    """Passes each response to `received`, and calls `ended` once, however the link ends. While
+    `received` blocks, the leader stops sending, and soon stops leasing."""
 
     def __init__(
         self,
@@ -49,7 +48,7 @@ class NodeLink:
         self._woken.set()
 
     async def run(self) -> None:
-        """As long as the stream lasts."""
+        """Returns when the stream ends."""
         try:
             async with TaskGroup(f"link to node {self.node_id}") as tasks:
                 writer = tasks.start(self._write_all(), name="writer")

@@ -1,9 +1,11 @@
-"""Pull: leases by request and answer, for callers that keep no stream.
+"""Serves Pull, which leases records to callers that keep no stream.
 
-Each request has a session of its own, named by session and request, which ends with its last lease.
-So a repeat finds what the first try was given, whichever node it comes through. An answer has
-records of one partition. With a session timeout, each request renews the leases of those before it:
-the timeout is the leases' own, so it holds whoever leads.
+Each request has its own session, named after the session id and the request id, which ends with its
+last lease. A repeat through any node therefore finds the leases of the first attempt. A response
+has records of one partition. With a session timeout, each request renews the leases of the earlier
+ones. That timeout is stored as their deadline, so it survives a leader change.
+
+A "look" asks a leader whether it has records, without leasing any.
 """
 
 from __future__ import annotations
@@ -12,13 +14,13 @@ import asyncio
 import contextlib
 import itertools
 import zlib
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from cluster import features
 from cluster.api import ProposalOutcomeUnknown
 from cluster.tasks import TaskGroup, TaskGroupClosing
-from node.consume.consumer_stream import check_session_timeout
+from node.consume.consumer_stream import check_session_timeout, requested_partitions
 from node.consume.queue.leader.leader_link import AttachedPartition
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.leader.registry import DispatcherRegistry
@@ -35,24 +37,24 @@ from node.partition.offset_bits import runs
 from node.partition.queue_turn import EXPIRE_NOW
 from node.read.request import accepts_zstd, check_message_bytes, record_skipped
 from node.replica.local import LocalReplica
-from node.rpc.call import HOLD_S, Deadline
+from node.rpc.call import HOLD_S, Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request, check_within
 from node.v1 import consume_pb2 as own
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
 RECORDS_MAX = 10_000
-ANSWER_BYTES_MAX = 4 << 20  # the first batch may be larger. More would hold up the node
+ANSWER_BYTES_MAX = 4 << 20  # More would stall the node. The first batch may be larger.
 WAIT_MS_MAX = 60_000
-LEASE_MS = 30_000  # where the subscription leases as long as a session lasts
+LEASE_MS = 30_000  # for a subscription whose leases last as long as the session
 _ID_BYTES_MAX = 200
-_LOOK_S = 2.0  # of one question: longer waits are asked again
-_COVERED_LOOKS = 5  # a poll that supply reports cover looks only once in so many intervals
+_LOOK_S = 2.0  # A longer wait takes several looks.
+_COVERED_LOOKS = 5  # A poll that supply reports cover looks once in this many intervals.
 _CLASSIFY_S = 0.25  # how long a look waits for the leader to classify new records
-_PATIENCE_S = 1.0  # with partitions without a leader: elections take less
-_LATE_S = 0.25  # so long after its wait an answer may come: only then are all asked again
+_PATIENCE_S = 1.0  # for partitions without a leader; elections take less time
+_LATE_S = 0.25  # A leader's response may arrive this long after its wait has ended.
 _PAUSE_S = 0.05
-_GRANT_S = 1.0  # until what waits is granted, or somebody else has it
+_GRANT_S = 1.0  # for ready records to be leased to this pull or to another consumer
 
 
 @dataclass(slots=True)
@@ -68,7 +70,7 @@ class _Search:
     follows_growth: bool
     has_idle_expiry: bool  # which its leader measures, and so must see the pull wait
     leasing_group_id: int = 0  # where the request may hold records
-    troubles: dict[int, RequestRefused] = field(default_factory=dict)
+    errors: dict[int, RequestRefused] = field(default_factory=dict)
     unreported: list[int] = field(default_factory=list)  # led by a release without supply reports
 
     @property
@@ -83,14 +85,14 @@ class PullService:
     def __init__(
         self,
         router: PartitionRouter,
-        leading: DispatcherRegistry,
+        dispatchers: DispatcherRegistry,
         pools: DemandPools,
         tasks: TaskGroup,
     ) -> None:
         self._tasks = tasks
         self._pools = pools
         self._router = router
-        self._leading = leading
+        self._dispatchers = dispatchers
         self._look = router.offer(
             "queue.pull_look",
             own.PullLookRequest,
@@ -98,7 +100,7 @@ class PullService:
             self._look_here,
             relays=True,
         )
-        # Beside it, so that nodes that know no session timeouts refuse them.
+        # It is a separate operation, so that releases without session timeouts reject it.
         self._renew = router.offer(
             "queue.pull_renew",
             own.PullLookRequest,
@@ -127,49 +129,52 @@ class PullService:
         self,
         topic: Topic,
         subscription: Subscription,
-        partitions: Sequence[int],
-        request: own.PullPartitionRequest,
-        *,
-        caller: str,
-        is_single_attempt: bool,
-        follows_growth: bool,
-        wait_s: float,
-        deadline: Deadline,
+        pull: pb.PullRequest,
+        session_id: str,
+        call: Call,
     ) -> wire.PullResponse:
-        """Records of one of the partitions; none if none came in time. `caller`: what the ids of
-        all its sessions begin with, whose leases are renewed; empty = none are. Raises
-        RequestRefused when no partition answers."""
-        loop = asyncio.get_running_loop()
+        """Returns records of one partition, or none if the wait ends first. Raises RequestRefused
+        if the request is invalid or no partition answers."""
+        settings = queue_settings(subscription.settings)
+        request = _leader_request(pull, subscription.subscription_id, session_id, settings)
+        partitions = requested_partitions(pull.partitions, topic)
+        deadline = Deadline.of(call, wait_ms=pull.wait_ms)
         # Leaders answer when the wait is over. Without time for that they would seem to be gone.
-        answer_s = min(_LATE_S, deadline.left_s() / 2)
-        wait_until = min(loop.time() + wait_s, deadline.at - answer_s)
-        look = own.PullLookRequest(
-            subscription_id=subscription.subscription_id,
-            session_id=request.consumer.session_id,
-            caller=caller,
-            lease_ms=request.consumer.lease_ms,
-        )
+        answer_by = deadline.at - min(_LATE_S, deadline.left_s() / 2)
+        wait_until = min(asyncio.get_running_loop().time() + pull.wait_ms / 1000, answer_by)
         draw, start = divmod(zlib.crc32(request.consumer.session_id.encode()), len(partitions))
-        order = [*partitions[start:], *partitions[:start]]
-        by_priority = draw % LOW_PRIORITY_EVERY > 0
-        rules = queue_settings(subscription.settings).rules
-        expires = rules is not None and rules.idle_expiry_ms is not None
+        rules = settings.rules
         search = _Search(
-            topic, order, look, deadline, by_priority, is_single_attempt, follows_growth, expires
+            topic,
+            [*partitions[start:], *partitions[:start]],
+            own.PullLookRequest(
+                subscription_id=subscription.subscription_id,
+                session_id=request.consumer.session_id,
+                caller=sessions_of(session_id) if pull.session_timeout_ms else "",
+                lease_ms=request.consumer.lease_ms,
+            ),
+            deadline,
+            by_priority=draw % LOW_PRIORITY_EVERY > 0,
+            is_single_attempt=pull.single_attempt,
+            follows_growth=not pull.partitions,
+            has_idle_expiry=rules is not None and rules.idle_expiry_ms is not None,
         )
         try:
-            given = await self._lease(search, request, wait_until)
+            leased = await self._lease(search, request, wait_until)
         except (asyncio.CancelledError, RequestRefused):
-            if is_single_attempt and search.leasing_group_id:
+            if pull.single_attempt and search.leasing_group_id:
                 with contextlib.suppress(TaskGroupClosing):
                     self._tasks.start(self._release_abandoned(search), name="abandoned pull")
             raise
         statuses = [
             wire.PartitionStatus(partition=partition, error=refused.error)
-            for partition, refused in sorted(search.troubles.items())
+            for partition, refused in sorted(search.errors.items())
         ]
         return wire.PullResponse(
-            deliveries=given.deliveries, records_skipped=given.records_skipped, statuses=statuses
+            session_id=session_id,
+            deliveries=leased.deliveries,
+            records_skipped=leased.records_skipped,
+            statuses=statuses,
         )
 
     async def _lease(
@@ -185,9 +190,9 @@ class PullService:
         # A report on a record that was just stored must have time to arrive.
         may_rely = search.is_passive and wait_until - loop.time() > 2 * _LATE_S
         if not (may_rely and self._pools.may_skip_look(subscription_id, search.partitions)):
-            given = await self._try_once(search, request)
-            if given.deliveries or given.records_skipped or loop.time() >= wait_until:
-                return given
+            leased = await self._try_once(search, request)
+            if leased.deliveries or leased.records_skipped or loop.time() >= wait_until:
+                return leased
         request.is_direct = False
         with self._pools.join(search.topic, subscription_id, search.partitions) as pool:
             poll = LongPoll(pool, request, search.partitions)
@@ -204,19 +209,19 @@ class PullService:
                 if refused.reason != "NO_LEADER" or search.deadline.left_s() < _PAUSE_S:
                     raise
         for partition in await self._find(search):
-            given = await self._ask(search, partition, request)
-            if given.deliveries or given.records_skipped:
-                return given
+            leased = await self._ask(search, partition, request)
+            if leased.deliveries or leased.records_skipped:
+                return leased
         return own.PullPartitionResponse()
 
     async def _ask(
         self, search: _Search, partition: int, request: own.PullPartitionRequest
     ) -> own.PullPartitionResponse:
         group_id = search.leasing_group_id = search.topic.group_ids[partition]
-        given = await self._router.ask(group_id, self._pull, request, search.deadline)
-        if not given.deliveries:
+        leased = await self._router.ask(group_id, self._pull, request, search.deadline)
+        if not leased.deliveries:
             search.leasing_group_id = 0
-        return given
+        return leased
 
     async def _release_abandoned(self, search: _Search) -> None:
         """Returns the records of a pull that nobody will receive. If it fails, they expire."""
@@ -230,7 +235,7 @@ class PullService:
     async def _wait(
         self, search: _Search, poll: LongPoll, request: own.PullPartitionRequest, until: float
     ) -> own.PullPartitionResponse:
-        given = own.PullPartitionResponse()
+        leased = own.PullPartitionResponse()
         async with TaskGroup("pull") as tasks:
             tasks.start(self._look_periodically(search, poll), name="look")
             if search.follows_growth:
@@ -240,12 +245,12 @@ class PullService:
                 tasks.start(waiting, name=str(partition))
             while (candidate := await poll.next_partition(until)) is not None:
                 partition, request.is_offered = candidate
-                given = await self._ask(search, partition, request)
-                search.troubles.pop(partition, None)
-                if given.deliveries or given.records_skipped:
+                leased = await self._ask(search, partition, request)
+                search.errors.pop(partition, None)
+                if leased.deliveries or leased.records_skipped:
                     break
             tasks.cancel()
-        return given
+        return leased
 
     async def _follow_growth(self, search: _Search, poll: LongPoll) -> None:
         async for topic, added in self._router.growths(search.topic):
@@ -256,10 +261,10 @@ class PullService:
         """Renews the caller's leases, and finds what supply reports leave out: errors, records too
         large for others, and leases that a concurrent copy of this request received."""
         for interval in itertools.count(1):
-            if search.is_passive and not search.troubles:
+            if search.is_passive and not search.errors:
                 await poll.while_covered()
             await asyncio.sleep(_LOOK_S)
-            is_covered = poll.is_covered and not (search.look.caller or search.troubles)
+            is_covered = poll.is_covered and not (search.look.caller or search.errors)
             if is_covered and interval % _COVERED_LOOKS:
                 continue
             try:
@@ -296,11 +301,11 @@ class PullService:
             within = Deadline(min(_PATIENCE_S, deadline.left_s() / 2))
             answers = await self._router.ask_all(group_ids, operation, search.look, within)
             pairs = list(zip(partitions, answers, strict=True))
-            search.troubles = {p: one for p, one in pairs if isinstance(one, RequestRefused)}
+            search.errors = {p: one for p, one in pairs if isinstance(one, RequestRefused)}
             found = {p: one for p, one in pairs if isinstance(one, own.PullLookResponse)}
             if found:
                 break
-            refused = search.troubles[search.partitions[0]]
+            refused = search.errors[search.partitions[0]]
             if refused.reason != "NO_LEADER" or deadline.left_s() < _PAUSE_S:
                 raise refused
             await asyncio.sleep(_PAUSE_S)
@@ -310,12 +315,12 @@ class PullService:
             ready.sort(key=lambda partition: -found[partition].priority)
         return [partition for partition, answer in found.items() if answer.holds] or ready
 
-    # --- where the partition is led --------------------------------------------------------------
+    # --- on the leader ---------------------------------------------------------------------------
 
     async def _look_here(
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
-        _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         leader.lifetime.pull_count += 1
         holds = request.session_id in leader.queue.session_numbers
         if not holds:
@@ -335,8 +340,8 @@ class PullService:
     async def _renew_here(
         self, local: LocalReplica, request: own.PullLookRequest
     ) -> own.PullLookResponse:
-        """What the caller's sessions hold is its own for so much longer, when that is durable."""
-        _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
+        """Durably extends the leases of the caller's sessions, and then serves the look."""
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         queue, settle = leader.queue, own.SettleRequest()
         until_ms = local.store.stamp().log_time_ms + request.lease_ms
         for number in leader.consumers.sessions_of(request.caller):
@@ -348,16 +353,14 @@ class PullService:
                         settle.extended_ranges.extend((entry, first, last - first + 1))
                     settle.extended.extend((lease_id, request.lease_ms))
         if settle.extended:
-            answer = leader.settle(settle)
-            leader.wake()
-            await answer
+            await _settle_now(leader, settle)
         return await self._look_here(local, request)
 
     async def _pull_here(
         self, local: LocalReplica, request: own.PullPartitionRequest
     ) -> own.PullPartitionResponse:
         session_id = request.consumer.session_id
-        _, leader = self._leading.queue_leader(local.group_id, request.consumer.subscription_id)
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
         is_repeat = session_id in leader.queue.session_numbers
         leader.lifetime.pull_count += 1
         if not is_repeat and not await _may_find_records(local, leader, request):
@@ -388,14 +391,14 @@ class PullService:
                 await _extend(leader, consumer.unsent, request.consumer.lease_ms)
             await self._take_deliveries(attached, answer)
             for offset in consumer.skipped:
-                skipped = record_skipped(consumer.taken, local.partition, offset)
+                skipped = record_skipped(consumer.limits, local.partition, offset)
                 answer.records_skipped.append(skipped)
         finally:
             leader.supply.pulls.remove(consumer)
             leader.sessions.detach(consumer)
         if consumer.detached is not None:
             if consumer.detached.reason == "SESSION_EXPIRED":
-                return own.PullPartitionResponse()  # an operator took back what it was given
+                return own.PullPartitionResponse()  # An operator has revoked its leases.
             if consumer.detached.reason == "NOT_LEADER":
                 # The router repeats the pull at the next leader, which has any committed leases.
                 raise ProposalOutcomeUnknown(consumer.detached.error.message)
@@ -411,7 +414,7 @@ class PullService:
     async def _abandon_here(
         self, local: LocalReplica, request: own.CloseSessionRequest
     ) -> own.CloseSessionResponse:
-        _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         leader.sessions.dismiss(request.session_id, "the pull was cancelled")
         # No lease has the id 0. This only puts an entry behind the grants that are in flight.
         await leader.settle(own.SettleRequest(settled=(0, 0, 0)))
@@ -424,10 +427,10 @@ class PullService:
     async def _take_deliveries(
         self, attached: AttachedPartition, answer: own.PullPartitionResponse
     ) -> None:
-        """As many as fit into one message: a batch may come whole though a part of it was given.
-        The others are given back."""
+        """Adds the leases that fit into one message, and releases the others. They may not all fit,
+        because a partly leased batch may be sent whole."""
         leader, consumer = attached.leader, attached.consumer
-        bytes_left = consumer.taken.message_bytes_max
+        bytes_left = consumer.limits.message_bytes_max
         while consumer.unsent:
             delivery = await attached.next_delivery(self._router.repair)
             if delivery is None:
@@ -440,10 +443,10 @@ class PullService:
             answer.deliveries.append(delivery)
 
 
-def pull_request(
+def _leader_request(
     request: pb.PullRequest, subscription_id: str, session_id: str, settings: QueueSettings
 ) -> own.PullPartitionRequest:
-    """As the leaders are asked. Raises RequestRefused."""
+    """Validates a Pull, and returns the request for its leaders. Raises RequestRefused."""
     for name, text in (("request_id", request.request_id), ("session_id", session_id)):
         if not 1 <= len(text.encode()) <= _ID_BYTES_MAX:
             raise bad_request(name, f"has 1 to {_ID_BYTES_MAX} bytes")
@@ -477,15 +480,19 @@ def pull_request(
 
 
 def sessions_of(session_id: str) -> str:
-    """What the ids of all its pulls begin with, and those of no others: they may have a slash."""
+    """Returns the id prefix of a session's pulls. Escaping slashes makes it unambiguous."""
     return session_id.replace("%", "%25").replace("/", "%2F") + "/"
+
+
+async def _settle_now(leader: QueueLeader, request: own.SettleRequest) -> None:
+    outcomes = leader.settle(request)
+    leader.wake()
+    await outcomes
 
 
 async def _extend(leader: QueueLeader, lease_ids: Iterable[int], lease_ms: int) -> None:
     extended = [number for lease_id in lease_ids for number in (lease_id, lease_ms)]
-    answer = leader.settle(own.SettleRequest(extended=extended))
-    leader.wake()
-    await answer
+    await _settle_now(leader, own.SettleRequest(extended=extended))
 
 
 async def _undeliver(leader: QueueLeader, lease_ids: Collection[int]) -> None:

@@ -1,24 +1,30 @@
-"""A consumer's stream, on the node that serves it: to whoever leads its partitions, and back.
+"""Connects a queue consumer's stream to the leaders of its partitions. Runs on the serving node.
 
     consumer ◄──► ConsumeSession ──credit, acks───► LeaderLink of each node that leads partitions
                        │     ▲
                        │     └── deliveries, states
-                       └── other settlements: asked from the leader, apart from all streams
+                       └── other settlements: separate calls to the leader
 
-A partition without a link waits until somebody leads it, and is attached there with the last lease
-that arrived: so a change of leader is not seen here, and nothing is delivered twice.
+A partition without a link waits for a leader, and attaches there with the last lease that it
+received. A leader change is therefore invisible to the consumer, and repeats no delivery.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
 from cluster.api import Leadership
 from cluster.tasks import TaskGroup
-from node.consume.consumer_stream import WINDOW_BYTES, ConsumerStream, checked_window, unexpected
+from node.consume.consumer_stream import (
+    WINDOW_BYTES,
+    ConsumerStream,
+    SessionRequest,
+    checked_window,
+    unexpected,
+)
 from node.consume.queue.session.credit import CreditAllocator
 from node.consume.queue.session.demand import DemandPool
 from node.consume.queue.session.heartbeats import HeartbeatRelay
@@ -26,58 +32,49 @@ from node.consume.queue.session.node_link import LinkStream, NodeLink
 from node.consume.queue.session.settlements import SettlementForwarder, SettlementPlan
 from node.consume.queue.session.window import CreditWindow
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.topics.model import Topic
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request
-from node.rpc.fan_out import ask_all
 from node.v1 import consume_pb2 as own
-from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
-SETTLES_MAX = 1_000  # unanswered Settle messages of a consumer: it is read no further
-_RETRY_S, _TROUBLE_RETRY_S = 0.02, 0.25  # the latter where more than the leader is missing
-_LOST_S_MAX = 5.0  # then the room of a partition without a leader goes to the others
-_SETTLE_S_MAX = 5.0  # others wait for the answer: who has no leader by then is told again
+SETTLES_MAX = 1_000  # A consumer with this many unanswered Settle messages is not read further.
+_RETRY_S, _ERROR_RETRY_S = 0.02, 0.25  # The second applies after errors other than a leader change.
+_LOST_S_MAX = 5.0  # The credit of a partition without a leader then goes to the others.
+_SETTLE_S_MAX = 5.0  # Other results wait for a settlement, so it then fails and must be repeated.
 _CLOSE_S_MAX = 2.0
-_ALIVE_S = 1.0
-_RELAY_TICKS = 2  # of _ALIVE_S; an older heartbeat is not relayed
+_HEARTBEAT_S = 1.0
+_RELAY_TICKS = 2  # of _HEARTBEAT_S; an older heartbeat is not relayed
 _START_S_MAX = 0.25  # the first credit waits this long for all leaders, so that priorities hold
 
 
 @dataclass(slots=True, eq=False)
 class ServedPartition:
-    """`lease_id`: the highest that arrived. `leadership`: where it is attached, or was.
-    `is_answered`: since then its leader has said something."""
-
     partition: int
     group_id: int
-    lease_id: int = 0
-    leadership: Leadership | None = None
+    lease_id: int = 0  # the highest that has arrived
+    leadership: Leadership | None = None  # where it is attached
     was_attached: bool = False
-    is_answered: bool = False
-    is_trouble_told: bool = False
+    is_answered: bool = False  # That leader has responded.
+    is_error_reported: bool = False
     presence: own.PresenceResult | None = None  # the last answer
 
 
 class ConsumeSession:
-    """`consumer`: as its leaders are told. `open_link` to a node. Raises RequestRefused from
-    `run`."""
+    """Serves one session. `open_link` opens a link to a node."""
 
     def __init__(
         self,
+        request: SessionRequest,
+        stream: ConsumerStream,
         *,
         router: PartitionRouter,
         settling: SettlementForwarder,
         pool: DemandPool,
         heartbeats: HeartbeatRelay,
         open_link: Callable[[int], LinkStream],
-        topic: Topic,
-        consumer: own.OpenConsumer,
-        opened: pb.OpenSession,
-        partitions: Sequence[int],
-        stream: ConsumerStream,
         presence: own.Presence | None = None,
     ) -> None:
+        opened, topic, _, consumer, partitions = request
         self._router = router
         self._settling = settling
         self._pool = pool
@@ -108,28 +105,28 @@ class ConsumeSession:
         self._is_all_paused = False  # which includes partitions that are added later
         self._links: dict[int, NodeLink] = {}  # by node id
         self._link_tasks: dict[int, asyncio.Task[None]] = {}  # by node id
-        self._settles: dict[int, pb.Settle] = {}  # without an answer, numbered
+        self._settles: dict[int, pb.Settle] = {}  # unanswered, by number
         self._link_acks: dict[int, SettlementPlan] = {}  # those of them that went over links
         self._last_settle = 0
-        self._answered = asyncio.Event()  # some settlements, or a partition for the first time
-        self._heard = asyncio.Event()
+        self._answered = asyncio.Event()  # set by results and by first responses
+        self._has_heartbeat = asyncio.Event()
         self._is_closing = False
-        self._is_over = False
+        self._has_ended = False
         self._tasks = TaskGroup("consume")
         self._presence = presence
         # This is called when a leader has reported on the session, or has been lost.
         self.on_change: Callable[[], None] = lambda: None
 
     async def run(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
-        """Until the consumer ends its side, or the session is lost."""
+        """Returns when the consumer ends its side. Raises RequestRefused if the session is lost."""
         async with self._tasks as tasks:
-            self._stream.say_opened(
+            self._stream.send_opened(
                 self._consumer, topic_id=self._topic.topic_id, node_id=self._router.node_id
             )
             tasks.start(self._read(requests), name="read")
-            tasks.start(self._keep_alive(), name="alive")
+            tasks.start(self._forward_heartbeats(), name="alive")
             tasks.start(self._stream.follow_draining(), name="draining")
-            tasks.start(self._stream.break_silence(), name="heartbeat")
+            tasks.start(self._stream.send_heartbeats(), name="heartbeat")
             for served in self._partitions.values():
                 self._place(served)
             tasks.start(self._start_credit(), name="start")
@@ -137,7 +134,7 @@ class ConsumeSession:
             try:
                 await self._stream.write_all()
             finally:
-                self._is_over = True
+                self._has_ended = True
                 self._credit.stop()
                 tasks.cancel()
 
@@ -156,8 +153,8 @@ class ConsumeSession:
 
     def settle(self, settle: pb.Settle, *, is_repeat: bool = False) -> None:
         """Sends settlements that name their ranges. The owner bounds how many are unanswered."""
-        if not self._is_over:
-            self._settle(settle, delay_s=_TROUBLE_RETRY_S if is_repeat else 0)
+        if not self._has_ended:
+            self._settle(settle, delay_s=_ERROR_RETRY_S if is_repeat else 0)
 
     def is_quiet(self, partition: int, *, held: int) -> bool:
         """Returns whether the leader has no credit, and has leased no more than `held` records."""
@@ -172,7 +169,7 @@ class ConsumeSession:
         number = self._presence.number + 1
         self._presence = own.Presence(number=number, consumers=consumers, is_exclusive=is_exclusive)
         for served in self._partitions.values():
-            if served.leadership is not None and not self._is_over:
+            if served.leadership is not None and not self._has_ended:
                 self._link_of(served.partition).send(presence=self._presence_at(served))
 
     def is_presence_accepted(self) -> bool | None:
@@ -205,24 +202,24 @@ class ConsumeSession:
     async def _read(self, requests: AsyncIterator[pb.ConsumeRequest]) -> None:
         try:
             async for request in requests:
-                self._heard.set()
-                if await self._take(request):
+                self._has_heartbeat.set()
+                if await self._handle(request):
                     break
         except RequestRefused as refused:
             self._stream.refuse(refused)
         while self._settles:
-            await self._answer()
+            await self._next_answer()
         self._stream.end()
 
-    async def _take(self, request: pb.ConsumeRequest) -> bool:
-        """Whether it was the last one."""
+    async def _handle(self, request: pb.ConsumeRequest) -> bool:
+        """Handles a request, and returns whether it has closed the session."""
         match request.WhichOneof("command"):
             case "settle":
                 settle = request.settle
                 while len(self._settles) >= SETTLES_MAX or self._must_wait(settle):
-                    await self._answer()
+                    await self._next_answer()
                 self._settle(settle)
-                await self._stream.room_for_answers()
+                await self._stream.until_responses_drain()
             case "set_window":
                 self._window.records = checked_window(request.set_window.window_records)
                 if request.set_window.window_bytes:
@@ -238,8 +235,8 @@ class ConsumeSession:
                 result = pb.CommitResult(
                     partition=request.commit.partition, error=bad_request("commit", text).error
                 )
-                self._stream.say(committed=pb.Committed(result=result))
-                await self._stream.room_for_answers()
+                self._stream.send(committed=pb.Committed(result=result))
+                await self._stream.until_responses_drain()
             case "close":
                 await self._close()
                 return True
@@ -250,9 +247,9 @@ class ConsumeSession:
         return False
 
     def _must_wait(self, settle: pb.Settle) -> bool:
-        """Until others are answered: a settlement without ranges is about what those before it left
-        of the lease, and on the way to another node one request may overtake the other."""
-        whole = {_lease(one) for one in settle.settlements if _is_of_the_rest(one)}
+        """Returns whether earlier settlements must be answered first. One without ranges covers
+        what they leave of its lease, and forwarded requests may overtake each other."""
+        whole = {_lease(one) for one in settle.settlements if _is_whole_lease(one)}
         return bool(whole) and any(
             _lease(one) in whole for before in self._settles.values() for one in before.settlements
         )
@@ -272,11 +269,11 @@ class ConsumeSession:
             self._tasks.start(self._forward(number, plan, delay_s), name="settle")
             return
         self._link_acks[number] = plan
-        for partition, (asked,) in plan.rounds.items():
+        for partition, (only_round,) in plan.rounds.items():
             ack = own.LinkAck(
                 partition=partition,
                 number=number,
-                request=asked.request,
+                request=only_round.request,
                 renews_credit=self._credit.renew(partition),
             )
             self._link_of(partition).send(ack=ack)
@@ -300,54 +297,45 @@ class ConsumeSession:
 
     def _settled(self, number: int, plan: SettlementPlan) -> None:
         settle_id = self._settles.pop(number).settle_id
-        self._stream.say(settled=pb.Settled(settle_id=settle_id, results=plan.results))
+        self._stream.send(settled=pb.Settled(settle_id=settle_id, results=plan.results))
         self._answered.set()
 
     async def _close(self) -> None:
-        """What the consumer holds goes to others at once. A partition without a leader gives it
-        back when the session has been silent for its timeout."""
+        """Releases the records at once. A partition without a leader does so at the timeout."""
         self._stream.close()
         self._is_closing = True
         self._credit.stop()
-        # What it settled before counts. And a session that is just being opened somewhere would
-        # stay there, and keep records from others.
+        # Earlier settlements must take effect first. A session that is still being opened would
+        # survive the close, and withhold records from other consumers.
         with suppress(TimeoutError):
             async with asyncio.timeout(_CLOSE_S_MAX):
                 while self._settles or any(map(_is_attaching, self._partitions.values())):
-                    await self._answer()
+                    await self._next_answer()
         await self.close_everywhere()
 
     async def close_everywhere(self) -> None:
         """Ends the session in all partitions that have a leader, even after `run` has failed."""
+        await self._settling.close_session(
+            self._topic, list(self._partitions), self._consumer, _CLOSE_S_MAX
+        )
 
-        async def close(partition: int) -> bool:
-            return await self._settling.close_session(
-                self._topic,
-                partition,
-                self._consumer.subscription_id,
-                self._consumer.session_id,
-                Deadline(_CLOSE_S_MAX),
-            )
-
-        await ask_all(list(self._partitions), close)
-
-    async def _answer(self) -> None:
+    async def _next_answer(self) -> None:
         self._answered.clear()
         await self._answered.wait()
 
-    async def _keep_alive(self) -> None:
-        """Signs of life are the consumer's own: none is made here."""
+    async def _forward_heartbeats(self) -> None:
+        """Forwards the consumer's own heartbeats, and never generates one."""
         unrelayed: list[ServedPartition] = []
         quiet_ticks = 0
         while True:
             if quiet_ticks >= _RELAY_TICKS and not self._link_acks:
-                await self._heard.wait()
+                await self._has_heartbeat.wait()
             else:
                 sent_before = self._last_settle
-                await asyncio.sleep(_ALIVE_S)
+                await asyncio.sleep(_HEARTBEAT_S)
                 self._repeat_acks([number for number in self._link_acks if number <= sent_before])
-            if self._heard.is_set():
-                self._heard.clear()
+            if self._has_heartbeat.is_set():
+                self._has_heartbeat.clear()
                 for link in self._links.values():
                     link.send(alive=own.ConsumerAlive())
                 unrelayed, quiet_ticks = list(self._partitions.values()), 0
@@ -378,7 +366,7 @@ class ConsumeSession:
         with suppress(TimeoutError):
             async with asyncio.timeout(_START_S_MAX):
                 while any(map(_is_attaching, self._partitions.values())):
-                    await self._answer()
+                    await self._next_answer()
         if not self._is_closing:
             self._credit.start()
 
@@ -399,7 +387,7 @@ class ConsumeSession:
         self._tasks.start(self._attach(served), name=f"attach {served.partition}")
 
     async def _attach(self, served: ServedPartition) -> None:
-        """Where the partition is led, as soon as it is."""
+        """Attaches the partition at its leader, as soon as it has one."""
         loop = asyncio.get_running_loop()
         lost_at = loop.time()
         while True:
@@ -410,12 +398,12 @@ class ConsumeSession:
                 if refused.reason == "TOPIC_NOT_FOUND":
                     self._stream.refuse(refused)
                     return
-                self._tell_trouble(served, refused)
+                self._report_error(served, refused)
             if loop.time() - lost_at >= _LOST_S_MAX:
                 self._window.forget(served.partition)
                 self._credit.rebalance()
         if self._is_closing:
-            return  # it would open the session again
+            return  # Attaching would open the session again.
         served.leadership, served.is_answered = leadership, False
         comes_back, served.was_attached = served.was_attached, True
         self._link(leadership[0]).send(
@@ -440,16 +428,16 @@ class ConsumeSession:
         return link
 
     def _link_ended(self, link: NodeLink) -> None:
-        if self._is_over:
+        if self._has_ended:
             return
         for served in self._partitions.values():
             if served.leadership is not None and served.leadership[0] == link.node_id:
-                self._lost(served)
+                self._leader_lost(served)
         if self._links.get(link.node_id) is link:
             del self._links[link.node_id]
 
-    def _lost(self, served: ServedPartition) -> None:
-        """Its leader is gone, or leads no more."""
+    def _leader_lost(self, served: ServedPartition) -> None:
+        """Attaches the partition again, because its leader has failed or was replaced."""
         served.leadership = None
         self._answered.set()
         self._credit.leader_lost(served.partition)
@@ -459,7 +447,7 @@ class ConsumeSession:
         self.on_change()
 
     async def _attach_again(self, served: ServedPartition) -> None:
-        await asyncio.sleep(_TROUBLE_RETRY_S if served.is_trouble_told else _RETRY_S)
+        await asyncio.sleep(_ERROR_RETRY_S if served.is_error_reported else _RETRY_S)
         await self._attach(served)
 
     async def _received(self, link: NodeLink, response: own.ConsumeLinkResponse) -> None:
@@ -469,17 +457,17 @@ class ConsumeSession:
         event = getattr(response, kind)
         served = self._partitions[event.partition]
         if served.leadership is None or served.leadership[0] != link.node_id:
-            return  # from a leader that was left
+            return  # It comes from a former leader.
         if not served.is_answered:
             served.is_answered = True
             self._answered.set()
         match kind:
             case "delivery":
                 served.lease_id = event.lease_id
-                self._stream.say(delivery=event)
-                await self._stream.room()
+                self._stream.send(delivery=event)
+                await self._stream.until_deliveries_drain()
             case "state":
-                self._tell_well(served)
+                self._report_recovery(served)
                 self._credit.update(event)
                 self.on_change()
             case "presence_result":
@@ -488,19 +476,24 @@ class ConsumeSession:
             case "ack_result":
                 self._acked(event)
             case "record_skipped":
-                self._stream.say(record_skipped=event)
+                self._stream.send(record_skipped=event)
             case "detached":
                 self._detached(served, RequestRefused.from_error(event.error))
 
-    def _detached(self, served: ServedPartition, why: RequestRefused) -> None:
-        if why.reason in ("SESSION_REPLACED", "SESSION_EXPIRED", "SUBSCRIPTION_NOT_FOUND", "QUOTA"):
-            self._stream.refuse(why)
+    def _detached(self, served: ServedPartition, refused: RequestRefused) -> None:
+        if refused.reason in (
+            "SESSION_REPLACED",
+            "SESSION_EXPIRED",
+            "SUBSCRIPTION_NOT_FOUND",
+            "QUOTA",
+        ):
+            self._stream.refuse(refused)
             return
-        if why.reason == "NOT_LEADER" and served.leadership is not None:
+        if refused.reason == "NOT_LEADER" and served.leadership is not None:
             self._router.lost(served.group_id, served.leadership)
         else:
-            self._tell_trouble(served, why)
-        self._lost(served)
+            self._report_error(served, refused)
+        self._leader_lost(served)
 
     def _link_of(self, partition: int) -> NodeLink:
         leadership = self._partitions[partition].leadership
@@ -514,21 +507,21 @@ class ConsumeSession:
         for link in self._links.values():
             link.send(spare_credit=own.SpareCredit(partitions=partitions))
 
-    def _tell_trouble(self, served: ServedPartition, why: RequestRefused) -> None:
-        served.is_trouble_told = True
-        self._stream.say(status=wire.PartitionStatus(partition=served.partition, error=why.error))
+    def _report_error(self, served: ServedPartition, refused: RequestRefused) -> None:
+        served.is_error_reported = True
+        self._stream.send_status(served.partition, refused.error)
 
-    def _tell_well(self, served: ServedPartition) -> None:
-        if served.is_trouble_told:
-            served.is_trouble_told = False
-            self._stream.say(status=wire.PartitionStatus(partition=served.partition))
+    def _report_recovery(self, served: ServedPartition) -> None:
+        if served.is_error_reported:
+            served.is_error_reported = False
+            self._stream.send_status(served.partition)
 
 
 def _is_attaching(served: ServedPartition) -> bool:
     return served.leadership is not None and not served.is_answered
 
 
-def _is_of_the_rest(settlement: pb.Settlement) -> bool:
+def _is_whole_lease(settlement: pb.Settlement) -> bool:
     return not (settlement.ranges or settlement.receipts or settlement.HasField("extend"))
 
 

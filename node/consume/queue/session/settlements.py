@@ -1,7 +1,7 @@
-"""Settlements, from any node to the leaders of their partitions.
+"""Validates settlements on any node, and sends them to the leaders of their partitions.
 
-A settlement names its lease, so it may be repeated: it is asked until there is an answer, whoever
-leads by then. Results keep the order of the request, one for each range.
+A settlement names its lease and is therefore idempotent, so it is repeated until some leader
+answers. There is one result for each range, in the order of the request.
 """
 
 from __future__ import annotations
@@ -26,31 +26,33 @@ from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import records_pb2
 
 SETTLEMENTS_MAX = 10_000
-RANGES_MAX = 20_000  # a replica applies those of a request in one go, which takes it 40 ms
+RANGES_MAX = 20_000  # A replica applies them without yielding, which takes it 40 ms.
 RETRY_DELAY_MS_MAX = 31_536_000_000
 DEAD_LETTER_HEADERS_MAX = 100
 _DEAD_LETTER_LIMITS = BatchLimits(record_bytes_max=32 << 10, batch_bytes_max=32 << 10)
 
-_KINDS = ("settled", "returned", "given_up", "extended")
+_COLUMNS = ("settled", "returned", "given_up", "extended")
 
 
 @dataclass(slots=True)
-class _Asked:
-    """Of one partition. `places`: where the results belong, for each kind in order."""
+class _Round:
+    """Holds one request to a partition, and for each column the indexes of its results."""
 
     partition: int
     request: own.SettleRequest
-    places: dict[str, list[int]] = field(default_factory=lambda: {kind: [] for kind in _KINDS})
+    places: dict[str, list[int]] = field(
+        default_factory=lambda: {column: [] for column in _COLUMNS}
+    )
     named: set[int] = field(default_factory=set)  # leases
-    whole: set[int] = field(default_factory=set)  # those of which all was settled
+    whole: set[int] = field(default_factory=set)  # leases that are settled without ranges
 
     def in_order(self) -> list[int]:
-        """The places, as the leader answers."""
-        return [place for kind in _KINDS for place in self.places[kind]]
+        """Returns the indexes in the order of the leader's outcomes."""
+        return [place for column in _COLUMNS for place in self.places[column]]
 
     def must_end_before(self, settlement: pb.Settlement) -> bool:
-        """One without ranges is about what those before it left of the lease, while the leader
-        carries out each kind together. If not, it counts as a part of this."""
+        """Returns whether the settlement needs a new round, and otherwise registers it. One without
+        ranges covers what earlier ones leave of its lease, but a round is applied by column."""
         if settlement.HasField("extend"):
             return False
         lease_id, is_whole = settlement.lease_id, not settlement.ranges
@@ -67,23 +69,23 @@ class SettlementPlan:
     """Holds the results of a request, and the rounds that each partition has yet to answer."""
 
     results: list[pb.SettlementResult]
-    rounds: dict[int, list[_Asked]]
+    rounds: dict[int, list[_Round]]
 
     def record(self, partition: int, outcomes: bytes) -> None:
         """Takes the outcomes of the partition's next round."""
-        asked = self.rounds[partition].pop(0)
+        current = self.rounds[partition].pop(0)
         if not self.rounds[partition]:
             del self.rounds[partition]
-        for place, outcome in zip(asked.in_order(), outcomes, strict=True):
+        for place, outcome in zip(current.in_order(), outcomes, strict=True):
             self.results[place].outcome = outcome  # type: ignore[assignment]
 
 
 class SettlementForwarder:
     """Forwards settlements to the partition leader and retries after a leader change."""
 
-    def __init__(self, router: PartitionRouter, leading: DispatcherRegistry) -> None:
+    def __init__(self, router: PartitionRouter, dispatchers: DispatcherRegistry) -> None:
         self._router = router
-        self._leading = leading
+        self._dispatchers = dispatchers
         self._settle = router.offer(
             "queue.settle",
             own.SettleRequest,
@@ -108,8 +110,8 @@ class SettlementForwarder:
         settlements: Sequence[pb.Settlement],
         deadline: Deadline,
     ) -> list[pb.SettlementResult]:
-        """One result for each range or receipt, in order; a settlement without any has one. Raises
-        RequestRefused for what is malformed: then nothing was done."""
+        """Returns a result for each range or receipt, or one for a settlement without any. Raises
+        RequestRefused, before anything is settled, if the request is malformed."""
         try:
             plan = self.plan(topic, subscription_id, settlements)
         except RequestRefused as refused:
@@ -132,7 +134,7 @@ class SettlementForwarder:
         if ranges > RANGES_MAX:
             raise bad_request("settlements", f"have {ranges} ranges, {RANGES_MAX} are allowed")
         results: list[pb.SettlementResult] = []
-        by_partition: dict[int, list[_Asked]] = {}  # one after the other
+        by_partition: dict[int, list[_Round]] = {}
         for number, settlement in enumerate(settlements):
             name = f"settlements[{number}]"
             parts: tuple[pb.Settlement, ...] = (settlement,)
@@ -146,7 +148,7 @@ class SettlementForwarder:
                     rounds = by_partition[partition] = []
                 if not rounds or rounds[-1].must_end_before(part):
                     request = own.SettleRequest(subscription_id=subscription_id)
-                    rounds.append(_Asked(partition, request))
+                    rounds.append(_Round(partition, request))
                     rounds[-1].must_end_before(part)
                 _add(rounds[-1], part, name, results)
         return SettlementPlan(results, by_partition)
@@ -173,53 +175,54 @@ class SettlementForwarder:
         )
 
     async def close_session(
-        self,
-        topic: Topic,
-        partition: int,
-        subscription_id: str,
-        session_id: str,
-        deadline: Deadline,
-    ) -> bool:
-        """Whether the partition knew it. Raises RequestRefused."""
-        request = own.CloseSessionRequest(subscription_id=subscription_id, session_id=session_id)
-        group_id = self._router.group_id(topic, partition)
-        return (await self._router.ask(group_id, self._close, request, deadline)).was_open
+        self, topic: Topic, partitions: Sequence[int], consumer: own.OpenConsumer, within_s: float
+    ) -> None:
+        """Closes the consumer's session in each partition whose leader answers in time."""
+        request = own.CloseSessionRequest(
+            subscription_id=consumer.subscription_id, session_id=consumer.session_id
+        )
+
+        async def close(partition: int) -> None:
+            group_id = self._router.group_id(topic, partition)
+            await self._router.ask(group_id, self._close, request, Deadline(within_s))
+
+        await ask_all(partitions, close)
 
     async def _settle_here(
         self, local: LocalReplica, request: own.SettleRequest
     ) -> own.SettleResponse:
-        _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         return own.SettleResponse(outcomes=await leader.settle(request))
 
     async def _close_here(
         self, local: LocalReplica, request: own.CloseSessionRequest
     ) -> own.CloseSessionResponse:
-        _, leader = self._leading.queue_leader(local.group_id, request.subscription_id)
+        _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         return own.CloseSessionResponse(
             was_open=await leader.sessions.closings.close(request.session_id)
         )
 
 
 def _add(
-    asked: _Asked, settlement: pb.Settlement, name: str, results: list[pb.SettlementResult]
+    current: _Round, settlement: pb.Settlement, name: str, results: list[pb.SettlementResult]
 ) -> None:
-    """Into the columns of its partition. Raises RequestRefused."""
-    request, lease_id = asked.request, settlement.lease_id
+    """Adds a settlement to the columns of its partition's request."""
+    request, lease_id = current.request, settlement.lease_id
     if lease_id > NUMBER_MAX:
         raise bad_request(f"{name}.lease_id", f"{lease_id} is above 2^53-1")
     action = settlement.WhichOneof("action")
-    kind, more = _checked_action(settlement, action, name)
+    column, more = _checked_action(settlement, action, name)
     headers = _headers(settlement.dead_letter, name)
     has_ranges = settlement.ranges and action != "extend"  # an extension has a single result
     for first, count in _ranges(settlement, name) if has_ranges else [(0, 0)]:
-        result = pb.SettlementResult(partition=asked.partition, lease_id=lease_id)
+        result = pb.SettlementResult(partition=current.partition, lease_id=lease_id)
         if count:
             result.range.first, result.range.last = first, first + count - 1
         results.append(result)
-        if count > RECORDS_MAX:  # no lease has so many
+        if count > RECORDS_MAX:  # No lease is that large.
             result.outcome = int(SettlementOutcome.NOT_FOUND)  # type: ignore[assignment]
             continue
-        asked.places[kind].append(len(results) - 1)
+        current.places[column].append(len(results) - 1)
         match action:
             case "ack":
                 request.settled.extend((lease_id, first, count))
@@ -243,7 +246,7 @@ def _add(
 
 
 def _ranges(settlement: pb.Settlement, name: str) -> Iterator[tuple[int, int]]:
-    """Yields the first offset and the count of each range. Raises RequestRefused."""
+    """Yields the first offset and the count of each range."""
     for number, wanted in enumerate(settlement.ranges):
         if not wanted.first <= wanted.last <= NUMBER_MAX:
             raise bad_request(
@@ -255,7 +258,7 @@ def _ranges(settlement: pb.Settlement, name: str) -> Iterator[tuple[int, int]]:
 def _checked_action(
     settlement: pb.Settlement, action: str | None, name: str
 ) -> tuple[str, tuple[int, ...]]:
-    """Which column it belongs to, and what stands there behind the range. Raises RequestRefused."""
+    """Returns the action's column, and the values that follow the range there."""
     match action:
         case "ack":
             return "settled", ()
@@ -285,8 +288,7 @@ def _checked_action(
 
 
 def _headers(letter: pb.DeadLetter, name: str) -> bytes:
-    """Checked like a producer's: a dead letter that can not be stored would keep all behind it.
-    Raises RequestRefused."""
+    """Validates headers like a producer's, since an unstorable dead letter blocks later ones."""
     if not letter.headers:
         return b""
     record = records_pb2.Record(headers=letter.headers)
