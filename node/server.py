@@ -43,7 +43,7 @@ from node import startup
 from node.auth.options import SecurityOptions
 from node.broker import Broker, BrokerOptions
 from node.config import NodeConfig
-from node.listeners import ListenerParts, OptionalListeners
+from node.listeners import OptionalListeners
 from node.metadata.catalog_access import shown
 from node.metadata.objects.endpoints import await_advertised
 from node.metadata.topics.topic_settings import FEATURE_LEVEL
@@ -53,7 +53,9 @@ from node.observability.exposition import MetricsServer, Sources
 from node.observability.health import Health
 from node.partition.commands import NewerMachineVersion
 from node.produce.service import ProduceLimits
-from node.protocols.connection_limit import client_connections_max, raise_open_files_limit
+from node.protocols.connection.descriptors import client_connections_max, raise_open_files_limit
+from node.protocols.connection.registry import ConnectionRegistry
+from node.protocols.connection.server import ServerParts
 from node.protocols.grpc.adapter import GrpcAdapter
 from node.protocols.grpc.binding import PrivateSocket, bind
 from node.protocols.grpc.ending import note_starters
@@ -113,6 +115,7 @@ class Node:
         self._spill: SpillFolder | None = None
         self.services: Services | None = None
         self.counters = NodeCounters()
+        self.connections = ConnectionRegistry()
         self.transport: TcpTransport
         self._peer_server: PeerServer
         self._health = Health()
@@ -177,7 +180,7 @@ class Node:
         self._tasks.start(opened, name="garbage collector")
         # Before it has found its cluster, which may take long: a supervisor must see that it lives.
         await self._show_metrics(broker, folder, watch, services)
-        self._listeners.prepare(self._listener_parts(services))
+        self._listeners.prepare(self._server_parts(services), self._tls)
         await self._listen_to_peers(config.peer_listen)
         try:
             await broker.start()
@@ -256,14 +259,16 @@ class Node:
         self._health.add_to(server)
         await self._serve(server, self.config.listen)
 
-    def _listener_parts(self, services: Services) -> ListenerParts:
-        return ListenerParts(
+    def _server_parts(self, services: Services) -> ServerParts:
+        return ServerParts(
             config=self.config,
+            version=version("quorumq-server"),
             api=services.api,
             counters=self.counters,
-            tls=self._tls,
+            registry=self.connections,
             cluster_id=lambda: self._grpc_adapter.cluster_id,
             wall_ms=self.clock.wall_ms,
+            random_bytes=secrets.token_bytes,
             on_failure=self._task_failed,
         )
 

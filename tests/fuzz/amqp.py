@@ -3,31 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
 from decimal import Decimal
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
-from cluster.tasks import TaskGroup
 from node.api.context import RequestContext
 from node.api.ticket import Ticket
 from node.auth.options import AuthMode
-from node.observability.counters import ProtocolCounters
+from node.config import NodeConfig
+from node.observability.counters import NodeCounters
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.arguments import InvalidArgument, queue_config
-from node.protocols.amqp.budget import AmqpBudget
 from node.protocols.amqp.connection import AmqpConnection, SharedByConnections
 from node.protocols.amqp.envelopes import open_envelope
 from node.protocols.amqp.errors import AmqpError
 from node.protocols.amqp.frames import HEARTBEAT, PROTOCOL_HEADER, content_frames
 from node.protocols.amqp.messages import outgoing
 from node.protocols.amqp.method_codec import METHODS, decode_method, encode_method, method_frame
-from node.protocols.amqp.options import AmqpOptions
 from node.protocols.amqp.parts import AmqpModules, AmqpParts
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.record_headers import headers_of
 from node.protocols.amqp.tables import EpochSeconds, MalformedTable, decode_table, encode_fields
+from node.protocols.connection.budget import MemoryBudget
+from node.protocols.connection.listener import Port
+from node.protocols.connection.registry import ConnectionRegistry
+from node.protocols.connection.server import ProtocolServer, ServerParts
 from quorumq.v1.records_pb2 import Record
 from tests.fuzz.target import FuzzTarget
 from tests.simulation.loop import run_simulation
@@ -37,6 +39,7 @@ _TABLES: list[dict[str, Any]] = [
     {"nested": {"list": [1, "a", {"b": []}]}, "at": EpochSeconds(5), "price": Decimal("1.25")},
     {"x-message-ttl": 5, "x-dead-letter-exchange": "dead", "x-overflow": "reject-publish"},
 ]
+_CONFIG = NodeConfig(node_id=1, data_dir=Path("unused"))
 _PUBLISH = m.BasicPublish(exchange="events", routing_key="a.b")
 _WORDS = (b"\xff\xff\xff\xff", b"\x7f\xff\xff\xff", b"\xce", b"x-max-length", b"CC", b"x-death")
 
@@ -130,16 +133,23 @@ async def _anyone(operation: str, context: RequestContext) -> Ticket:
 async def _converse(pieces: list[bytes]) -> tuple[list[object], dict[str, int]]:
     log, failures = _CommandLog(), []
     callers = SimpleNamespace(auth_mode=AuthMode.DISABLED, connect=_anyone)
-    parts = AmqpParts(
+    node = ServerParts(
+        config=_CONFIG,
+        version="",
         api=cast("Any", SimpleNamespace(callers=callers)),
-        options=AmqpOptions(node_id=1, version="", cluster_id=str, wall_ms=int, random_bytes=bytes),
-        counted=ProtocolCounters(),
-        tasks=TaskGroup("fuzz", on_failure=lambda _, error: failures.append(error)),
+        counters=NodeCounters(),
+        registry=ConnectionRegistry(),
+        cluster_id=str,
+        wall_ms=int,
+        random_bytes=bytes,
+        on_failure=lambda _, error: failures.append(error),
     )
+    budget = MemoryBudget(receiving_bytes_max=128 << 20)
+    server = ProtocolServer("amqp", node, Port(connections_max=0), idle_s=0, budget=budget)
+    parts = AmqpParts(api=node.api, node=node, counted=server.counted, tasks=server.tasks)
     module: Any = SimpleNamespace(for_channel=lambda _: log, handles=lambda _: False)
-    modules, budget = AmqpModules(module, module, module), AmqpBudget()
-    shared = SharedByConnections(parts=parts, modules=modules, budget=budget, connections={})
-    connection = AmqpConnection(shared, lambda _: nullcontext())
+    shared = SharedByConnections(parts, AmqpModules(module, module, module))
+    connection = AmqpConnection(server, shared)
     connection.connection_made(log)
     connection.data_received(_GREETING)
     await asyncio.sleep(0.1)
@@ -151,7 +161,7 @@ async def _converse(pieces: list[bytes]) -> tuple[list[object], dict[str, int]]:
     await parts.tasks.join()
     assert not failures
     assert "INTERNAL_ERROR" not in parts.counted.errors
-    assert (budget.receiving.total, budget.sending.total, budget.channels) == (0, 0, 0)
+    assert (budget.receiving.total, budget.sending.total, shared.channels) == (0, 0, 0)
     return log.commands, parts.counted.errors
 
 

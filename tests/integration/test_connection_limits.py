@@ -13,7 +13,7 @@ import pytest
 
 from node.config_values import port_of
 from node.local_cluster import LocalCluster
-from node.protocols.connection_limit import client_connections_max, raise_open_files_limit
+from node.protocols.connection.descriptors import client_connections_max, raise_open_files_limit
 from quorumq import connect, methods
 from tests.integration.load import WITHIN_S
 

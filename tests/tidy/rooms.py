@@ -150,6 +150,14 @@ def _layer(name: str) -> Room:
     return Room(name, (name,), (*below, *DOORWAY, *CONNECTIONS, "quorumq"), libraries)
 
 
+def _protocol(name: str, *libraries: str, also: tuple[str, ...] = ()) -> Room:
+    below = (
+        *("node.protocols", "node.api", "node.auth", "node.rpc", "node.v1", "quorumq"),
+        *("node.config", "node.observability.counters", "cluster.tasks", *TLS, *also),
+    )
+    return Room(name, (f"node.protocols.{name}",), below, (*PROTOBUF, *libraries))
+
+
 ROOMS = (
     # cluster/ agrees on bytes.
     Room("raft", ("cluster.raft",), ("cluster.raft",), pure=True),
@@ -174,7 +182,12 @@ ROOMS = (
         (*TOPICS_PURE, *CONTROLLER_PURE, "cluster.features"),
         pure=True,
     ),
-    Room("codec", ("node.replica.codec",), ("node.partition", "node.v1"), PROTOBUF),
+    Room(
+        "codec",
+        ("node.replica.codec",),
+        ("node.partition", "node.v1", "cluster.features"),
+        PROTOBUF,
+    ),
     Room(
         "records",
         ("node.records",),
@@ -248,42 +261,19 @@ ROOMS = (
         ),
         (*PROTOBUF, "boto3", "botocore"),
     ),
+    # The connection layer knows no protocol.
     Room(
-        "http",
-        ("node.protocols.http",),
+        "connection",
+        ("node.protocols.connection",),
         (
-            *("node.protocols", "node.api", "node.auth", "node.rpc", "node.v1", "quorumq"),
-            *("node.observability.counters", "cluster.tasks", *TLS),
+            *("node.protocols.connection", "node.api", "node.auth", "node.rpc"),
+            *("node.config", "node.observability.counters", "cluster.tasks", *TLS),
         ),
-        (*PROTOBUF, "aiohttp"),
     ),
-    Room(
-        "sqs",
-        ("node.protocols.sqs",),
-        (
-            *("node.protocols", "node.api", "node.auth", "node.rpc", "node.v1", "quorumq"),
-            *("node.observability.counters", "cluster.tasks", *TLS),
-        ),
-        (*PROTOBUF, "aiohttp", "orjson"),
-    ),
-    Room(
-        "kafka",
-        ("node.protocols.kafka",),
-        (
-            *("node.protocols", "node.api", "node.auth", "node.rpc", "node.v1", "quorumq"),
-            *("node.observability.counters", "cluster.tasks", *TLS),
-        ),
-        (*PROTOBUF, "aiokafka", "cramjam", "google_crc32c", "kafka", "zstandard"),
-    ),
-    Room(
-        "amqp",
-        ("node.protocols.amqp",),
-        (
-            *("node.protocols", "node.api", "node.auth", "node.rpc", "node.v1", "quorumq"),
-            *("node.observability.counters", "cluster.tasks", *TLS),
-        ),
-        PROTOBUF,
-    ),
+    _protocol("http", "aiohttp", also=("node.console",)),
+    _protocol("sqs", "aiohttp", "orjson"),
+    _protocol("kafka", "aiokafka", "cramjam", "google_crc32c", "kafka", "zstandard"),
+    _protocol("amqp"),
     # The migration rewrites stored rows of cluster/, so it needs their encodings.
     Room(
         "migration",

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from typing import Any
 
 from node.protocols.amqp import methods as m
-from node.protocols.amqp.budget import LARGE_BODY_BYTES
 from node.protocols.amqp.content import PartialMessage, unexpected_frame
 from node.protocols.amqp.declarations import stripped
 from node.protocols.amqp.errors import (
@@ -33,6 +32,7 @@ from node.protocols.amqp.method_codec import (
 )
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
 from node.protocols.amqp.parts import ChannelHost, ConsumingSide, PublishingSide, Waiting
+from node.protocols.connection.reservations import LARGE_BODY_BYTES
 
 PUBLISH = struct.pack(">HH", *m.BasicPublish.IDS)
 _ACK, _NACK, _REJECT, _CLOSE = (
@@ -296,7 +296,7 @@ class AmqpChannel:
         self.has_failed = True
         self._wait(self._waiting, self._current)
         if error.closes_connection:
-            self.connection.close(error, ids)
+            self.connection.fail(error, ids)
             return
         self.connection.report(error, f"channel {self.number}")
         self._failure = m.ChannelClose(

@@ -9,8 +9,8 @@ from contextlib import suppress
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.channel import AmqpChannel, quietly
 from node.protocols.amqp.method_codec import AmqpMethod, method_frame
-from node.protocols.amqp.output import FrameOutput
 from node.protocols.amqp.parts import Waiting
+from node.protocols.connection.output import Output
 
 # A closing connection has this long to execute its backlog, and then the client to confirm.
 FINISH_S_MAX, CLOSE_OK_S_MAX = 30.0, 10.0
@@ -19,10 +19,9 @@ FINISH_S_MAX, CLOSE_OK_S_MAX = 30.0, 10.0
 class ClosingSequence:
     """Sends connection.close or close-ok only when the connection has released everything."""
 
-    def __init__(self, transport: asyncio.Transport, output: FrameOutput) -> None:
+    def __init__(self, output: Output) -> None:
         self.releases: list[Callable[[], Waiting]] = []
         self.is_released = self.owes_close_ok = False
-        self._transport = transport
         self._output = output
         self._failure: m.ConnectionClose | None = None
         self._patience: asyncio.Timeout | None = None
@@ -58,7 +57,7 @@ class ClosingSequence:
         if self.owes_close_ok:
             self._send(m.ConnectionCloseOk())
         elif self._failure is None:
-            self._close_socket()
+            self._output.close()
 
     def take(self, ids: tuple[int, int]) -> None:
         """Takes a method of channel 0."""
@@ -67,17 +66,13 @@ class ClosingSequence:
             if self.is_released:
                 self._send(m.ConnectionCloseOk())
         elif ids == m.ConnectionCloseOk.IDS and self.is_released:
-            self._close_socket()
+            self._output.close()
 
     async def _patiently(self, step: Awaitable[object]) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(self._finish_s) as self._patience:
                 await step
         self._patience = None
-
-    def _close_socket(self) -> None:
-        self._output.flush()
-        self._transport.close()
 
     def _send(self, method: AmqpMethod) -> None:
         self._output.send(method_frame(0, method))

@@ -16,6 +16,7 @@ from node.protocols.amqp.frames import (
     PROTOCOL_HEADER,
     whole_content,
 )
+from node.protocols.connection.intake import Intake
 
 LOGIN_FRAME_BYTES_MAX = 32 << 10
 # After this many frames, a connection lets others have a turn. The count spans reads, because an
@@ -34,7 +35,6 @@ class FrameInput:
         self.channels: dict[int, AmqpChannel] = {}
         # Like RabbitMQ, this tolerates clients that apply frame_max to the payload alone.
         self.payload_bytes_max = LOGIN_FRAME_BYTES_MAX
-        self.is_stopped = False
         self._take_other = take_other
         self._requests = counted.requests
         self._data, self._at = b"", 0
@@ -63,8 +63,8 @@ class FrameInput:
         self._data, self._later = data[size:], bytearray()
         return data[:size]
 
-    def advance(self) -> bool:
-        """Takes frames until it is stopped. Returns whether it wants another turn.
+    def advance(self, intake: Intake) -> bool:
+        """Takes frames until the intake is stopped. Returns whether it wants another turn.
 
         Raises AmqpError, after which the rest of the input has no meaning.
         """
@@ -74,16 +74,16 @@ class FrameInput:
             self._data, self._at = self._data[self._at :] + self._later, 0
             self._later = bytearray()
         data, self._needed = self._data, 0
-        at, wants_turn = self._take_frames(data, self._at)
+        at, wants_turn = self._take_frames(data, self._at, intake)
         if self._data is data:  # Otherwise a handler has cleared the input.
             is_exhausted = self._needed or at == len(data)
             self._data, self._at = (data[at:], 0) if is_exhausted else (data, at)
         return wants_turn
 
-    def _take_frames(self, data: bytes, at: int) -> tuple[int, bool]:
+    def _take_frames(self, data: bytes, at: int, intake: Intake) -> tuple[int, bool]:
         channels, unpack, end = self.channels, FRAME_HEAD.unpack_from, len(data)
         published, frames_left = 0, self._frames_left
-        while at < end and frames_left > 0 and not self.is_stopped:
+        while at < end and frames_left > 0 and not intake.is_stopped:
             start = at + 7
             if start > end:
                 self._needed = 7

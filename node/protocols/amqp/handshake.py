@@ -6,13 +6,8 @@ from collections.abc import Mapping
 
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.errors import not_allowed
-from node.protocols.amqp.options import (
-    CHANNELS_MAX,
-    FRAME_BYTES_MAX,
-    FRAME_BYTES_MIN,
-    HEARTBEAT_S,
-    AmqpOptions,
-)
+from node.protocols.amqp.options import CHANNELS_MAX, FRAME_BYTES_MAX, FRAME_BYTES_MIN, HEARTBEAT_S
+from node.protocols.connection.server import ServerParts
 
 CAPABILITIES = (
     "publisher_confirms",
@@ -28,12 +23,12 @@ CAPABILITIES = (
 TUNE = m.ConnectionTune(channel_max=CHANNELS_MAX, frame_max=FRAME_BYTES_MAX, heartbeat=HEARTBEAT_S)
 
 
-def start_method(options: AmqpOptions, mechanisms: list[str]) -> m.ConnectionStart:
+def start_method(node: ServerParts, mechanisms: list[str]) -> m.ConnectionStart:
     properties = {
         "product": "quorumq",
-        "version": options.version,
+        "version": node.version,
         "platform": "Python",
-        "cluster_name": options.cluster_id(),
+        "cluster_name": node.cluster_id(),
         "capabilities": dict.fromkeys(CAPABILITIES, True),
     }
     return m.ConnectionStart(

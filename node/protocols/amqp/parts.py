@@ -18,8 +18,9 @@ from node.api.context import RequestContext
 from node.observability.counters import ProtocolCounters
 from node.protocols.amqp.errors import AmqpError
 from node.protocols.amqp.method_codec import AmqpMethod
-from node.protocols.amqp.options import AmqpOptions
-from node.protocols.amqp.output import FrameOutput
+from node.protocols.connection.intake import Intake
+from node.protocols.connection.output import Output
+from node.protocols.connection.server import ServerParts
 
 Waiting = Awaitable[None] | None
 
@@ -29,14 +30,14 @@ class AmqpParts:
     """Holds what modules are built from."""
 
     api: BrokerApi
-    options: AmqpOptions
+    node: ServerParts
     counted: ProtocolCounters
     # The server cancels these tasks when it closes. An exception in one stops the node.
     tasks: TaskGroup
 
     def new_name(self, prefix: str) -> str:
         """Returns a unique name such as `amq.ctag-Qx3...` for the prefix `amq.ctag`."""
-        suffix = base64.urlsafe_b64encode(self.options.random_bytes(16)).rstrip(b"=")
+        suffix = base64.urlsafe_b64encode(self.node.random_bytes(16)).rstrip(b"=")
         return f"{prefix}-{suffix.decode()}"
 
 
@@ -61,8 +62,11 @@ class ConnectionLink(Protocol):
     def is_writable(self) -> bool:
         """Deliveries must stop while this is false. `ConsumingSide.resume` is called afterwards."""
 
-    def close(self, error: AmqpError, ids: tuple[int, int] = (0, 0)) -> None:
+    def fail(self, error: AmqpError, ids: tuple[int, int] = (0, 0)) -> None:
         """Closes the connection. `ids` are those of the method that has failed."""
+
+    def close(self, why: str) -> None:
+        """Closes the connection with CONNECTION_FORCED."""
 
     def new_context(self) -> RequestContext:
         """Returns a copy of `context` that the caller may change."""
@@ -177,31 +181,14 @@ class AmqpModules(NamedTuple):
     topology: TopologyModule
 
 
-class ChannelIntake(Protocol):
-    """Counts the input that channels hold. A negative size releases it."""
-
-    def hold_partial(self, size: int) -> None:
-        """Counts bytes of incomplete messages. Raises AmqpError if there are too many."""
-
-    def hold_command(self, size: int) -> None:
-        """Counts one command that waits."""
-
-    def reserve(self, size: int) -> None:
-        """Pauses reading until the node has room for a large body."""
-
-    def release(self, size: int) -> None: ...
-
-
 class ChannelHost(ConnectionLink, Protocol):
     """Describes a connection to its channels."""
 
     parts: AmqpParts
     modules: AmqpModules
-    output: FrameOutput
+    intake: Intake
+    output: Output
     has_failed: bool
-
-    @property
-    def intake(self) -> ChannelIntake: ...
 
     def remove_channel(self, channel: Any) -> None: ...
 

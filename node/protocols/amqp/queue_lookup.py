@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from node.api.broker import BrokerApi
 from node.api.named_queues import QueueHandle, QueueLocked, QueueOwner
-from node.protocols.amqp.errors import AmqpError, ReplyCode, not_found, queue_locked
+from node.protocols.amqp.errors import not_found, queue_locked
 from node.protocols.amqp.parts import ConnectionLink, Waiting
 
 
@@ -13,9 +13,7 @@ def owner_of(api: BrokerApi, connection: ConnectionLink) -> QueueOwner:
     owner: QueueOwner | None = connection.state.get(QueueOwner)
     if owner is not None:
         return owner
-    new = connection.state[QueueOwner] = api.queues.new_owner(
-        lambda why: connection.close(AmqpError(ReplyCode.CONNECTION_FORCED, why))
-    )
+    new = connection.state[QueueOwner] = api.queues.new_owner(connection.close)
 
     def release() -> Waiting:
         new.close()

@@ -1,72 +1,40 @@
-"""Assembles the AMQP protocol of a node, and owns its connections. It opens no socket."""
+"""Assembles the AMQP protocol of a node."""
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import nullcontext
-
-from cluster.tasks import FailureReader, TaskGroup
-from node.api.broker import BrokerApi
-from node.observability.counters import NodeCounters, ProtocolCounters
-from node.protocols.amqp.budget import AmqpBudget
-from node.protocols.amqp.connection import AmqpConnection, MarkBusy, SharedByConnections
+from node.protocols.amqp.connection import HANDSHAKE_S_MAX, AmqpConnection, SharedByConnections
 from node.protocols.amqp.consuming import AmqpConsuming
-from node.protocols.amqp.options import AmqpOptions
 from node.protocols.amqp.parts import AmqpModules, AmqpParts
 from node.protocols.amqp.publishing import AmqpPublishing
 from node.protocols.amqp.topology import TopologyMethods
+from node.protocols.connection.budget import MemoryBudget
+from node.protocols.connection.listener import Port
+from node.protocols.connection.output import LARGE_OUTPUT_BYTES
+from node.protocols.connection.server import ProtocolServer, ServerParts
 
+RECEIVING_BYTES_MAX = 128 << 20
 _DRAIN_S = 5.0
 
 
-class AmqpServer:
-    """Has the life cycle of `node.listeners.ListenerAdapter`."""
+class AmqpServer(ProtocolServer):
+    """Serves AMQP 0-9-1. To the listener, a connection is idle until it is open."""
 
-    def __init__(
-        self,
-        api: BrokerApi,
-        options: AmqpOptions,
-        *,
-        counters: NodeCounters,
-        on_failure: FailureReader,
-    ) -> None:
-        self.counted = counters.protocols["amqp"] = ProtocolCounters()
-        self.budget = AmqpBudget()
-        self._tasks = TaskGroup("amqp", on_failure=on_failure)
-        parts = AmqpParts(api=api, options=options, counted=self.counted, tasks=self._tasks)
-        self.modules = AmqpModules(
-            AmqpPublishing(parts), AmqpConsuming(parts), TopologyMethods(parts)
+    def __init__(self, node: ServerParts, port: Port) -> None:
+        budget = MemoryBudget(
+            receiving_bytes_max=RECEIVING_BYTES_MAX, large_output_bytes=LARGE_OUTPUT_BYTES
         )
-        self._shared = SharedByConnections(
-            parts=parts, modules=self.modules, budget=self.budget, connections={}
-        )
+        super().__init__("amqp", node, port, idle_s=HANDSHAKE_S_MAX, budget=budget)
+        parts = AmqpParts(api=node.api, node=node, counted=self.counted, tasks=self.tasks)
+        modules = AmqpModules(AmqpPublishing(parts), AmqpConsuming(parts), TopologyMethods(parts))
+        self.shared = SharedByConnections(parts, modules)
 
-    def start(self) -> None:
-        self._tasks.start(self.budget.watch(), name="budget")
-
-    def new_connection(self, mark_busy: MarkBusy = lambda _: nullcontext()) -> AmqpConnection:
-        return AmqpConnection(self._shared, mark_busy)
+    def new_connection(self) -> AmqpConnection:
+        return AmqpConnection(self, self.shared)
 
     def start_draining(self) -> None:
         """Closes each connection with 320 as soon as the messages that it has sent are stored."""
-        self._shut_down(_DRAIN_S)
+        self.shut_down(_DRAIN_S)
 
-    async def stop_serving(self, *, grace_s: float) -> None:
-        if closed := self._shut_down(grace_s / 4):
-            await asyncio.wait(closed, timeout=grace_s)
-
-    async def close(self) -> None:
-        for connection in list(self._shared.connections):
-            connection.abort()
-        if closed := self._shut_down(0.0):
-            await asyncio.wait(closed)
-        await self.modules.consuming.close()
-        await self.modules.publishing.close()
-        await self._tasks.cancel_and_wait()
-
-    def _shut_down(self, within_s: float) -> list[asyncio.Future[None]]:
-        self._shared.is_stopping = True
-        connections = list(self._shared.connections)
-        for connection in connections:
-            connection.shut_down(within_s)
-        return [connection.closed for connection in connections]
+    async def close_modules(self) -> None:
+        await self.shared.modules.consuming.close()
+        await self.shared.modules.publishing.close()

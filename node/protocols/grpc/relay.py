@@ -18,7 +18,7 @@ from typing import cast
 from cluster.tasks import FailureReader, TaskGroup
 from cluster.tls_stream import TlsStream
 from node.auth.credentials import Origin
-from node.protocols.client_certificate import client_certificate
+from node.protocols.connection.certificates import client_certificate
 from node.protocols.grpc.binding import listening_sockets
 from node.rpc.errors import RequestRefused
 from node.tls.terminator import TlsTerminator

@@ -12,12 +12,16 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, cast
 
 from cluster.tasks import TaskGroup
+from node.protocols.connection.listener import AcceptTls, Listener, Port
 from node.protocols.http import server_log
-from node.protocols.http.listener import AcceptTls, HttpListener
 
 if TYPE_CHECKING:
     from aiohttp import web
 
+TLS_REQUIRED = (
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
+    b"this port requires TLS; use https://\n"
+)
 _REQUEST_BYTES_MAX = 8 << 10
 _REQUEST_TIMEOUT_S = 5.0
 _CONNECTIONS_MAX = 64
@@ -33,10 +37,10 @@ class MonitoringPort:
 
     def __init__(self, pages: Pages, accept_tls: AcceptTls | None) -> None:
         self._pages = pages
-        self._listener = HttpListener(
+        self._listener = Listener(
             lambda: _ProbeConnection(self._hand_over),
-            accept_tls=accept_tls,
-            connections_max=_CONNECTIONS_MAX,
+            Port(_CONNECTIONS_MAX, accept_tls),
+            plaintext_refusal=TLS_REQUIRED,
             idle_s=_REQUEST_TIMEOUT_S,
         )
         self._tasks = TaskGroup("monitoring", on_failure=_log_failure)

@@ -10,24 +10,22 @@ import json
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 
 from aiohttp import web
 
-from node.observability.counters import NodeCounters
 from node.protocols.http import json_input
-from node.protocols.http.active_requests import ActiveRequests
-from node.protocols.http.browser_guard import SECURITY_HEADERS, BrowserGuard, check_content_type
+from node.protocols.http.browser_guard import SECURITY_HEADERS, check_content_type
 from node.protocols.http.errors import HttpRefused, error_headers, http_status
 from node.protocols.http.exchange import PREFIX, Exchange, JsonEndpoint
 from node.protocols.http.json_input import JsonObject
-from node.protocols.http.listener import HttpListener
-from node.protocols.http.options import HttpOptions
 from node.protocols.http.proto_json import to_json
 from node.protocols.http.request_parts import receive_body, request_context, timeout_s
+from node.protocols.http.server import HttpServer
 from node.protocols.http.sessions import BrowserSessions
 from node.protocols.http.static_files import StaticFiles
-from node.protocols.http.transfers import BodyTransfer, TransferBudget
-from node.rpc.errors import RequestRefused, refused_of
+from node.protocols.http.transfers import BodyTransfer
+from node.rpc.errors import refused_of
 from quorumq.channel import CLUSTER_ID_HEADER
 
 _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -38,30 +36,18 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 class RequestPipeline:
     """Guards, serves, answers and counts requests."""
 
-    def __init__(
-        self,
-        options: HttpOptions,
-        listener: HttpListener,
-        sessions: BrowserSessions,
-        counters: NodeCounters,
-    ) -> None:
-        self.closes_connections = False
-        self.is_refusing = False
-        self.active = ActiveRequests()
-        self._options = options
-        self._listener = listener
+    def __init__(self, server: HttpServer, sessions: BrowserSessions) -> None:
+        self._server = server
         self._sessions = sessions
-        self._counters = counters
-        self._guard = BrowserGuard(options.allowed_hosts)
-        self._budget = TransferBudget()
+        self._counters = server.node.counters
         # A single thread leaves the event loop half of the GIL, and bounds temporary memory.
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="http-json")
         self._endpoints: dict[object, JsonEndpoint] = {}  # by aiohttp's route
 
-    def application(self, endpoints: Iterable[JsonEndpoint]) -> web.Application:
+    def application(self, endpoints: Iterable[JsonEndpoint], static_root: Path) -> web.Application:
         @web.middleware
         async def serve(request: web.Request, handler: _Handler) -> web.StreamResponse:
-            with self.active:
+            with self._server.active:
                 return await self._serve(request, handler)
 
         application = web.Application(middlewares=[serve])
@@ -70,7 +56,7 @@ class RequestPipeline:
                 endpoint.method, PREFIX + endpoint.path, _unreached, expect_handler=_expect_later
             )
             self._endpoints[route] = endpoint
-        files = StaticFiles(self._options.static_root)
+        files = StaticFiles(static_root)
         application.router.add_get("/{path:(?!api/).*}", files.respond)
         return application
 
@@ -84,12 +70,12 @@ class RequestPipeline:
         endpoint, begun_at = self._endpoints.get(request.match_info.route), loop.time()
         context, transfer = (
             request_context(request, transport),
-            BodyTransfer(self._budget, transport),
+            BodyTransfer(self._server.budget, transport),
         )
         exchange = Exchange(request, context, transfer, self._executor)
         try:
             try:
-                self._guard.check_host(request.headers)
+                self._server.guard.check_host(request.headers)
                 if endpoint is None:
                     response = await handler(request)
                 else:
@@ -114,20 +100,20 @@ class RequestPipeline:
     ) -> web.Response:
         request, body = exchange.request, b""
         if endpoint.is_guarded:
-            self._guard.check_origin(request.headers)
+            self._server.guard.check_origin(request.headers)
         if request.method == "POST":
             check_content_type(request.headers)
-        within_s = timeout_s(request)
+        within_s, cluster_id = timeout_s(request), request.headers.get(CLUSTER_ID_HEADER)
         self._counters.calls_now += 1
         try:
-            self._check_node(request)
-            with self._listener.busy(transport):
+            self._server.check_node(cluster_id)
+            with self._server.listener.busy(transport):
                 if not endpoint.is_public:
                     await self._sessions.authenticate(endpoint.operation, exchange)
             if request.method == "POST":
                 body = await receive_body(request, endpoint.body_bytes_max, exchange.transfer)
-                self._check_node(request)
-            with self._listener.busy(transport):
+                self._server.check_node(cluster_id)
+            with self._server.listener.busy(transport):
                 exchange.body_bytes = size = len(body)
                 exchange.body = await exchange.convert(size, partial(json_input.parse_body, body))
                 exchange.context.deadline = asyncio.get_running_loop().time() + within_s
@@ -137,19 +123,6 @@ class RequestPipeline:
             self._counters.calls_now -= 1
             exchange.body = {}
         return web.Response(status=reply.status, body=body, headers=_JSON_HEADERS | reply.headers)
-
-    def _check_node(self, request: web.Request) -> None:
-        """Raises RequestRefused unless this node may take the request now."""
-        options = self._options
-        if self.is_refusing:
-            raise RequestRefused("NODE_DRAINING", "the node is shutting down; use another one")
-        if (wanted := request.headers.get(CLUSTER_ID_HEADER)) and wanted != options.cluster_id():
-            raise RequestRefused("WRONG_CLUSTER", f"this node is of cluster {options.cluster_id()}")
-        if self._counters.calls_now > options.calls_max:
-            self._counters.throttled_requests += 1
-            text = f"the limit of {options.calls_max} concurrent calls is reached"
-            raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)
-        self._budget.check(0)
 
     def _error_response(self, failure: Exception) -> web.Response:
         headers = dict(_JSON_HEADERS)
@@ -170,7 +143,7 @@ class RequestPipeline:
         """Returns whether the response was written before the connection ended."""
         response.headers.update(SECURITY_HEADERS)
         response.headers["Server"] = "quorumq"
-        if self.closes_connections or not exchange.request.content.is_eof():
+        if self._server.is_draining or not exchange.request.content.is_eof():
             response.force_close()
         exchange.transfer.hold(response.content_length or 0)
         try:

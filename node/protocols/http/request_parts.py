@@ -8,10 +8,9 @@ from functools import cache, partial
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
-from cluster.tls_stream import TlsStream
 from node.api.context import RequestContext
 from node.auth.credentials import Credentials, Origin, parse_authorization
-from node.protocols.client_certificate import client_certificate
+from node.protocols.connection.certificates import client_certificate
 from node.protocols.http import json_input
 from node.protocols.http.errors import HttpRefused
 from node.protocols.http.transfers import BodyTransfer
@@ -66,8 +65,7 @@ def _too_large(bytes_max: int) -> HttpRefused:
 
 def origin_of(transport: asyncio.Transport) -> Origin:
     host, port, *_ = transport.get_extra_info("peername") or ("", 0)
-    certificate = client_certificate(transport) if isinstance(transport, TlsStream) else None
-    return Origin(host, f"http:{host}:{port}", certificate)
+    return Origin(host, f"http:{host}:{port}", client_certificate(transport))
 
 
 def _credentials(request: web.Request) -> Credentials | None:

@@ -8,24 +8,23 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.tls_stream import TlsStream
-from node.api.callers import CallerApi
 from node.api.context import RequestContext
 from node.auth.credentials import AUTHORIZATION_BYTES_MAX, BearerToken, Credentials, Password
 from node.auth.options import AuthMode
 from node.auth.permissions import ANONYMOUS
+from node.protocols.connection.server import ServerParts
 from node.protocols.http import json_input
 from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.json_input import JsonObject
-from node.protocols.http.options import HttpOptions
 from node.rpc.errors import RequestRefused, bad_request
 
 
 class BrowserSessions:
     """Authenticates requests, and serves /session."""
 
-    def __init__(self, callers: CallerApi, options: HttpOptions) -> None:
-        self._callers = callers
-        self._options = options
+    def __init__(self, node: ServerParts) -> None:
+        self._callers = node.api.callers
+        self._node = node
 
     def endpoints(self) -> list[JsonEndpoint]:
         size = AUTHORIZATION_BYTES_MAX
@@ -71,7 +70,7 @@ class BrowserSessions:
         if self._callers.auth_mode is AuthMode.DISABLED:
             raise RequestRefused("BAD_REQUEST", "authentication is disabled; no login is needed")
         context = replace(exchange.context, credentials=lambda: credentials)
-        secret = await self._callers.log_in(context, self._options.session_ms / 1000)
+        secret = await self._callers.log_in(context, self._node.config.http_session_ms / 1000)
         await self._end_session(exchange)
         return self._reply(context, self._cookie(exchange.request, secret))
 
@@ -89,8 +88,8 @@ class BrowserSessions:
             "auth_required": self._callers.auth_mode is AuthMode.REQUIRED,
             "auth_mode": self._callers.auth_mode.value,
             "principal": None if context.principal is ANONYMOUS else context.principal.name,
-            "node_id": self._options.node_id,
-            "version": self._options.version,
+            "node_id": self._node.config.node_id,
+            "version": self._node.version,
         }
         return JsonReply(lambda: document, headers=headers or {})
 
@@ -103,11 +102,11 @@ class BrowserSessions:
         The prefix keeps plaintext pages and sibling domains from setting the cookie.
         """
         prefix = "__Host-" if _is_encrypted(request) else ""
-        return f"{prefix}quorumq-session-{self._options.cluster_id()[:12]}"
+        return f"{prefix}quorumq-session-{self._node.cluster_id()[:12]}"
 
     def _cookie(self, request: web.Request, secret: str) -> dict[str, str]:
         """Returns the header that sets the cookie, or that deletes it if `secret` is empty."""
-        lifetime_s = -(-self._options.session_ms // 1000) if secret else 0
+        lifetime_s = -(-self._node.config.http_session_ms // 1000) if secret else 0
         cookie = f"{self._cookie_name(request)}={secret}; Max-Age={lifetime_s}; Path=/; HttpOnly"
         # An https origin on a plaintext connection means that a proxy has terminated TLS.
         is_secure = _is_encrypted(request) or request.headers.get("Origin", "").startswith("https:")

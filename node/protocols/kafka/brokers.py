@@ -6,7 +6,7 @@ from collections.abc import Container
 from typing import NamedTuple
 
 from node.api.broker import BrokerApi
-from node.protocols.kafka.options import KafkaOptions
+from node.config import NodeConfig
 
 _PROTOCOL = "kafka"
 
@@ -23,9 +23,9 @@ class BrokerAddress(NamedTuple):
 class KafkaBrokers:
     """Lists the nodes that have a Kafka port."""
 
-    def __init__(self, api: BrokerApi, options: KafkaOptions) -> None:
+    def __init__(self, api: BrokerApi, config: NodeConfig) -> None:
         self._api = api
-        self._options = options
+        self._config = config
 
     def live(self) -> dict[int, BrokerAddress]:
         """Returns the reachable nodes by id, in ascending order. This one is always included."""
@@ -43,10 +43,10 @@ class KafkaBrokers:
     def controller(self, brokers: Container[int]) -> int:
         """Returns where clients should send administrative requests. Every node serves them."""
         leader = self._api.admin.topology.controller
-        return leader if leader in brokers else self._options.node_id
+        return leader if leader in brokers else self._config.node_id
 
     def _addresses(self, *, with_unreachable: bool) -> dict[int, BrokerAddress]:
-        own_id, own_endpoint = self._options.node_id, self._options.advertised
+        own_id, own_endpoint = self._config.node_id, self._config.kafka_advertise
         # The catalog learns this node's address up to a second after it has started.
         found = {own_id: _address(own_id, own_endpoint, "")}
         for node_id, endpoint, zone, is_reachable in self._api.admin.topology.listeners(_PROTOCOL):

@@ -18,8 +18,8 @@ class KafkaCall:
     context: RequestContext
     version: int
     client_id: str
-    # All requests of a connection share this future, which is done once the connection has closed.
-    # Use `asyncio.wait` or a callback, because a cancelled `await` would cancel it.
+    # All requests of a connection share this future, so it identifies the connection. It is done
+    # once the connection has closed and its requests have ended.
     closed: asyncio.Future[None]
     # This returns how long the caller's quota for the route's traffic delays its next request.
     throttle_ms: Callable[[], int]

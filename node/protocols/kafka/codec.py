@@ -9,14 +9,13 @@ from typing import Any, NamedTuple
 
 from kafka.protocol.metadata import ApiVersionsRequest
 
+from node.protocols.connection.output import Buffer
 from node.protocols.kafka.request_check import MalformedRequest, RequestCheck
 from node.protocols.kafka.routes import KafkaRoute
 
 _REQUEST_HEADER = Struct(">hhih")
 _RESPONSE_HEADER = Struct(">ii")
 _API_VERSIONS: int = ApiVersionsRequest.API_KEY
-
-Buffer = bytes | bytearray | memoryview
 
 
 class ParsedRequest(NamedTuple):

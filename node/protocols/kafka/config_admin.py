@@ -42,8 +42,8 @@ class ConfigRequests(KafkaModule):
     def __init__(self, parts: KafkaParts) -> None:
         self._admin = parts.api.admin
         self._topology = parts.api.admin.topology
-        self._options = parts.options
-        self._broker_name = str(parts.options.node_id)
+        self._config = parts.config
+        self._broker_name = str(parts.config.node_id)
 
     def routes(self) -> Iterable[KafkaRoute]:
         replace = partial(self._alter_configs, wire.AlterConfigsResponse, _replacements)
@@ -91,14 +91,14 @@ class ConfigRequests(KafkaModule):
 
     def _broker_configs(self) -> list[ShownConfig]:
         values = {
-            "auto.create.topics.enable": str(self._options.creates_topics).lower(),
+            "auto.create.topics.enable": str(self._config.kafka_auto_create_topics).lower(),
             "broker.id": self._broker_name,
             "delete.topic.enable": "true",
             "log.cleanup.policy": DEFAULTS[POLICY],
             "log.retention.bytes": DEFAULTS["retention.bytes"],
             "log.retention.ms": DEFAULTS["retention.ms"],
             "message.max.bytes": DEFAULTS["max.message.bytes"],
-            "num.partitions": str(self._options.default_partitions),
+            "num.partitions": str(self._config.kafka_default_partitions),
         }
         return [ShownConfig(name, value) for name, value in values.items()]
 

@@ -44,7 +44,7 @@ class MetadataRequests(KafkaModule):
     def __init__(self, parts: KafkaParts) -> None:
         self._admin = parts.api.admin
         self._topology = parts.api.admin.topology
-        self._options = parts.options
+        self._config = parts.config
         self._brokers = parts.brokers
         self._tasks = parts.tasks
         self._answers = 0
@@ -77,7 +77,7 @@ class MetadataRequests(KafkaModule):
             found = await visible_topics(self._topology, call)
         else:
             found = await self._find(call, await self._names(call, request.topics, rows))
-            if request.allow_auto_topic_creation and self._options.creates_topics:
+            if request.allow_auto_topic_creation and self._config.kafka_auto_create_topics:
                 found = await self._create_missing(call, found)
         for topic in found.values():
             if isinstance(topic, Topic) and election.left_s():
@@ -133,7 +133,7 @@ class MetadataRequests(KafkaModule):
             if topic is KafkaCode.UNKNOWN_TOPIC_OR_PARTITION and name not in _KAFKA_INTERNAL
         )
         call.limit_time(_CREATION_MS)
-        config = new_config({}, partitions=self._options.default_partitions)
+        config = new_config({}, partitions=self._config.kafka_default_partitions)
         created, refusals = [], {}
         for name in islice(missing, CREATIONS_MAX):
             try:

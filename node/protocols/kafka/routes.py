@@ -9,9 +9,9 @@ from typing import Any
 from cluster.tasks import TaskGroup
 from node.api.broker import BrokerApi
 from node.auth.quotas import Traffic
+from node.config import NodeConfig
 from node.protocols.kafka.brokers import KafkaBrokers
 from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.options import KafkaOptions
 
 # A handler returns a kafka-python response, an encoded response body as bytes or as a list of
 # parts, or None to send nothing. The connection adds the size and the header.
@@ -49,12 +49,12 @@ class KafkaRoute:
         return str(self.request.__name__).removesuffix("Request")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class KafkaParts:
     """Holds what modules are built from."""
 
     api: BrokerApi
-    options: KafkaOptions
+    config: NodeConfig
     brokers: KafkaBrokers
     # The server cancels these tasks when it closes. An exception in one stops the node.
     tasks: TaskGroup

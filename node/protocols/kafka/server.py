@@ -1,90 +1,65 @@
-"""Assembles the Kafka APIs of a node, and owns its connections. It opens no socket."""
+"""Assembles the Kafka APIs of a node."""
 
 from __future__ import annotations
 
-import asyncio
-from contextlib import nullcontext
-
-from cluster.tasks import FailureReader, TaskGroup
-from node.api.broker import BrokerApi
-from node.observability.counters import NodeCounters, ProtocolCounters
+from node.protocols.connection.budget import MemoryBudget
+from node.protocols.connection.listener import Port
+from node.protocols.connection.server import ProtocolServer, ServerParts
 from node.protocols.kafka.brokers import KafkaBrokers
-from node.protocols.kafka.budget import ConnectionBudget
 from node.protocols.kafka.cluster_admin import ClusterRequests
 from node.protocols.kafka.config_admin import ConfigRequests
-from node.protocols.kafka.connection import ConnectionParts, KafkaConnection, MarkBusy
-from node.protocols.kafka.group_apis import group_modules
+from node.protocols.kafka.connection import KafkaConnection
+from node.protocols.kafka.fetch import KafkaFetch
+from node.protocols.kafka.group_admin import KafkaGroupAdmin
+from node.protocols.kafka.group_members import KafkaGroupMembers
+from node.protocols.kafka.group_offsets import KafkaGroupOffsets
+from node.protocols.kafka.log_offsets import KafkaLogOffsets
 from node.protocols.kafka.metadata import MetadataRequests
-from node.protocols.kafka.options import KafkaOptions
-from node.protocols.kafka.record_apis import record_modules
+from node.protocols.kafka.produce import KafkaProduce
 from node.protocols.kafka.routes import KafkaParts, KafkaRoute
 from node.protocols.kafka.topic_admin import TopicRequests
 from node.protocols.kafka.versions import Negotiation
 
+RECEIVING_BYTES_MAX = 96 << 20
 
-class KafkaServer:
-    """Has the life cycle of `node.listeners.ListenerAdapter`."""
 
-    def __init__(
-        self,
-        api: BrokerApi,
-        options: KafkaOptions,
-        *,
-        counters: NodeCounters,
-        on_failure: FailureReader,
-    ) -> None:
-        self.counted = counters.protocols["kafka"] = ProtocolCounters()
+class KafkaServer(ProtocolServer):
+    """Serves the Kafka protocol. It accepts connections and requests while the node drains."""
+
+    def __init__(self, node: ServerParts, port: Port) -> None:
+        api, config = node.api, node.config
+        budget = MemoryBudget(receiving_bytes_max=RECEIVING_BYTES_MAX)
+        super().__init__("kafka", node, port, idle_s=config.kafka_idle_ms / 1000, budget=budget)
+        parts = KafkaParts(api, config, KafkaBrokers(api, config), self.tasks)
         self.routes: dict[int, KafkaRoute] = {}
-        self._background = TaskGroup("kafka", on_failure=on_failure)
-        parts = KafkaParts(
-            api=api, options=options, brokers=KafkaBrokers(api, options), tasks=self._background
-        )
         self.modules = [
             Negotiation(self.routes),
             MetadataRequests(parts),
             TopicRequests(parts),
             ConfigRequests(parts),
             ClusterRequests(parts),
-            *record_modules(parts),
-            *group_modules(parts),
+            KafkaProduce(api.log_writing),
+            KafkaFetch(api.log_reading),
+            KafkaLogOffsets(api),
+            KafkaGroupMembers(parts),
+            KafkaGroupOffsets(parts),
+            KafkaGroupAdmin(parts),
         ]
         for module in self.modules:
             self.routes.update((route.request.API_KEY, route) for route in module.routes())
-        self._shared = ConnectionParts(
-            routes=self.routes,
-            callers=api.callers,
-            budget=ConnectionBudget(),
-            counted=self.counted,
-            tasks=TaskGroup("kafka requests", on_failure=on_failure),
-            connections={},
-        )
 
-    def start(self) -> None:
-        self._background.start(self._shared.budget.watch(), name="budget")
+    def new_connection(self) -> KafkaConnection:
+        return KafkaConnection(self, self.routes)
+
+    def start_tasks(self) -> None:
+        super().start_tasks()
         for module in self.modules:
             module.start()
-
-    def new_connection(self, mark_busy: MarkBusy = lambda _: nullcontext()) -> KafkaConnection:
-        return KafkaConnection(self._shared, mark_busy)
 
     def start_draining(self) -> None:
         for module in self.modules:
             module.start_draining()
 
-    async def stop_serving(self, *, grace_s: float) -> None:
-        """Closes each connection as soon as the requests that it has started are answered."""
-        self._shared.is_stopping = True
-        connections = list(self._shared.connections)
-        for connection in connections:
-            connection.advance()
-        if connections:
-            await asyncio.wait([connection.closed for connection in connections], timeout=grace_s)
-
-    async def close(self) -> None:
-        self._shared.is_stopping = True
-        for connection in list(self._shared.connections):
-            connection.abort()
-        await self._shared.tasks.cancel_and_wait()
+    async def close_modules(self) -> None:
         for module in self.modules:
             await module.close()
-        await self._background.cancel_and_wait()

@@ -35,7 +35,7 @@ class TopicRequests(KafkaModule):
     def __init__(self, parts: KafkaParts) -> None:
         self._admin = parts.api.admin
         self._topology = parts.api.admin.topology
-        self._default_partitions = parts.options.default_partitions
+        self._default_partitions = parts.config.kafka_default_partitions
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(wire.CreateTopicsRequest, 0, 7, self._create_topics)

@@ -38,4 +38,4 @@ class Negotiation(KafkaModule):
 
 
 async def _served_by_login(_call: KafkaCall, _request: Any) -> None:
-    raise AssertionError("each connection passes SASL requests to its own KafkaLogin")
+    raise AssertionError("each connection passes SASL requests to its own SaslRequests")

@@ -12,19 +12,18 @@ from functools import partial
 from aiohttp import web
 
 from cluster.tls_stream import TlsStream
-from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.auth.credentials import Origin
 from node.auth.options import AuthMode
 from node.auth.permissions import AuthMethod
-from node.observability.counters import NodeCounters, ProtocolCounters
-from node.protocols.http.active_requests import ActiveRequests
-from node.protocols.http.browser_guard import BrowserGuard
+from node.observability.counters import ProtocolCounters
+from node.protocols.connection.listener import Port
+from node.protocols.connection.server import ServerParts
 from node.protocols.http.connection import ApiConnection
 from node.protocols.http.errors import HttpRefused
-from node.protocols.http.listener import HttpListener
 from node.protocols.http.request_parts import origin_of, receive_body
-from node.protocols.http.transfers import BodyTransfer, TransferBudget
+from node.protocols.http.server import HttpServer
+from node.protocols.http.transfers import BodyTransfer
 from node.protocols.sqs import signature
 from node.protocols.sqs.errors import SqsError
 from node.protocols.sqs.exchange import (
@@ -34,7 +33,6 @@ from node.protocols.sqs.exchange import (
     SqsResponse,
     error_response,
 )
-from node.protocols.sqs.options import SqsOptions
 from node.protocols.sqs.protocol import OPERATIONS, SqsProtocol
 from node.rpc.errors import RequestRefused, refused_of
 
@@ -62,46 +60,48 @@ class SqsPortConnection(ApiConnection):
         return _http_response(answer)
 
 
-class SqsPipeline:
-    """Bounds, authenticates, answers and counts requests."""
+class SqsServer(HttpServer):
+    """Serves the Amazon SQS API: it bounds, authenticates, answers and counts requests."""
 
-    def __init__(
-        self,
-        api: BrokerApi,
-        options: SqsOptions,
-        listener: HttpListener,
-        counters: NodeCounters,
-        counted: ProtocolCounters,
-    ) -> None:
-        self.is_refusing = False
-        self.active = ActiveRequests()
-        self._is_draining = False
-        self._callers = api.callers
-        self._options = options
-        self._listener = listener
-        self._counters = counters
-        self._counted = counted
-        self._guard = BrowserGuard(options.allowed_hosts)
-        self._budget = TransferBudget()
-        self._protocol = SqsProtocol(
-            api, account=options.account, region=options.region, wall_ms=options.wall_ms
+    def __init__(self, node: ServerParts, port: Port) -> None:
+        config = node.config
+        self._counted = node.counters.protocols["sqs"] = ProtocolCounters()
+        super().__init__(
+            node,
+            port,
+            endpoints=(config.sqs_listen, config.sqs_advertise),
+            idle_ms=config.sqs_idle_ms,
+            on_count=partial(setattr, self._counted, "connections"),
         )
+        self._callers, self._counters = node.api.callers, node.counters
+        self._protocol = SqsProtocol(
+            node.api, account=config.sqs_account, region=config.sqs_region, wall_ms=node.wall_ms
+        )
+        # Cancellation ends a long poll as soon as its client disconnects.
+        self._server = web.Server(self._serve, handler_cancellation=True)
+
+    def new_connection(self) -> asyncio.Protocol:
+        return SqsPortConnection(self._server, self._counted)
 
     def start_draining(self) -> None:
-        self._is_draining = True
+        super().start_draining()
         self._protocol.start_draining()
 
-    async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def close(self, *, grace_s: float) -> None:
+        await super().close(grace_s=grace_s)
+        await self._server.shutdown(1.0)
+
+    async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         transport = request.transport
         if transport is None:
             raise asyncio.CancelledError  # aiohttp does the same for a connection lost later.
-        transfer = BodyTransfer(self._budget, transport)
+        transfer = BodyTransfer(self.budget, transport)
         with self.active:
             try:
                 answer = await self._answer(request, transport, transfer)
                 self._counted.count(answer.operation, answer.error_code)
                 response = _http_response(answer)
-                if self._is_draining or not request.content.is_eof():
+                if self.is_draining or not request.content.is_eof():
                     response.force_close()
                 if transfer.hold(len(answer.body)):
                     with transfer.waiting_for_client():
@@ -119,9 +119,9 @@ class SqsPipeline:
         body = b""
         self._counters.calls_now += 1
         try:
-            self._check_node()
+            self.check_node()
             body = await receive_body(request, REQUEST_BYTES_MAX, transfer)
-            with self._listener.busy(transport):
+            with self.listener.busy(transport):
                 context = await self._caller(request, transport, body)
                 return await self._protocol.handle(self._parts(request, transport, body), context)
         except ConnectionError:
@@ -131,16 +131,6 @@ class SqsPipeline:
             return error_response(parts, _as_error(failure), operation or UNKNOWN_OPERATION)
         finally:
             self._counters.calls_now -= 1
-
-    def _check_node(self) -> None:
-        """Raises RequestRefused unless this node may take a request now."""
-        if self.is_refusing:
-            raise RequestRefused("NODE_DRAINING", "the node is shutting down; use another one")
-        if self._counters.calls_now > self._options.calls_max:
-            self._counters.throttled_requests += 1
-            text = f"the limit of {self._options.calls_max} concurrent calls is reached"
-            raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)
-        self._budget.check(0)
 
     async def _caller(
         self, request: web.BaseRequest, transport: asyncio.Transport, body: bytes
@@ -155,7 +145,7 @@ class SqsPipeline:
                 signature.HttpParts(
                     request.method, request.raw_path, request.headers, await signature.digest(body)
                 ),
-                now_ms=self._options.wall_ms(),
+                now_ms=self.node.wall_ms(),
                 # SDKs always sign, so a client that has no access key sends a foreign one.
                 ignores_foreign_keys=mode is AuthMode.PERMISSIVE
                 or context.origin().certificate is not None,
@@ -166,7 +156,7 @@ class SqsPipeline:
                 raise signature.error_of(refused, context) from None
         # A browser adds a client certificate by itself, but a page cannot sign without the key.
         if context.principal.method is not AuthMethod.ACCESS_KEY:
-            self._guard.check_is_program(request.method, request.headers)
+            self.guard.check_is_program(request.method, request.headers)
         return context
 
     def _parts(
@@ -176,7 +166,7 @@ class SqsPipeline:
         path, _, query = request.raw_path.partition("?")
         host = headers.get("Host", "")
         if not _AUTHORITY.fullmatch(host):
-            host = self._options.advertised
+            host = self.node.config.sqs_advertise
         is_https = headers.get("X-Forwarded-Proto") == "https" or (
             isinstance(transport, TlsStream) and transport.is_encrypted
         )

@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
-from node.protocols.amqp.options import AmqpOptions
 from node.protocols.amqp.server import AmqpServer
 from tests.simulation.amqp.client import AmqpClient
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.loop import run_simulation
+from tests.simulation.protocol_servers import NO_PORT, server_parts
 
 
 class AmqpNode(SimNode):
@@ -16,20 +16,8 @@ class AmqpNode(SimNode):
 
     def _serve_clients(self, broker):
         super()._serve_clients(broker)
-        options = AmqpOptions(
-            node_id=self.node_id,
-            version="1.0.0",
-            cluster_id=lambda: "simulated",
-            wall_ms=self.clock.wall_ms,
-            random_bytes=self.cluster.random.randbytes,
-        )
-        self.amqp = AmqpServer(
-            self.services.api,
-            options,
-            counters=broker.counters,
-            on_failure=self.cluster.task_failed,
-        )
-        self.amqp.start()
+        self.amqp = AmqpServer(server_parts(self, broker), NO_PORT)
+        self.amqp.start_tasks()
 
     async def _end(self, broker):
         server, self.amqp = self.amqp, None

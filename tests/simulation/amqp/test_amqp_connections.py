@@ -20,9 +20,10 @@ def header(size, class_id=60):
 
 
 async def is_released(cluster):
-    budget = cluster.nodes[1].amqp.budget
-    await cluster.until(lambda: not budget.connections, "the end of all connections")
-    return (budget.receiving.total, budget.sending.total, budget.channels) == (0, 0, 0)
+    server = cluster.nodes[1].amqp
+    await cluster.until(lambda: not server.connections, "the end of all connections")
+    held = server.budget.receiving.total, server.budget.sending.total, server.shared.channels
+    return held == (0, 0, 0) and not server.node.registry.snapshot()
 
 
 def test_the_handshake_refuses_what_rabbitmq_refuses():
@@ -148,13 +149,30 @@ def test_heartbeats_go_both_ways_but_not_while_the_node_does_not_read():
     async def scenario(cluster):
         silent, lively, paused = [await cluster.connect(heartbeat=2) for _ in range(3)]
         without = await cluster.connect()
-        paused.socket.connection.pause_reading("test")
+        paused.socket.connection.intake.pause("test")
         for second in range(10):
             assert silent.gone.is_set() == (second > 5)
             lively.write(frames.HEARTBEAT)
             await asyncio.sleep(0.99)
         assert not any(client.gone.is_set() for client in (lively, paused, without))
         assert (lively.heartbeats >= 8, without.heartbeats) == (True, 0)
+
+    simulate(scenario, nodes=1)
+
+
+def test_a_connection_closed_through_the_registry_gets_320_and_returns_its_messages():
+    async def scenario(cluster):
+        stuck, other = await cluster.channel(user="ada"), await cluster.channel(user="bob")
+        await stuck.declare("q")
+        stuck.publish("q", b"held")
+        await stuck.get("q")
+        listed = cluster.nodes[1].amqp.node.registry.snapshot().values()
+        assert [(one.protocol, one.user) for one in listed] == [("amqp", "ada"), ("amqp", "bob")]
+        next(iter(listed)).close("closed by an operator")
+        with closes("connection", 320, "closed by an operator"):
+            await stuck.failure()
+        await other.consume("q")
+        assert (await other.take())[0].body == b"held"
 
     simulate(scenario, nodes=1)
 

@@ -4,9 +4,10 @@ import asyncio
 
 import pytest
 
-from node.protocols.amqp import budget, content, frames, intake
+from node.protocols.amqp import content, frames
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.method_codec import method_frame
+from node.protocols.connection import budget, intake, reservations
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import simulate
 
@@ -15,7 +16,7 @@ MIB = 1 << 20
 
 @pytest.fixture(autouse=True)
 def _small_limits(monkeypatch):
-    monkeypatch.setattr(budget, "RESERVED_BYTES_MAX", 2 * MIB)
+    monkeypatch.setattr(reservations, "RESERVED_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(budget, "SENDING_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(intake, "PARTIAL_BYTES_MAX", 2 * MIB)
     monkeypatch.setattr(content, "MESSAGE_BYTES_MAX", 2 * MIB)
@@ -115,7 +116,7 @@ def test_a_client_that_never_reads_its_replies_is_evicted():
 
 def test_large_deliveries_wait_for_memory_and_only_stalled_readers_are_closed(monkeypatch):
     monkeypatch.setattr(budget, "SENDING_BYTES_MAX", 4 * MIB)
-    monkeypatch.setattr(budget, "LARGE_OUTPUTS_BYTES_HIGH", 2 * MIB)
+    monkeypatch.setattr(budget, "SENDING_BYTES_HIGH", 2 * MIB)
 
     async def scenario(cluster):
         channels = [await cluster.channel() for _ in range(8)]

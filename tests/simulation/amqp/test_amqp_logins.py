@@ -40,7 +40,9 @@ def test_only_right_credentials_are_accepted_and_guesses_are_limited(run):
         await setup.manage.security.create_user(request, root())
         await setup.user("bob")
         table = encode_fields({"LOGIN": "ada", "PASSWORD": PASSWORD})
+        bearer = f"n,,\x01auth=Bearer {ROOT_TOKEN}\x01\x01".encode()
         for login, user in [
+            ({"mechanism": "OAUTHBEARER", "response": bearer}, "root"),
             ({"user": "ada", "password": PASSWORD}, "ada"),
             ({"mechanism": "AMQPLAIN", "response": table}, "ada"),
             ({"user": ":token", "password": ROOT_TOKEN}, "root"),
@@ -66,7 +68,9 @@ def test_only_right_credentials_are_accepted_and_guesses_are_limited(run):
 
 def test_guest_is_anonymous_in_permissive_mode(run):
     async def scenario(cluster, setup):
-        assert (await (await cluster.channel()).declare("q")).queue == "q"
+        channel = await cluster.channel()
+        assert (await channel.declare("q")).queue == "q"
+        assert channel.client.socket.connection.user == "guest"
         with closes("connection", 403):
             await cluster.connect(user="ada", password="wrong")
 

@@ -6,11 +6,12 @@ import pytest
 
 from node.auth.options import AuthMode, SecurityOptions
 from node.produce.service import ProduceLimits
-from node.protocols.amqp import budget
 from node.protocols.amqp import methods as m
+from node.protocols.amqp import server
 from node.protocols.amqp.method_codec import method_frame
 from node.protocols.amqp.properties import BasicProperty, join_properties
 from node.protocols.amqp.tables import encode_fields
+from node.protocols.connection import reservations
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.amqp.test_publishing import confirmed, confirming, outcomes
@@ -22,8 +23,8 @@ MIB = 1 << 20
 @pytest.fixture
 def at_quota(tmp_path, monkeypatch):
     """Runs `scenario(cluster, lift)` while the namespace of the queue `q` is full."""
-    monkeypatch.setattr(budget, "RESERVED_BYTES_MAX", 2 * MIB)
-    monkeypatch.setattr(budget, "RECEIVING_BYTES_MAX", 5 * MIB)
+    monkeypatch.setattr(reservations, "RESERVED_BYTES_MAX", 2 * MIB)
+    monkeypatch.setattr(server, "RECEIVING_BYTES_MAX", 5 * MIB)
     (tmp_path / "root.token").write_text(ROOT_TOKEN)
     security = SecurityOptions(mode=AuthMode.PERMISSIVE, root_token_file=tmp_path / "root.token")
 
@@ -47,7 +48,7 @@ def test_large_messages_of_blocked_publishers_stay_in_their_sockets(at_quota):
         await channels[0].client.control.take(1, m.ConnectionBlocked)
         await asyncio.sleep(20)
         assert not any(channel.client.gone.is_set() or outcomes(channel) for channel in channels)
-        assert sum(one.client.socket.connection.received_bytes for one in channels) < 4 * MIB
+        assert sum(one.client.socket.connection.intake.received_bytes for one in channels) < 4 * MIB
         await lift()
         await channels[0].client.control.take(1, m.ConnectionUnblocked)
         for channel in channels:
@@ -64,7 +65,7 @@ def test_a_blocked_namespace_does_not_keep_the_memory_of_others(at_quota):
         holder = await cluster.channel(vhost="shop")
         holder.publish("q", bytes(MIB))
         await asyncio.sleep(2)
-        assert blocked.socket.connection.received_bytes < MIB
+        assert blocked.socket.connection.intake.received_bytes < MIB
         other = await confirming(cluster)
         other.publish("none", bytes(MIB))
         assert await confirmed(other, 1) == [True]

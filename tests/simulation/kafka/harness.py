@@ -7,10 +7,10 @@ from dataclasses import replace
 from kafka.protocol.admin import CreateTopicsRequest
 from kafka.protocol.api_header import ResponseClassRegistry
 
-from node.protocols.kafka.options import KafkaOptions
 from node.protocols.kafka.server import KafkaServer
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.loop import run_simulation
+from tests.simulation.protocol_servers import NO_PORT, server_parts
 
 _LATENCY_S = 0.0002
 
@@ -46,6 +46,9 @@ class _ServerEnd(asyncio.Transport):
     def writelines(self, parts):
         self.client.incoming(b"".join(parts))
 
+    def get_write_buffer_size(self):
+        return sum(map(len, self.client.unread or ()))
+
     def is_closing(self):
         return self.closing
 
@@ -64,7 +67,7 @@ class WireClient:
     def __init__(self, server, peer, client_id):
         self.client_id = client_id
         self.is_closed = server is None
-        self._expected, self._outgoing, self._unread = [], [], None
+        self._expected, self._outgoing, self.unread = [], [], None
         self._correlation_id = 0
         if server is not None:
             self.socket = _ServerEnd(self, server.new_connection(), peer)
@@ -112,17 +115,17 @@ class WireClient:
         self.write(None)
 
     def stop_reading(self):
-        self._unread = []
+        self.unread = []
 
     def resume_reading(self):
-        unread, self._unread = self._unread, None
+        unread, self.unread = self.unread, None
         for data in unread:
             self.incoming(data)
         self.socket.connection.resume_writing()
 
     def incoming(self, data):
-        if self._unread is not None:
-            self._unread.append(data)
+        if self.unread is not None:
+            self.unread.append(data)
             self.socket.connection.pause_writing()
             return
         while data:
@@ -164,16 +167,9 @@ class KafkaNode(SimNode):
         endpoints = {"kafka": endpoint}
         cluster.service_options = replace(cluster.service_options, protocol_endpoints=endpoints)
         super()._serve_clients(broker)
-        options = KafkaOptions(
-            node_id=self.node_id,
-            advertised=endpoint,
-            wall_ms=self.clock.wall_ms,
-            **cluster.kafka_options,
-        )
-        self.kafka = KafkaServer(
-            self.services.api, options, counters=broker.counters, on_failure=cluster.task_failed
-        )
-        self.kafka.start()
+        parts = server_parts(self, broker, kafka_advertise=endpoint, **cluster.settings)
+        self.kafka = KafkaServer(parts, NO_PORT)
+        self.kafka.start_tasks()
 
     async def _end(self, broker):
         server, self.kafka = self.kafka, None
@@ -191,11 +187,11 @@ class KafkaNode(SimNode):
 
 
 class KafkaCluster(SimCluster):
-    """`kafka_options` are further fields of KafkaOptions."""
+    """`settings` are fields of NodeConfig for the Kafka servers."""
 
-    def __init__(self, random, *, kafka_options=None, **options):
+    def __init__(self, random, *, settings=None, **options):
         super().__init__(random, **options)
-        self.kafka_options = kafka_options or {}
+        self.settings = settings or {}
         self.nodes = {n: KafkaNode(self, n) for n in self.initial_peers}
         self._last_port = 0
 

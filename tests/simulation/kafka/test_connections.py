@@ -11,10 +11,12 @@ from kafka.protocol.metadata import ApiVersionsRequest, MetadataRequest
 from kafka.protocol.producer import ProduceRequest
 
 from node.auth.quotas import Traffic
-from node.protocols.kafka import budget, connection
+from node.protocols.connection import budget, pipelined, request_pools
+from node.protocols.kafka import connection
 from node.protocols.kafka.codec import parse_request
 from node.protocols.kafka.request_check import ELEMENTS_MAX, MalformedRequest
 from node.protocols.kafka.routes import KafkaRoute
+from node.protocols.kafka.server import RECEIVING_BYTES_MAX
 from tests.simulation.kafka.harness import simulate
 
 PRODUCE, FETCH, METADATA = 0, 1, 3
@@ -93,7 +95,7 @@ async def test_a_connection_stops_reading_at_its_limit(cluster, echo):
     client = await opened(cluster)
     answers = [send(client, PRODUCE, n, 10, padding=1_000) for n in range(200)]
     await asyncio.sleep(1)
-    assert len(echo.started) == connection.IN_FLIGHT_MAX
+    assert len(echo.started) == pipelined.IN_FLIGHT_MAX
     assert client.socket.is_paused
     assert await asyncio.gather(*answers) == list(range(200))
 
@@ -101,7 +103,7 @@ async def test_a_connection_stops_reading_at_its_limit(cluster, echo):
 @one_node
 async def test_connections_share_a_budget_for_requests(cluster, echo):
     clients = [await opened(cluster) for _ in range(20)]
-    size = budget.PRODUCING_BYTES_MAX // 12
+    size = request_pools.PRODUCING_BYTES_MAX // 12
     answers = [send(client, PRODUCE, n, 10, padding=size) for n, client in enumerate(clients)]
     await asyncio.sleep(1)
     assert len(echo.started) == 12
@@ -112,7 +114,7 @@ async def test_connections_share_a_budget_for_requests(cluster, echo):
 
 @one_node
 async def test_large_long_polls_wait_for_each_other_and_delay_nothing_else(cluster, echo):
-    size = budget.OTHER_BYTES_MAX // 4
+    size = request_pools.OTHER_BYTES_MAX // 4
     answers = [send(await opened(cluster), FETCH, n, 10, padding=size) for n in range(6)]
     other = await opened(cluster)
     await asyncio.gather(send(other, PRODUCE, 6, padding=size), send(other, FETCH, 7))
@@ -122,7 +124,7 @@ async def test_large_long_polls_wait_for_each_other_and_delay_nothing_else(clust
 
 @one_node
 async def test_endless_large_polls_are_closed_only_if_others_need_the_memory(cluster, echo):
-    size = budget.OTHER_BYTES_MAX // 4
+    size = request_pools.OTHER_BYTES_MAX // 4
     pollers = [await opened(cluster) for _ in range(4)]
     for client in pollers:
         send(client, FETCH, 0, 1e6, padding=size)
@@ -136,7 +138,7 @@ async def test_unfinished_requests_give_way_to_others(cluster, echo):
     pipelining = await opened(cluster)
     answers = [send(pipelining, FETCH, n, 10) for n in range(2)]
     stalled = [await opened(cluster) for _ in range(4)]
-    part = bytes(budget.RECEIVING_BYTES_MAX // 32)
+    part = bytes(RECEIVING_BYTES_MAX // 32)
     for client in stalled:
         client.write(struct.pack(">ih", connection.PRODUCE_BYTES_MAX, PRODUCE))
         for _ in range(9):

@@ -105,7 +105,9 @@ def add_ada(setup):
 def test_every_mechanism_accepts_right_credentials_only(run):
     async def scenario(cluster, setup):
         await add_ada(setup)
+        await setup.user("bob")
         for client, code, *_ in [
+            await plain(cluster, "anyone", setup.tokens["bob"].secret),
             await plain(cluster, "ada", PASSWORD),
             await plain(cluster, ":token", ROOT_TOKEN),
             await scram(cluster, "ada", PASSWORD),

@@ -106,8 +106,8 @@ def test_topics_are_created_if_both_sides_allow_it():
         racing = (metadata(cluster.connect(n), "orders", create=True) for n in cluster.nodes)
         return [len(leaders(response)) for response in await asyncio.gather(*racing)]
 
-    assert simulate(scenario, kafka_options={"default_partitions": 2}) == [2, 2, 2]
-    assert simulate(scenario, nodes=1, kafka_options={"creates_topics": False}) == [0]
+    assert simulate(scenario, settings={"kafka_default_partitions": 2}) == [2, 2, 2]
+    assert simulate(scenario, nodes=1, settings={"kafka_auto_create_topics": False}) == [0]
 
 
 def test_a_moving_replica_is_listed_as_a_reassignment():

@@ -9,7 +9,7 @@ import pytest
 from google.protobuf import json_format
 
 from node import config
-from node.protocols.connection_limit import client_connections_max, listener_connections_max
+from node.protocols.connection.descriptors import client_connections_max, listener_connections_max
 from node.protocols.http.browser_guard import BrowserGuard
 from node.protocols.http.errors import http_status
 from node.protocols.http.json_input import DEPTH_MAX, VALUES_MAX, parse_body

@@ -7,7 +7,7 @@ import pytest
 
 from node import config
 from node.listeners import OptionalListeners
-from node.protocols.connection_limit import client_connections_max
+from node.protocols.connection.descriptors import client_connections_max
 from node.tls.exposure import exposure_warnings, host_warnings
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 
 from cluster.peer_tls import NODE_URI_PREFIX, peer_uris
@@ -9,8 +10,10 @@ from cluster.tls_stream import TlsStream
 from node.auth.credentials import ClientCertificate
 
 
-def client_certificate(stream: TlsStream) -> ClientCertificate | None:
+def client_certificate(stream: asyncio.Transport) -> ClientCertificate | None:
     """Returns the identity in the client's certificate. A node certificate carries none."""
+    if not isinstance(stream, TlsStream):
+        return None
     certificate = stream.peer_certificate()
     if not certificate or any(uri.startswith(NODE_URI_PREFIX) for uri in peer_uris(stream)):
         return None

@@ -1,28 +1,26 @@
-"""Accepts HTTP connections for aiohttp, and bounds their number and their idle time.
-
-This module does not import aiohttp, so that a port can be bound before that cost is paid.
-"""
+"""Accepts the connections of a port, starts TLS, and bounds their number and their idle time."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import cast
+from typing import NamedTuple, cast
 
 from cluster.tls_stream import TlsStream
 
-TLS_REQUIRED = (
-    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
-    b"this port requires TLS; use https://\n"
-)
-
-ProtocolFactory = Callable[[], asyncio.Protocol]
 # This is a method of TlsTerminator.
 AcceptTls = Callable[[asyncio.Protocol, bytes], TlsStream]
 
 
-class HttpListener:
+class Port(NamedTuple):
+    """Holds what the node decides for a listener, whatever its protocol."""
+
+    connections_max: int
+    accept_tls: AcceptTls | None = None
+
+
+class Listener:
     """Listens on one endpoint.
 
     A connection is idle unless a handler has marked it as busy. It is idle during the TLS
@@ -33,18 +31,22 @@ class HttpListener:
 
     def __init__(
         self,
-        new_protocol: ProtocolFactory,
+        new_protocol: Callable[[], asyncio.Protocol],
+        port: Port,
         *,
-        accept_tls: AcceptTls | None,
-        connections_max: int,
         idle_s: float,
+        plaintext_refusal: bytes = b"",
         on_count: Callable[[int], object] = lambda _: None,
     ) -> None:
-        """`on_count` is called with the number of connections whenever it changes."""
+        """`on_count` is called with the number of connections whenever it changes.
+
+        A client that omits required TLS is sent `plaintext_refusal`. A binary protocol sends
+        nothing, because its clients would read an explanation as a frame.
+        """
         self._new_protocol = new_protocol
         self._on_count = on_count
-        self._accept_tls = accept_tls
-        self._connections_max = connections_max
+        self._connections_max, self._accept_tls = port
+        self._plaintext_refusal = plaintext_refusal
         self._idle_s = idle_s
         self._server: asyncio.Server | None = None
         self._open: dict[asyncio.Transport, None] = {}
@@ -71,19 +73,27 @@ class HttpListener:
         if self._server is not None:
             await self._server.wait_closed()
 
+    def mark_busy(self, transport: asyncio.Transport) -> None:
+        """Protects a connection while the node, and not the client, has to act."""
+        if (timer := self._idle.pop(transport, None)) is not None:
+            timer.cancel()
+
+    def mark_idle(self, transport: asyncio.Transport) -> None:
+        if transport in self._open:
+            loop = asyncio.get_running_loop()
+            self._idle[transport] = loop.call_later(self._idle_s, self._abort, transport)
+
     @contextmanager
     def busy(self, transport: asyncio.Transport) -> Iterator[None]:
-        """Protects a connection while the node, and not the client, has to act."""
-        self._end_idle(transport)
+        self.mark_busy(transport)
         try:
             yield
         finally:
-            if transport in self._open:
-                self._begin_idle(transport)
+            self.mark_idle(transport)
 
     def _accept(self) -> asyncio.Protocol:
         gate = _ConnectionGate(self._admit, self._forget)
-        return gate if self._accept_tls is None else self._accept_tls(gate, TLS_REQUIRED)
+        return gate if self._accept_tls is None else self._accept_tls(gate, self._plaintext_refusal)
 
     def _admit(self, transport: asyncio.Transport) -> asyncio.Protocol | None:
         if len(self._open) >= self._connections_max:
@@ -93,23 +103,15 @@ class HttpListener:
             self._abort(next(iter(self._idle)))
         self._open[transport] = None
         self._on_count(len(self._open))
-        self._begin_idle(transport)
+        self.mark_idle(transport)
         return self._new_protocol()
-
-    def _begin_idle(self, transport: asyncio.Transport) -> None:
-        loop = asyncio.get_running_loop()
-        self._idle[transport] = loop.call_later(self._idle_s, self._abort, transport)
-
-    def _end_idle(self, transport: asyncio.Transport) -> None:
-        if (timer := self._idle.pop(transport, None)) is not None:
-            timer.cancel()
 
     def _abort(self, transport: asyncio.Transport) -> None:
         self._forget(transport)
         transport.abort()
 
     def _forget(self, transport: asyncio.Transport) -> None:
-        self._end_idle(transport)
+        self.mark_busy(transport)  # This cancels its timer.
         self._open.pop(transport, None)
         self._on_count(len(self._open))
 

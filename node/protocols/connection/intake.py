@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from typing import Protocol
 
-from node.protocols.amqp.budget import LARGE_BODY_BYTES, AmqpBudget, BudgetedConnection
-from node.protocols.amqp.errors import AmqpError, ReplyCode
-from node.protocols.amqp.frame_input import FrameInput
+from node.protocols.connection.budget import BudgetedConnection, MemoryBudget
+from node.protocols.connection.reservations import LARGE_BODY_BYTES
 
-# Reading pauses while the commands that wait for their channels exceed this size.
+# Reading pauses while the commands that wait to be executed exceed this size.
 BACKLOG_BYTES_HIGH = 256 << 10
 # This replaces it while the node holds much input, so that blocked publishers are not evicted.
 SCARCE_BACKLOG_BYTES_HIGH = 8 << 10
@@ -17,27 +16,45 @@ PARTIAL_BYTES_MAX = 64 << 20
 _BACKLOG, _TURN = "backlog", "turn"
 
 
-class ConnectionIntake:
-    """Implements `ChannelIntake`. It calls `on_turn` whenever it may be able to continue."""
+class InputTooLarge(Exception):
+    """The incomplete messages of a connection exceed PARTIAL_BYTES_MAX."""
+
+
+class Parser(Protocol):
+    """Keeps the received bytes that the protocol has not taken yet."""
+
+    @property
+    def size(self) -> int: ...
+
+    def feed(self, data: bytes) -> None: ...
+
+    def clear(self) -> None: ...
+
+
+class Intake:
+    """Feeds a parser, and advances the connection whenever it may be able to continue.
+
+    Reading is paused while any holder pauses it. A holder is any object that names a reason.
+    """
 
     def __init__(
         self,
         transport: asyncio.Transport,
         connection: BudgetedConnection,
-        budget: AmqpBudget,
-        frames: FrameInput,
-        on_turn: Callable[[], None],
+        budget: MemoryBudget,
+        parser: Parser,
     ) -> None:
         self.received_bytes = 0
         self.is_reading = True
+        self.is_discarding = False
+        self.is_stopped = False  # The protocol must take no input, as it is paused or discarded.
         self._transport = transport
         self._connection = connection
         self._budget = budget
-        self._frames = frames
-        self._on_turn = on_turn
+        self._parser = parser
         self._holders: dict[object, None] = {}
         self._backlog_bytes = self._partial_bytes = 0
-        self._is_discarding = self._is_ending = self._is_scheduled = False
+        self._is_ending = self._is_scheduled = False
         self._is_counted = True
 
     @property
@@ -46,60 +63,71 @@ class ConnectionIntake:
 
     def feed(self, data: bytes) -> None:
         self.received_bytes += len(data)
-        if not self._is_discarding:
-            self._frames.feed(data)
+        if not self.is_discarding:
+            self._parser.feed(data)
 
-    def take_frames(self) -> None:
-        """Raises AmqpError, after which the input must be discarded."""
-        self._frames.is_stopped = self.is_paused or self._is_discarding
-        if self._frames.advance():
-            self.pause(_TURN)
+    def settle(self, *, is_full: bool = False) -> None:
+        """Applies the pauses to the socket, and reports the held bytes to the budget.
 
-    def settle(self) -> None:
-        """Applies the pauses to the socket, and reports the held bytes to the budget."""
-        if self.is_reading == self.is_paused and not self._transport.is_closing():
+        Each `advance` of a connection ends with this. `is_full` pauses reading until the next one.
+        """
+        if self.is_reading == (is_full or bool(self._holders)) and not self._transport.is_closing():
             self.is_reading = not self.is_reading
             (self._transport.resume_reading if self.is_reading else self._transport.pause_reading)()
         if self._is_counted:
-            incomplete = 0 if self._is_discarding else self._frames.size + self._partial_bytes
-            self._budget.receiving.hold(self._connection, incomplete + self._backlog_bytes)
+            incomplete = 0 if self.is_discarding else self._parser.size + self._partial_bytes
+            self._budget.receiving.hold(self, incomplete + self._backlog_bytes)
 
     def pause(self, holder: object) -> None:
         if holder == _TURN or not self._is_ending:
             self._holders[holder] = None
-            self._frames.is_stopped = True
+            self.is_stopped = True
             self._schedule()
 
     def resume(self, holder: object) -> None:
         if holder in self._holders:
             del self._holders[holder]
+            self.is_stopped = self.is_discarding or bool(self._holders)
             self._schedule()
+
+    def yield_turn(self) -> None:
+        """Pauses until the next turn of the event loop, so that other connections are served."""
+        self.pause(_TURN)
 
     def stop_pausing(self) -> None:
         """From now on, reading only yields to other connections, so that it reaches the end."""
         self._is_ending = True
         self._holders.clear()
+        self.is_stopped = self.is_discarding
         self._schedule()
 
     def discard(self) -> None:
         """Drops the input that has not been taken, and all later input."""
-        self._is_discarding = self._frames.is_stopped = True
-        self._frames.clear()
+        self.is_discarding = self.is_stopped = True
+        self._parser.clear()
 
     def stop_counting(self) -> None:
         self._is_counted = False
+        self._budget.receiving.hold(self, 0)
+
+    def abort(self, why: str) -> None:
+        self._connection.abort(why)
+
+    # --- input that has left the parser; a negative size releases it
 
     def hold_partial(self, size: int) -> None:
+        """Counts bytes of incomplete messages. Raises InputTooLarge."""
         self._partial_bytes += size
-        expected = max(self._partial_bytes, self._budget.reserved_by(self._connection))
+        expected = max(self._partial_bytes, self._budget.bodies.reserved_by(self))
         if size > 0 and expected > PARTIAL_BYTES_MAX:
             text = f"the incomplete messages of a connection exceed {PARTIAL_BYTES_MAX} bytes"
-            raise AmqpError(ReplyCode.RESOURCE_ERROR, text)
+            raise InputTooLarge(text)
 
     def hold_command(self, size: int) -> None:
+        """Counts one command that waits to be executed."""
         self._backlog_bytes += size
         if abs(size) > LARGE_BODY_BYTES:
-            self._budget.keep(self._connection, size)
+            self._budget.bodies.keep(self, size)
         high = SCARCE_BACKLOG_BYTES_HIGH if self._budget.is_input_scarce else BACKLOG_BYTES_HIGH
         if self._backlog_bytes > high:
             self.pause(_BACKLOG)
@@ -109,11 +137,12 @@ class ConnectionIntake:
             self._schedule()  # This corrects the node's total.
 
     def reserve(self, size: int) -> None:
+        """Pauses reading until the node has room for a body above LARGE_BODY_BYTES."""
         if not self._is_ending:
-            self._budget.reserve(self._connection, size)
+            self._budget.bodies.reserve(self, size)
 
     def release(self, size: int) -> None:
-        self._budget.release(self._connection, size)
+        self._budget.bodies.release(self, size)
 
     def _schedule(self) -> None:
         if not self._is_scheduled:
@@ -123,4 +152,5 @@ class ConnectionIntake:
     def _take_turn(self) -> None:
         self._is_scheduled = False
         self._holders.pop(_TURN, None)
-        self._on_turn()
+        self.is_stopped = self.is_discarding or bool(self._holders)
+        self._connection.advance()

@@ -1,0 +1,1 @@
+"""The connection layer that wire protocols share. See docs/internals/connections.md."""

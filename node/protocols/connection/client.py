@@ -1,0 +1,152 @@
+"""Defines the life of a client's connection, whatever its protocol.
+
+A connection only calls its transport, so it also works under the simulator.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import cached_property
+from typing import cast
+
+from node.auth.credentials import Origin
+from node.protocols.connection.certificates import client_certificate
+from node.protocols.connection.intake import Intake, Parser
+from node.protocols.connection.login import Login
+from node.protocols.connection.output import Output
+from node.protocols.connection.server import ProtocolServer
+
+
+class ClientConnection(asyncio.Protocol, ABC):
+    """Joins a socket to a login, an intake and an output. It implements `LiveConnection`.
+
+    A connection ends in two steps. First its socket closes, which sets `is_lost`. The subclass
+    then finishes the work that it has accepted and calls `release`, which completes `closed`.
+    """
+
+    def __init__(self, server: ProtocolServer, parser: Parser, login_operation: str) -> None:
+        self.server, self.budget = server, server.budget
+        self.protocol = server.name
+        self.since_ms = server.node.wall_ms()
+        self.login = Login(
+            server.node.api.callers, login_operation, lambda: self._origin, self.on_revoked
+        )
+        self.is_lost = False
+        self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._parser = parser
+        self._deadline: asyncio.TimerHandle | None = None
+
+    @property
+    def user(self) -> str:
+        return self.login.user
+
+    @property
+    def is_writable(self) -> bool:
+        """Deliveries must stop while this is false. `resume_output` is called afterwards."""
+        return self.output.has_room and not self.budget.is_congested
+
+    # --- what a protocol provides
+
+    @abstractmethod
+    def advance(self) -> None:
+        """Takes as much input from the parser as it can, and then calls `intake.settle`."""
+
+    @abstractmethod
+    def resume_output(self) -> None:
+        """Continues to send, because the connection has become writable."""
+
+    @abstractmethod
+    def shut_down(self, within_s: float) -> None:
+        """Closes once the accepted work is done. Each step of that should end in `within_s`."""
+
+    @abstractmethod
+    def on_lost(self) -> None:
+        """Begins to finish the accepted work, because the socket has closed."""
+
+    @abstractmethod
+    def log_closing(self, why: str) -> None:
+        """Logs at the level `server.log_level()` why the node closes the connection."""
+
+    def close(self, why: str) -> None:
+        """Disconnects the client. A protocol that can send it the reason overrides this."""
+        self.abort(why)
+
+    def on_revoked(self, why: str) -> None:
+        self.close(why)
+
+    # --- the transport's events
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+        host, port, *_ = transport.get_extra_info("peername") or ("", 0)
+        self.peer: tuple[str, int] = host, port
+        self.intake = Intake(self.transport, self, self.budget, self._parser)
+        self.output = Output(self.transport, self, self.budget)
+        self.server.connections[self] = self.budget.connections[self] = None
+        self._registry_id = self.server.node.registry.add(self)
+        self.advance()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if not self.is_lost:
+            self.is_lost = True
+            self.server.node.registry.remove(self._registry_id)
+            self.clear_deadline()
+            self.output.end()
+            self.on_lost()
+
+    def data_received(self, data: bytes) -> None:
+        self.intake.feed(data)
+        self.advance()
+
+    def pause_writing(self) -> None:
+        self.output.pause()
+
+    def resume_writing(self) -> None:
+        self.output.resume()
+
+    # --- closing
+
+    def set_deadline(self, delay_s: float, on_expiry: Callable[[], None]) -> None:
+        """Replaces the timer that limits the current phase, such as the login."""
+        self.clear_deadline()
+        self._deadline = asyncio.get_running_loop().call_later(delay_s, on_expiry)
+
+    def clear_deadline(self) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()
+
+    def disconnect(self, why: str = "") -> None:
+        """Closes the socket without sending what is left. Accepted work continues."""
+        if why:
+            self.log_closing(why)
+        self.intake.discard()
+        self.output.end()
+        self.transport.abort()
+        # The caller may be iterating over something that losing the connection changes.
+        asyncio.get_running_loop().call_soon(self.connection_lost, None)
+
+    def abort(self, why: str = "") -> None:
+        """Disconnects to free memory. A protocol that keeps a backlog must also drop that."""
+        self.intake.stop_counting()
+        self.disconnect(why)
+
+    def terminate(self) -> None:
+        """Aborts, and ends all accepted work, because the server is closing."""
+        self.abort()
+
+    def release(self) -> None:
+        """Frees the share of a lost connection in the server, once its work has ended."""
+        if not self.closed.done():
+            self.closed.set_result(None)
+            self.login.end()
+            self.intake.stop_counting()
+            self.intake.release(self.budget.bodies.reserved_by(self.intake))
+            del self.server.connections[self], self.budget.connections[self]
+
+    @cached_property
+    def _origin(self) -> Origin:
+        """The certificate is known only after the TLS handshake, which precedes any input."""
+        host, port = self.peer
+        return Origin(host, f"{self.protocol}:{host}:{port}", client_certificate(self.transport))

@@ -1,0 +1,136 @@
+"""Establishes who is at the other end of a connection: by password, token or certificate."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import ExitStack
+
+from node.api.callers import CallerApi
+from node.api.context import RequestContext
+from node.auth import scram
+from node.auth.credentials import BearerToken, Credentials, Origin, Password
+from node.auth.options import AuthMode
+from node.auth.permissions import ANONYMOUS
+from node.auth.scram_exchange import ScramExchange
+from node.auth.tokens import token_id_of
+from node.rpc.errors import RequestRefused
+
+SASL_MECHANISMS = ("PLAIN", scram.SHA_256, scram.SHA_512, "OAUTHBEARER")
+# With this name, which no user can have, any password is a token. The root token needs it,
+# because its format is free.
+TOKEN_USER = ":token"
+_JWT = re.compile(r"eyJ[\w-]+\.eyJ[\w-]+\.[\w-]+")
+_BEARER = re.compile(rb"[ny],[^,]*,\x01(?:[^\x01]*\x01)*?auth=(?i:bearer) +([!-~]+)\x01.*", re.S)
+
+
+class Login:
+    """Holds the identity of one connection, which counts against its user's quota until `end`.
+
+    The coroutines raise RequestRefused, which the audit log records under the name `operation`.
+    `on_revoked` is called with the reason when the accepted credentials become invalid.
+    """
+
+    def __init__(
+        self,
+        callers: CallerApi,
+        operation: str,
+        origin: Callable[[], Origin],
+        on_revoked: Callable[[str], None],
+    ) -> None:
+        self.context = RequestContext(origin=origin)
+        self.user = ""
+        self.is_complete = False
+        self.auth_mode = callers.auth_mode
+        self._callers = callers
+        self._operation = operation
+        self._on_revoked = on_revoked
+        self._scram: ScramExchange | None = None
+        self._ticket = ExitStack()
+        self._has_password = self._has_ended = False
+
+    @property
+    def has_certificate(self) -> bool:
+        return self.context.origin().certificate is not None
+
+    @property
+    def is_trusted(self) -> bool:
+        """Returns whether the client has logged in, or can do so without sending credentials."""
+        return self.is_complete or self.auth_mode is not AuthMode.REQUIRED or self.has_certificate
+
+    def new_context(self) -> RequestContext:
+        """Returns a copy of `context` that the caller may change."""
+        known = self.context
+        return RequestContext(
+            known.principal, known.namespace, origin=known.origin, authorizer=known.authorizer
+        )
+
+    async def complete(self, credentials: Credentials | None) -> None:
+        """Logs in. Without credentials, the client is its certificate's user or is anonymous."""
+        context = self._context_for(credentials)
+        ticket = self._ticket.enter_context(await self._callers.connect(self._operation, context))
+        ticket.on_revoked = lambda: self._on_revoked(
+            ticket.revocation.error.message if ticket.revocation else ""
+        )
+        self.context, self.user, self.is_complete = context, context.principal.name, True
+        if isinstance(credentials, Password):
+            self._has_password, self.user = True, credentials.user
+        if self._has_ended:
+            self.end()
+
+    async def step(self, mechanism: str, message: bytes) -> bytes:
+        """Answers a message of one of SASL_MECHANISMS. The last one sets `is_complete`."""
+        answer = b""
+        credentials: Credentials
+        if mechanism == "PLAIN":
+            credentials = plain_credentials(message)
+        elif mechanism == "OAUTHBEARER":
+            credentials = bearer_credentials(message)
+        elif self._scram is None:
+            self._scram = ScramExchange(mechanism, message)
+            return await self._callers.challenge(self._operation, self._scram, self.context)
+        else:
+            credentials, answer = self._scram.finish(message)
+            if not credentials.verifier and self.auth_mode is AuthMode.DISABLED:
+                raise RequestRefused("UNAUTHENTICATED", "authentication is disabled; omit SASL")
+        await self.complete(credentials)
+        return answer
+
+    async def renew(self, secret: str) -> None:
+        """Replaces the token or password of the connection and of its running calls."""
+        if self.context.principal is not ANONYMOUS:
+            new = Password(self.user, secret) if self._has_password else BearerToken(secret)
+            await self._callers.renew(self._operation, self.context, self._context_for(new))
+
+    def end(self) -> None:
+        self._has_ended = True
+        self._ticket.close()
+
+    def _context_for(self, credentials: Credentials | None) -> RequestContext:
+        return RequestContext(origin=self.context.origin, credentials=lambda: credentials)
+
+
+def credentials_of(user: str, password: str) -> BearerToken | Password:
+    """Interprets a name and a password. With an API token or a JWT, the name does not matter."""
+    if user == TOKEN_USER or token_id_of(password) or _JWT.fullmatch(password):
+        return BearerToken(password)
+    return Password(user, password)
+
+
+def plain_credentials(message: bytes) -> BearerToken | Password:
+    """Parses the message of SASL PLAIN (RFC 4616). Raises RequestRefused."""
+    try:
+        acts_as, user, password = message.decode().split("\0")
+    except ValueError:
+        raise RequestRefused("UNAUTHENTICATED", "the PLAIN message is malformed") from None
+    if acts_as not in ("", user):
+        raise RequestRefused("UNAUTHENTICATED", "a user cannot act as another one")
+    return credentials_of(user, password)
+
+
+def bearer_credentials(message: bytes) -> BearerToken:
+    """Parses the first message of SASL OAUTHBEARER (RFC 7628). Raises RequestRefused."""
+    found = _BEARER.fullmatch(message)
+    if found is None:
+        raise RequestRefused("UNAUTHENTICATED", "the OAUTHBEARER message is malformed")
+    return BearerToken(found[1].decode())

@@ -1,0 +1,99 @@
+"""Writes the output of a connection, and reports the unsent bytes to the budget."""
+
+from __future__ import annotations
+
+import asyncio
+
+from node.protocols.connection.budget import BudgetedConnection, MemoryBudget
+
+# Deliveries stop when a turn has produced this much, or when the socket takes no more.
+TURN_BYTES_HIGH = 128 << 10
+# From this size on, the output of a turn is counted even before it is written.
+LARGE_OUTPUT_BYTES = 1 << 20
+
+Buffer = bytes | bytearray | memoryview
+
+
+class Output:
+    """Calls `resume_output` of its connection whenever `has_room` becomes true again."""
+
+    def __init__(
+        self, transport: asyncio.Transport, connection: BudgetedConnection, budget: MemoryBudget
+    ) -> None:
+        self.has_room = True
+        self.has_written = False  # The heartbeat timer resets this.
+        self._transport = transport
+        self._connection = connection
+        self._budget = budget
+        self._frames: list[bytes] = []
+        self._size = self._held_bytes = 0
+        self._is_paused = self._has_ended = False
+        self._delivers = True
+
+    def send(self, frames: bytes) -> None:
+        """Collects frames. All those of one turn of the event loop leave in one write."""
+        if self._has_ended:
+            return
+        if not self._frames:
+            asyncio.get_running_loop().call_soon(self.flush)
+        self._frames.append(frames)
+        self._size += len(frames)
+        if self._size >= TURN_BYTES_HIGH:
+            self.has_room = False
+            if self._size >= LARGE_OUTPUT_BYTES:
+                self._hold_unsent()
+
+    def write(self, parts: list[Buffer]) -> None:
+        """Writes at once, after the collected frames, and without copying the parts."""
+        if self._frames:
+            parts, self._frames, self._size = [*self._frames, *parts], [], 0
+        if self._has_ended or self._transport.is_closing():
+            return
+        self.has_written = True
+        self._transport.writelines(parts)
+        if self._is_paused:  # The transport keeps whole parts, however much of them it has sent.
+            self._hold(self._held_bytes + sum(map(len, parts)))
+
+    def flush(self) -> None:
+        frames, self._frames, self._size = self._frames, [], 0
+        if self._has_ended or self._transport.is_closing():
+            return
+        if frames:
+            self.has_written = True
+            self._transport.write(b"".join(frames))
+        if self._is_paused or self._held_bytes:
+            self._hold_unsent()
+        if self._delivers and not (self.has_room or self._is_paused):
+            self.has_room = True
+            self._connection.resume_output()
+
+    def pause(self) -> None:
+        self._is_paused, self.has_room = True, False
+
+    def resume(self) -> None:
+        self._is_paused = False
+        # The transport calls this in the middle of its own write.
+        asyncio.get_running_loop().call_soon(self.flush)
+
+    def stop_deliveries(self) -> None:
+        self._delivers = self.has_room = False
+
+    def close(self) -> None:
+        """Closes the socket once the client has been sent everything."""
+        self.stop_deliveries()
+        self.flush()
+        self._transport.close()
+
+    def end(self) -> None:
+        """Discards what has not been written, and all later output."""
+        self.stop_deliveries()
+        self._has_ended = True
+        self._frames, self._size = [], 0
+        self._hold(0)
+
+    def _hold_unsent(self) -> None:
+        self._hold(self._size + (self._transport.get_write_buffer_size() if self._is_paused else 0))
+
+    def _hold(self, size: int) -> None:
+        self._held_bytes = size
+        self._budget.hold_output(self._connection, size)

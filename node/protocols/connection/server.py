@@ -1,0 +1,124 @@
+"""Runs one protocol on a node: its port, its connections, and their end when the node stops."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Protocol
+
+from cluster.tasks import FailureReader, TaskGroup
+from node.api.broker import BrokerApi
+from node.config import NodeConfig
+from node.observability.counters import NodeCounters, ProtocolCounters
+from node.protocols.connection.budget import MemoryBudget
+from node.protocols.connection.listener import Listener, Port
+from node.protocols.connection.registry import ConnectionRegistry
+
+_LOG_INTERVAL_S = 10.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServerParts:
+    """Holds the parts of a node that every server is built from."""
+
+    config: NodeConfig
+    version: str
+    api: BrokerApi
+    counters: NodeCounters
+    registry: ConnectionRegistry
+    cluster_id: Callable[[], str]  # as clients see it
+    wall_ms: Callable[[], int]
+    # This returns unpredictable bytes for generated names. The simulator seeds it.
+    random_bytes: Callable[[int], bytes]
+    on_failure: FailureReader
+
+
+class ServedConnection(Protocol):
+    """Describes a `ClientConnection` to its server."""
+
+    closed: asyncio.Future[None]
+
+    def shut_down(self, within_s: float) -> None: ...
+
+    def terminate(self) -> None: ...
+
+
+class ProtocolServer:
+    """Implements `node.listeners.ListenerAdapter`. A subclass provides `new_connection`.
+
+    Only `start` opens a socket. The simulator calls `start_tasks` and `new_connection` instead.
+    """
+
+    def __init__(
+        self, name: str, node: ServerParts, port: Port, *, idle_s: float, budget: MemoryBudget
+    ) -> None:
+        self.name = name
+        self.node = node
+        self.budget = budget
+        self.counted = node.counters.protocols[name] = ProtocolCounters()
+        # These are cancelled when the server closes. An exception in one stops the node.
+        self.tasks = TaskGroup(name, on_failure=node.on_failure)
+        self.listener = Listener(
+            self.new_connection,
+            port,
+            idle_s=idle_s,
+            on_count=partial(setattr, self.counted, "connections"),
+        )
+        # A connection stays here after its socket has closed, until its work has ended.
+        self.connections: dict[ServedConnection, None] = {}
+        self.is_stopping = False
+        self._quiet_until = 0.0
+
+    def new_connection(self) -> asyncio.Protocol:
+        raise NotImplementedError
+
+    def start_tasks(self) -> None:
+        self.tasks.start(self.budget.watch(), name="budget")
+
+    async def start(self, endpoint: str) -> None:
+        """Raises OSError if it cannot listen on `endpoint`."""
+        self.start_tasks()
+        await self.listener.start(endpoint)
+
+    def start_draining(self) -> None:
+        """Ends waiting requests or sends clients elsewhere, if the protocol can."""
+
+    def shut_down(self, within_s: float) -> None:
+        """Closes the port, and each connection as soon as its accepted work is done."""
+        # A refused connection makes a client try its next address at once.
+        self.listener.stop_listening()
+        self.is_stopping = True
+        for connection in list(self.connections):
+            connection.shut_down(within_s)
+
+    async def stop_serving(self, *, grace_s: float) -> None:
+        self.shut_down(grace_s / 4)  # A connection may close in several steps.
+        await self._wait_for_connections(grace_s)
+
+    async def close(self, *, grace_s: float = 0.0) -> None:
+        """Ends all connections at once. `stop_serving` has already granted them their time."""
+        await self.listener.close()
+        self.is_stopping = True
+        for connection in list(self.connections):
+            connection.terminate()
+        await self._wait_for_connections(None)
+        await self.close_modules()
+        await self.tasks.cancel_and_wait()
+
+    async def close_modules(self) -> None:
+        """Releases the protocol's node-wide state, after all connections have ended."""
+
+    def log_level(self) -> int:
+        """Returns the level for an error of a client. Most are hidden, as clients can flood."""
+        now = asyncio.get_running_loop().time()
+        if now < self._quiet_until:
+            return logging.DEBUG
+        self._quiet_until = now + _LOG_INTERVAL_S
+        return logging.INFO
+
+    async def _wait_for_connections(self, timeout_s: float | None) -> None:
+        if self.connections:
+            await asyncio.wait([one.closed for one in self.connections], timeout=timeout_s)

@@ -1,0 +1,102 @@
+"""Runs a port that serves an API over HTTP: its listener, its limits and its draining."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+from node.protocols.connection.listener import Listener, Port
+from node.protocols.connection.server import ServerParts
+from node.protocols.http.browser_guard import BrowserGuard
+from node.protocols.http.monitoring import TLS_REQUIRED
+from node.protocols.http.transfers import TransferBudget
+from node.rpc.errors import RequestRefused
+
+
+class ActiveRequests:
+    """Counts a request for the duration of a `with` block."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._has_finished_one = asyncio.Event()
+
+    def __enter__(self) -> None:
+        self._count += 1
+
+    def __exit__(self, *_exception: object) -> None:
+        self._count -= 1
+        self._has_finished_one.set()
+
+    async def fall_quiet(self, within_s: float) -> None:
+        """Returns when no request is in progress, or when the time is up."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(within_s):
+                while self._count:
+                    self._has_finished_one.clear()
+                    await self._has_finished_one.wait()
+
+
+class HttpServer:
+    """Implements `node.listeners.ListenerAdapter`. A subclass provides `new_connection`."""
+
+    def __init__(
+        self,
+        node: ServerParts,
+        port: Port,
+        *,
+        endpoints: tuple[str, ...],
+        idle_ms: int,
+        on_count: Callable[[int], object],
+    ) -> None:
+        """Browsers may address the port by the hosts of `endpoints`."""
+        self.node, config = node, node.config
+        self.listener = Listener(
+            self.new_connection,
+            port,
+            plaintext_refusal=TLS_REQUIRED,
+            idle_s=idle_ms / 1000,
+            on_count=on_count,
+        )
+        own_hosts = (endpoint.rpartition(":")[0] for endpoint in (config.advertise, *endpoints))
+        # In a listen address, `*` means every interface and not every name.
+        named = (host for host in own_hosts if "*" not in host)
+        self.guard = BrowserGuard((*config.http_allowed_hosts, *named))
+        self.budget = TransferBudget()
+        self.active = ActiveRequests()
+        self.is_draining = self._is_refusing = False
+
+    def new_connection(self) -> asyncio.Protocol:
+        raise NotImplementedError
+
+    def check_node(self, wanted_cluster_id: str | None = None) -> None:
+        """Raises RequestRefused unless this node may take a request now."""
+        node = self.node
+        if self._is_refusing:
+            raise RequestRefused("NODE_DRAINING", "the node is shutting down; use another one")
+        if wanted_cluster_id and wanted_cluster_id != node.cluster_id():
+            raise RequestRefused("WRONG_CLUSTER", f"this node is of cluster {node.cluster_id()}")
+        if node.counters.calls_now > node.config.calls_max:
+            node.counters.throttled_requests += 1
+            text = f"the limit of {node.config.calls_max} concurrent calls is reached"
+            raise RequestRefused("THROTTLED", text, retry_after_ms=1_000)
+        self.budget.check(0)
+
+    async def start(self, endpoint: str) -> None:
+        """Raises OSError if it cannot listen on `endpoint`."""
+        await self.listener.start(endpoint)
+
+    def start_draining(self) -> None:
+        """Closes each connection after its next response. A subclass also ends long polls."""
+        self.is_draining = True
+
+    async def stop_serving(self, *, grace_s: float) -> None:
+        """Rejects further API requests, and waits for those that were accepted."""
+        self._is_refusing = True
+        await self.active.fall_quiet(grace_s)
+
+    async def close(self, *, grace_s: float) -> None:
+        """Lets clients read their last responses for up to `grace_s`, then closes everything."""
+        self.listener.stop_listening()
+        await self.active.fall_quiet(grace_s)
+        await self.listener.close()
