@@ -5,7 +5,8 @@ from __future__ import annotations
 from jepsen.variants import Change, Variant
 
 _OFTEN = "--set=checkpoint_entries_max=200"  # a run is short
-_QUEUE, _QUEUES, _MACHINE = (f"node/partition/{name}.py" for name in ("queue", "queues", "machine"))
+_TURNS, _QUEUES = "node/partition/turn_applier.py", "node/partition/queues.py"
+_MACHINE = "node/partition/machine.py"
 
 DELIVERY = (
     Variant(
@@ -50,8 +51,8 @@ DELIVERY = (
         ("--workload=queue", "--nemesis=kill:leaders"),
         (
             Change(
-                _QUEUE,
-                "        self._drop_waiting(source, row, bits)\n        history = row.history",
+                _TURNS,
+                "        queue.waiting.remove(source, row, bits)\n        history = row.history",
                 "        history = row.history",
             ),
         ),
@@ -62,8 +63,8 @@ DELIVERY = (
         ("--workload=queue", "--client=stubs", "--nemesis=kill:leaders"),
         (
             Change(
-                _QUEUE,
-                "        return _LEASE_LOST if 0 < lease_id < self.next_id else _NOT_FOUND",
+                _TURNS,
+                "        return _LEASE_LOST if 0 < lease_id < self._queue.next_id else _NOT_FOUND",
                 "        return _SETTLED",
             ),
         ),
@@ -75,8 +76,8 @@ DELIVERY = (
         (
             Change(
                 _QUEUES,
-                "                queue.settled.floor,\n                queue.cursor,\n",
-                "                queue.settled.floor,\n                queue.settled.floor,\n",
+                "positions = queue.settled.floor, queue.cursor,",
+                "positions = queue.settled.floor, queue.settled.floor,",
             ),
             Change(_QUEUES, '    frozen += queue.settled.freeze(prefix + b"settled/")\n', ""),
         ),

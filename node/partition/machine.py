@@ -30,6 +30,7 @@ from node.partition.commands import (
     Configured,
     DedupOverflow,
     Deliver,
+    Delivered,
     DropPositions,
     Effect,
     EndCompaction,
@@ -73,6 +74,7 @@ from node.partition.imports import StateImport
 from node.partition.offset_bits import offsets_of, run_bits
 from node.partition.positions import Positions
 from node.partition.producers import Producers
+from node.partition.queue import QueueContext
 from node.partition.queues import Queues
 from node.partition.redrives import Redrives
 from node.partition.state import (
@@ -83,6 +85,7 @@ from node.partition.state import (
     UnknownFormat,
     check_version,
 )
+from node.partition.turn_applier import TurnApplier
 
 _CORE = b"core"
 # format; machine_version; next and first offset; log and wall time; bytes stored ever; highest
@@ -115,7 +118,7 @@ class PartitionMachine:
         self.holes = Holes()
         self.compacted = CompactedOffsets()
         self.compaction = CompactionProgress()
-        self.queues = Queues(self.holes, self.compacted)
+        self.queues = Queues(QueueContext(self.holes, self.compacted))
         self.origins = DeadLetterOrigins()
         # No dead letter or redriven record lies at or above this offset. Backups need it because
         # `origins` forgets deleted senders. It is not checkpointed, and no command depends on it.
@@ -462,13 +465,16 @@ class PartitionMachine:
                 queue.lease_next(session, expires_at_ms, count, at_ms)
 
     def _deliver(self, command: Deliver) -> Reply:
-        return self.queues.deliver(
-            command,
-            next_offset=self.next_offset,
-            log_time_ms=self.log_time_ms,
-            wall_time_ms=self.wall_time_ms,
-            machine_version=self.machine_version,
-        )
+        """Applies each turn. That of a deleted queue has no outcomes."""
+        outcomes, version = [], self.machine_version
+        self.queues.context.machine_version = version
+        for turn in command.turns:
+            if (queue := self.queues.numbered(turn.queue)) is None:
+                outcomes.append(b"")
+            else:
+                applier = TurnApplier(queue, turn, self.log_time_ms, self.wall_time_ms, version)
+                outcomes.append(applier.apply(self.next_offset))
+        return Delivered(tuple(outcomes))
 
     def _seek(self, command: SeekQueue) -> Reply:
         queue = self.queues.get(command.subscription_id)
@@ -555,14 +561,17 @@ class PartitionMachine:
             and bisect_left(letters, hole.first_offset) == bisect_left(letters, hole.next_offset)
             and self._add_hole(hole)
         ]
-        self.queues.cut_out(sorted(added))
+        in_order = sorted(added)
+        for queue in self.queues:
+            queue.cut_out(in_order)
         first_offset = min(command.first_offset, self.next_offset, *letters[:1])
         first_offset = self.redrives.needed_from(first_offset)
         first_offset = self.holes.trim(max(first_offset, self.first_offset))
         if first_offset > self.first_offset:
             self.first_offset = first_offset
             self.compacted.discard(0, first_offset - first_offset % CHUNK_OFFSETS)
-            self.queues.trim(first_offset)
+            for queue in self.queues:
+                queue.trim(first_offset)
             self.redrives.trim(first_offset)
         elif not added:
             return Trimmed(first_offset), ()

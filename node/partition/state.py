@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
 FORMAT_VERSION = 1
+VERSION_BYTE = bytes((FORMAT_VERSION,))
 
 # A name, and what makes its bytes; None instead: the segment is no more.
 FrozenSegment = tuple[bytes, Callable[[], bytes] | None]
@@ -53,6 +54,13 @@ class SegmentReader:
         before the next."""
         while self._at < len(self._data):
             yield self.numbers(head)
+
+    def rest(self, layout: struct.Struct) -> Iterator[tuple[Any, ...]]:
+        """Returns the remaining rows, all of which have this layout. It is faster than `rows`."""
+        try:
+            return layout.iter_unpack(self.take(len(self._data) - self._at))
+        except struct.error as error:
+            raise self._damaged(error) from error
 
     def take(self, size: int) -> bytes:
         begin = self._at

@@ -17,17 +17,15 @@ SUSPECTS_AT_FIRST_LOSS_MAX = 256
 
 
 def after_loss(
-    history: History, *, held_records: int, is_alone: bool, has_attempt_limit: bool
+    history: History, *, held_records: int, is_alone: bool, has_limit: bool
 ) -> tuple[History, bool]:
     """Returns the new history of a lost consumer's lease, and whether the attempt has failed.
 
     `held_records` counts the consumer's records in this partition. `is_alone` means that it is
-    known to have held no other record in any partition.
+    known to have held no other record in any partition. `has_limit` refers to failed attempts.
     """
-    if history.is_suspect or (is_alone and has_attempt_limit):
+    if history.is_suspect or (is_alone and has_limit):
         return replace(history, was_lost=True, is_suspect=True), True
-    is_suspect = history.was_lost or (
-        has_attempt_limit and held_records <= SUSPECTS_AT_FIRST_LOSS_MAX
-    )
+    is_suspect = history.was_lost or (has_limit and held_records <= SUSPECTS_AT_FIRST_LOSS_MAX)
     # Without a limit, a charge cannot dead-letter an innocent record.
-    return replace(history, was_lost=True, is_suspect=is_suspect), not has_attempt_limit
+    return replace(history, was_lost=True, is_suspect=is_suspect), not has_limit

@@ -30,7 +30,8 @@ from node.partition.commands import (
 )
 from node.partition.holes import Hole
 from node.partition.machine import PartitionMachine
-from node.partition.queue import DEAD_LETTER_RETRY_MS, Queue
+from node.partition.old_versions import DEAD_LETTER_RETRY_MS
+from node.partition.queue import Queue
 from node.partition.queue_rows import FailedAttempt
 from node.partition.queue_turn import (
     EXPIRE_NOW,
@@ -418,7 +419,31 @@ def _compare(random: Random) -> None:
         waiting = sum(record.state in ("new", "waiting") for record in known)
         assert p.queue.backlog_records(p.machine.next_offset) == waiting
         assert p.queue.dropped == model.dropped
+        assert_tables_are_consistent(p.queue)
     assert_replay_is_equal(p, checkpoint)
+
+
+def assert_tables_are_consistent(queue: Queue) -> None:
+    """Checks the invariants that the classes in queue_tables.py state."""
+    sessions, leases, waiting = queue.sessions, queue.leases, queue.waiting
+    for table in (leases, waiting, queue.dead_letters):
+        assert list(table) == sorted(table)
+        assert all(row.bits and row_id < queue.next_id for row_id, row in table.items())
+        assert table.records == sum(row.bits.bit_count() for row in table.values())
+    delayed = [row.bits.bit_count() for row in waiting.values() if row.due_at_ms]
+    assert waiting.delayed_records == sum(delayed)
+    assert sessions.numbers == {one.session_id: number for number, one in sessions.items()}
+    assert sessions.lease_ids.keys() == sessions.held_records.keys() == sessions.keys()
+    assert {*sessions.presence, *(lease.session for lease in leases.values())} <= sessions.keys()
+    for number in sessions:
+        held = {n: lease.bits.bit_count() for n, lease in leases.items() if lease.session == number}
+        assert list(sessions.lease_ids[number]) == list(held)
+        assert sessions.held_records[number] == sum(held.values())
+    next_number = 1
+    for row in queue.dead_letters.values():
+        assert row.first_number >= next_number
+        next_number = row.first_number + row.bits.bit_count()
+    assert queue.next_dead_letter >= next_number
 
 
 def assert_replay_is_equal(p: Partition, checkpoint: Checkpoint) -> None:
@@ -426,6 +451,8 @@ def assert_replay_is_equal(p: Partition, checkpoint: Checkpoint) -> None:
     restored = checkpoint.restore() if checkpoint.index else PartitionMachine()
     for index in range(checkpoint.index + 1, len(p.history) + 1):
         restored.apply(index, 1, codec.decode(codec.encode(p.history[index - 1])))
+    for queue in restored.queues:
+        assert_tables_are_consistent(queue)
     whole, again = Checkpoint(), Checkpoint()
     for machine, into in ((p.machine, whole), (restored, again)):
         machine.mark_all_changed()
@@ -454,7 +481,7 @@ def test_rows_that_came_and_went_cost_a_checkpoint_nothing() -> None:
         p.turn(granted=(1, 0, 0, offset, 1))
         if offset != 1_000:
             p.turn(settled=(p.queue.next_id - 1, 0, 0))
-    assert len(p.queue.changed_blocks) < 15
+    assert len(p.queue.ids.changed_blocks) < 15
     names = [name for name, _ in p.machine.freeze().changed_segments() if b"/rows/" in name]
     assert len(names) == 1
     p.turn(settled=(next(iter(p.queue.leases)), 0, 0))
