@@ -118,7 +118,7 @@ class PartitionMachine:
         self.holes = Holes()
         self.compacted = CompactedOffsets()
         self.compaction = CompactionProgress()
-        self.queues = Queues(QueueContext(self.holes, self.compacted))
+        self.queues = Queues(QueueContext(self.holes, self.compacted, machine_version))
         self.origins = DeadLetterOrigins()
         # No dead letter or redriven record lies at or above this offset. Backups need it because
         # `origins` forgets deleted senders. It is not checkpointed, and no command depends on it.
@@ -294,6 +294,7 @@ class PartitionMachine:
         self._advance_clocks(Stamp(state.log_time_ms, state.wall_time_ms))
         self.settings, self.producers, self.dedup = state.settings, state.producers, state.dedup
         self.positions, self.queues, self.redrives = state.positions, state.queues, state.redrives
+        self.queues.context.machine_version = self.machine_version
         state.holes.copy_from(self.holes)  # the queues refer to that object
         self.holes = state.holes
         self.compacted, self.compaction = state.compacted, state.compaction
@@ -466,13 +467,12 @@ class PartitionMachine:
 
     def _deliver(self, command: Deliver) -> Reply:
         """Applies each turn. That of a deleted queue has no outcomes."""
-        outcomes, version = [], self.machine_version
-        self.queues.context.machine_version = version
+        outcomes = []
         for turn in command.turns:
             if (queue := self.queues.numbered(turn.queue)) is None:
                 outcomes.append(b"")
             else:
-                applier = TurnApplier(queue, turn, self.log_time_ms, self.wall_time_ms, version)
+                applier = TurnApplier(queue, turn, self.log_time_ms, self.wall_time_ms)
                 outcomes.append(applier.apply(self.next_offset))
         return Delivered(tuple(outcomes))
 
@@ -628,6 +628,7 @@ class PartitionMachine:
             self.machine_version, command.machine_version, self.queues, self.next_offset
         )
         self.machine_version = max(self.machine_version, command.machine_version)
+        self.queues.context.machine_version = self.machine_version
         return MachineVersionSet(self.machine_version)
 
     def freeze(self) -> FrozenPartition:
@@ -727,6 +728,7 @@ class PartitionMachine:
             window_ms,
             expiry_ms,
         ) = _CORE_LAYOUT.unpack(data)
+        self.queues.context.machine_version = self.machine_version
         self.dedup.restore_bounds(dedup_first, dedup_next)
         self.settings = Settings(version, count, DedupOverflow(overflow), window_ms, expiry_ms)
 

@@ -57,8 +57,8 @@ class QueueContext:
 
     holes: Holes
     compacted: CompactedOffsets
+    machine_version: int  # The machine keeps it equal to its own.
     counts: QueueCounts = field(default_factory=QueueCounts)
-    machine_version: int = 0
 
 
 class Queue:

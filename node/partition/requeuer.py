@@ -18,11 +18,11 @@ class Requeuer:
     that was derived is therefore cached, and the new rows share it.
     """
 
-    def __init__(self, queue: Queue, turn: QueueTurn, now_ms: int, machine_version: int) -> None:
+    def __init__(self, queue: Queue, turn: QueueTurn, now_ms: int) -> None:
         self._queue = queue
         self._turn = turn
         self._now_ms = now_ms  # wall time
-        self._machine_version = machine_version
+        self._machine_version = queue.context.machine_version
         is_crowded = 0 < turn.retry_rows_max <= len(queue.waiting)
         self._retry_rows = RetryRows(queue.waiting) if is_crowded else None
         self._last_failure: tuple[object, History] | None = None

@@ -40,9 +40,8 @@ _NOT_FOUND = SettlementOutcome.NOT_FOUND
 class TurnApplier:
     """Holds what is constant during one turn. It has no state that outlives the turn."""
 
-    def __init__(
-        self, queue: Queue, turn: QueueTurn, log_time_ms: int, wall_time_ms: int, version: int
-    ) -> None:
+    def __init__(self, queue: Queue, turn: QueueTurn, log_time_ms: int, wall_time_ms: int) -> None:
+        version = queue.context.machine_version
         if version < ALL_TURN_FIELDS_SINCE:
             turn = without_newer_fields(turn, version)
         self._queue = queue
@@ -52,7 +51,7 @@ class TurnApplier:
         self._machine_version = version
         self._delivered_at_ms = wall_time_ms if version >= features.LEASE_OPTIONS else 0
         self._counts = queue.context.counts
-        self._requeuer = Requeuer(queue, turn, wall_time_ms, version)
+        self._requeuer = Requeuer(queue, turn, wall_time_ms)
 
     def apply(self, next_offset: int) -> bytes:
         """Returns the outcomes that Delivered describes. The order of the steps must not change."""
