@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from node.partition.holes import Holes
 from node.partition.offset_bits import bits_at, first_bit, offsets_of, run_bits
-from node.partition.state import FORMAT_VERSION, FrozenSegment, SegmentReader
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 CHUNK_OFFSETS = 16_384
 # Once a partition's set takes this much memory, no record is removed from a further chunk.
@@ -204,7 +204,7 @@ class CompactedOffsets:
         ]
         if self.serial != self._stored_serial:
             self._stored_serial = self.serial
-            data = bytes((FORMAT_VERSION,)) + _SERIAL_LAYOUT.pack(self.serial)
+            data = VERSION_BYTE + _SERIAL_LAYOUT.pack(self.serial)
             frozen.append((_SERIAL, lambda: data))
         return frozen
 
@@ -290,4 +290,4 @@ def _without_shared_chunk(pieces: list[_Piece]) -> list[_Piece]:
 
 
 def _encode(piece: _Piece) -> bytes:
-    return bytes((FORMAT_VERSION,)) + _PIECE_HEAD.pack(*piece[:5], len(piece.packed)) + piece.packed
+    return VERSION_BYTE + _PIECE_HEAD.pack(*piece[:5], len(piece.packed)) + piece.packed

@@ -6,7 +6,7 @@ import struct
 from typing import NamedTuple
 
 from node.partition.commands import EndCompaction
-from node.partition.state import FORMAT_VERSION, FrozenSegment, SegmentReader
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 MARKS_MAX = 64
 
@@ -78,7 +78,7 @@ class CompactionProgress:
             self.ended_at_ms,
             self.has_held_records,
         )
-        data = b"".join((bytes((FORMAT_VERSION,)), head, *(_MARK.pack(*m) for m in self._marks)))
+        data = b"".join((VERSION_BYTE, head, *(_MARK.pack(*m) for m in self._marks)))
         return [(_SEGMENT, lambda: data)]
 
     def restore(self, name: bytes, data: bytes) -> None:

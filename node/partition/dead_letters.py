@@ -11,7 +11,7 @@ from node.partition.buckets import SUBSCRIPTION_BUCKETS, BucketTable, subscripti
 from node.partition.commands import CommandRefused, DeadLetterOrigin, Reason
 from node.partition.offset_bits import bytes_of, run_bits
 from node.partition.queue import Queue
-from node.partition.state import FORMAT_VERSION, SegmentReader
+from node.partition.state import VERSION_BYTE, SegmentReader
 
 _PREFIX = b"origins/"
 _ROW = struct.Struct("<HHIQ")  # lengths of the topic's and the subscription's id, partition, number
@@ -142,7 +142,7 @@ def _key(origin: DeadLetterOrigin) -> _Key:
 
 
 def _encode(rows: dict[_Key, StoredNumbers]) -> bytes:
-    parts = [bytes((FORMAT_VERSION,))]
+    parts = [VERSION_BYTE]
     for key, (last, bits, expires_at_ms) in sorted(rows.items()):
         topic_id, subscription_id = key[0].encode(), key[2].encode()
         partition = key[1] | (_HAS_BITS if bits else 0) | (_HAS_EXPIRY if expires_at_ms else 0)

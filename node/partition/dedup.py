@@ -15,9 +15,10 @@ import struct
 from array import array
 from collections.abc import Sequence
 from functools import partial
+from itertools import accumulate, pairwise
 
 from node.partition.commands import Appended, CommandRefused, DedupOverflow, Reason, Settings
-from node.partition.state import FORMAT_VERSION, FrozenSegment, UnknownFormat, check_version
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader, UnknownFormat
 
 # A batch with ids becomes commands of at most this many records, which bounds the time of an apply.
 COMMAND_RECORDS_MAX = 5_000
@@ -238,7 +239,7 @@ def _encode(block: _Block) -> bytes:
     count = len(block.ids)
     return b"".join(
         (
-            bytes((FORMAT_VERSION,)),
+            VERSION_BYTE,
             _COUNT.pack(count),
             struct.pack(f"<{count}Q", *block.offsets),
             struct.pack(f"<{count}Q", *block.append_times_ms),
@@ -250,21 +251,13 @@ def _encode(block: _Block) -> bytes:
 
 
 def _decode(name: bytes, data: bytes) -> _Block:
-    check_version(name, data)
-    block = _Block()
-    try:
-        (count,) = _COUNT.unpack_from(data, 1)
-        at = 1 + _COUNT.size
-        for column in (block.offsets, block.append_times_ms, block.log_times_ms):
-            column.extend(struct.unpack_from(f"<{count}Q", data, at))
-            at += 8 * count
-    except struct.error as error:
-        raise UnknownFormat(f"segment {name!r} is damaged: {error}") from error
-    lengths = data[at : at + count]
-    at += count
-    for length in lengths:
-        block.ids.append(data[at : at + length])
-        at += length
-    if at != len(data) or len(lengths) != count:
-        raise UnknownFormat(f"segment {name!r} has {len(data)} bytes instead of {at}")
+    reader, block = SegmentReader(name, data), _Block()
+    (count,) = reader.numbers(_COUNT)
+    for column in (block.offsets, block.append_times_ms, block.log_times_ms):
+        column.extend(reader.numbers(struct.Struct(f"<{count}Q")))
+    lengths = reader.take(count)
+    ids = reader.take(sum(lengths))
+    if not reader.is_at_end:
+        raise UnknownFormat(f"segment {name!r} has bytes after its last id")
+    block.ids = [ids[begin:end] for begin, end in pairwise(accumulate(lengths, initial=0))]
     return block

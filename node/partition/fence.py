@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 
 from node.partition.commands import CommandRefused, Reason, SlotMapFenced
-from node.partition.state import FORMAT_VERSION, FrozenSegment, SegmentReader
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 _SEGMENT = b"fence"
 _LAYOUT = struct.Struct("<QQ")  # the partition epoch and the boundary offset
@@ -39,7 +39,7 @@ class SlotMapFence:
         if not self._is_changed:
             return []
         self._is_changed = False
-        data = bytes((FORMAT_VERSION,)) + _LAYOUT.pack(self.epoch, self._boundary_offset)
+        data = VERSION_BYTE + _LAYOUT.pack(self.epoch, self._boundary_offset)
         return [(_SEGMENT, lambda: data)]
 
     def mark_all_changed(self) -> None:

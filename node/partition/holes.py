@@ -10,7 +10,7 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
 
-from node.partition.state import FORMAT_VERSION, FrozenSegment, UnknownFormat, check_version
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 _SEGMENT = b"holes"
 HOLES_MAX = 10_000
@@ -137,15 +137,11 @@ class Holes:
         return [(_SEGMENT, (lambda: _encode(holes)) if holes else None)]
 
     def restore(self, name: bytes, data: bytes) -> None:
-        check_version(name, data)
-        try:
-            self._holes = [Hole(*numbers) for numbers in _HOLE.iter_unpack(data[1:])]
-        except struct.error as error:
-            raise UnknownFormat(f"segment {name!r} is damaged: {error}") from error
+        self._holes = [Hole(*numbers) for numbers in SegmentReader(name, data).rest(_HOLE)]
         for hole in self._holes:
             self._count(hole, 1)
         self._has_changed = False
 
 
 def _encode(holes: list[Hole]) -> bytes:
-    return bytes((FORMAT_VERSION,)) + b"".join([_HOLE.pack(*hole) for hole in holes])
+    return VERSION_BYTE + b"".join([_HOLE.pack(*hole) for hole in holes])

@@ -13,14 +13,13 @@ from collections.abc import Iterable
 from functools import partial
 
 from node.partition.commands import CommandRefused, Reason, StageState
-from node.partition.state import FORMAT_VERSION, FrozenSegment, UnknownFormat, check_version
+from node.partition.state import VERSION_BYTE, FrozenSegment, UnknownFormat, check_version
 
 # A queue's number is the index of the entry that opened it. No log reaches this index.
 RESTORED_QUEUE_NUMBER_MIN = 1 << 48
 
 _COMPLETE = b"import/complete"
 _PART = b"import/part/%08x"
-_VERSION = bytes((FORMAT_VERSION,))
 _SEGMENT_HEAD = struct.Struct("<HI")  # the lengths of a segment's name and data
 
 Segments = list[tuple[bytes, bytes]]
@@ -88,9 +87,9 @@ class StateImport:
         count = len(self._parts)
         frozen: list[FrozenSegment] = [(_PART % n, None) for n in range(count, self._stored_parts)]
         for number in range(self._unchanged_parts, count):
-            frozen.append((_PART % number, partial(_VERSION.__add__, self._parts[number])))
+            frozen.append((_PART % number, partial(VERSION_BYTE.__add__, self._parts[number])))
         if self._completion_changed:
-            frozen.append((_COMPLETE, lambda: _VERSION))
+            frozen.append((_COMPLETE, lambda: VERSION_BYTE))
         self._stored_parts = self._unchanged_parts = count
         self._completion_changed = False
         return frozen

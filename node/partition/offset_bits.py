@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import compress
 
-from node.partition.state import FORMAT_VERSION, FrozenSegment, SegmentReader
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 BLOCK_OFFSETS = 4_096
 _FULL = (1 << BLOCK_OFFSETS) - 1
@@ -171,7 +171,7 @@ class SettledOffsets:
     def move(self, floor: int) -> None:
         """Settled is what lies below `floor`, and nothing else: a new start."""
         self.floor = floor
-        self._dirty.update((number // _SEGMENT_BLOCKS, None) for number in self._blocks)
+        self.mark_all_changed()
         self._blocks.clear()
 
     def raise_to(self, floor: int) -> None:
@@ -234,11 +234,9 @@ def by_block(first: int, end: int) -> Iterator[tuple[int, int]]:
 
 def _encode(blocks: list[int]) -> bytes:
     """A full block has no bytes, an empty one does not appear."""
-    parts = [bytes((FORMAT_VERSION,))]
+    parts = [VERSION_BYTE]
     for number, block in enumerate(blocks):
         if block:
-            size = 0 if block == _FULL else (block.bit_length() + 7) // 8
-            parts.append(
-                _BLOCK_HEAD.pack(number, size) + (block.to_bytes(size, "little") if size else b"")
-            )
+            data = b"" if block == _FULL else bytes_of(block)
+            parts += (_BLOCK_HEAD.pack(number, len(data)), data)
     return b"".join(parts)

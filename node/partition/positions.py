@@ -26,7 +26,7 @@ from node.partition.commands import (
     PositionCommitted,
     Reason,
 )
-from node.partition.state import FORMAT_VERSION, FrozenSegment, SegmentReader
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 _PREFIX = b"positions/"
 _OWNERS = b"positions/owners"  # behind all buckets
@@ -207,7 +207,7 @@ class Positions(BucketTable[str, Position]):
 
 
 def _encode(bucket: dict[str, Position]) -> bytes:
-    parts = [bytes((FORMAT_VERSION,))]
+    parts = [VERSION_BYTE]
     for subscription_id in sorted(bucket):
         known = bucket[subscription_id]
         name, metadata = subscription_id.encode(), known.metadata.encode()
@@ -215,8 +215,7 @@ def _encode(bucket: dict[str, Position]) -> bytes:
         parts.append(
             _HEAD.pack(len(name), flagged, known.position, known.generation, known.log_time_ms)
         )
-        parts.append(name)
-        parts.append(metadata)
+        parts += (name, metadata)
         if known.mark:
             parts.append(_MARK.pack(known.mark.epoch, known.mark.sequence, known.mark.offset))
     return b"".join(parts)
@@ -233,7 +232,7 @@ def _decode(name: bytes, data: bytes) -> dict[str, Position]:
 
 
 def _encode_owners(owners: dict[str, Owner]) -> bytes:
-    parts = [bytes((FORMAT_VERSION,))]
+    parts = [VERSION_BYTE]
     for subscription_id in sorted(owners):
         owner = owners[subscription_id]
         name, session = subscription_id.encode(), owner.session_id.encode()

@@ -31,7 +31,7 @@ from node.partition.commands import (
     Reason,
     SequenceRules,
 )
-from node.partition.state import FORMAT_VERSION, SegmentReader
+from node.partition.state import VERSION_BYTE, SegmentReader
 
 _BATCH = struct.Struct("<QIQQ")  # base_sequence, record_count, base_offset, append_time_ms
 _HEAD = struct.Struct("<QIQQQBH")  # id, epoch, next_sequence, last_offset + 1, log time, lengths
@@ -83,12 +83,7 @@ class Producers(BucketTable[int, KnownProducer]):
         if sequence.base_sequence == known.next_sequence:
             return None
         if sequence.base_sequence > known.next_sequence:
-            return CommandRefused(
-                Reason.SEQUENCE_GAP,
-                f"producer {sequence.producer_id} sent sequence {sequence.base_sequence}, "
-                f"the next is {known.next_sequence}",
-                expected_sequence=known.next_sequence,
-            )
+            return _gap(sequence, known.next_sequence)
         return _repeat(sequence, known, record_count)
 
     def appended(
@@ -190,12 +185,7 @@ class Producers(BucketTable[int, KnownProducer]):
         for base_sequence, count, base_offset, append_time_ms in _BATCH.iter_unpack(window):
             if base_sequence == sequence.base_sequence and count == record_count:
                 return Appended(base_offset, count, append_time_ms, duplicate=True)
-        return CommandRefused(
-            Reason.SEQUENCE_GAP,
-            f"producer {sequence.producer_id} sent sequence {sequence.base_sequence}, "
-            f"the next is {expected}",
-            expected_sequence=expected,
-        )
+        return _gap(sequence, expected)
 
     def _check_unknown(self, sequence: ProducerSequence) -> CommandRefused | None:
         if sequence.producer_id <= self.highest_expired_id:
@@ -226,6 +216,11 @@ def _other_epoch(sequence: ProducerSequence, known: KnownProducer) -> CommandRef
         f"epoch {sequence.epoch} of producer {sequence.producer_id} was not opened in this "
         f"partition, {known.epoch} is; open it for this topic",
     )
+
+
+def _gap(sequence: ProducerSequence, expected: int) -> CommandRefused:
+    text = f"producer {sequence.producer_id} sent sequence {sequence.base_sequence}"
+    return CommandRefused(Reason.SEQUENCE_GAP, f"{text}, the next is {expected}", expected)
 
 
 def _fenced(producer_id: int, epoch: int, newer: int) -> CommandRefused:
@@ -267,7 +262,7 @@ def _repeat(
 
 
 def _encode(bucket: dict[int, KnownProducer]) -> bytes:
-    parts = [bytes((FORMAT_VERSION,))]
+    parts = [VERSION_BYTE]
     for producer_id in sorted(bucket):
         known = bucket[producer_id]
         parts.append(
@@ -281,8 +276,7 @@ def _encode(bucket: dict[int, KnownProducer]) -> bytes:
                 len(known.state),
             )
         )
-        parts.append(known.window)
-        parts.append(known.state)
+        parts += (known.window, known.state)
     return b"".join(parts)
 
 

@@ -14,9 +14,9 @@ from dataclasses import dataclass, replace
 from operator import itemgetter
 from typing import NamedTuple
 
-from node.partition.offset_bits import run_bits
+from node.partition.offset_bits import bytes_of, run_bits
 from node.partition.queue_turn import LEASE_EXPIRED
-from node.partition.state import FORMAT_VERSION, SegmentReader, UnknownFormat
+from node.partition.state import VERSION_BYTE, SegmentReader, UnknownFormat
 
 # Of each record that failed: memory on every replica.
 ATTEMPTS_KEPT, REASON_KEPT_MAX = 16, 200
@@ -244,7 +244,7 @@ _DEADLINE = struct.Struct("<QI")  # log time, bytes of bits
 
 def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
     """In order of their ids."""
-    parts = [bytes((FORMAT_VERSION,))]
+    parts = [VERSION_BYTE]
     for row_id, row in sorted(rows, key=itemgetter(0)):
         match row:
             case Lease():
@@ -323,8 +323,8 @@ def _encode_deadlines(lease: Lease) -> bytes:
         return b""
     parts = [bytes((len(lease.deadlines),))]
     for at_ms, bits in ((0, lease.expired), *lease.deadlines):
-        size = (bits.bit_length() + 7) // 8
-        parts += (_DEADLINE.pack(at_ms, size), bits.to_bytes(size, "little"))
+        data = bytes_of(bits)
+        parts += (_DEADLINE.pack(at_ms, len(data)), data)
     return b"".join(parts)
 
 
@@ -352,7 +352,7 @@ def _decode_attempts(reader: SegmentReader) -> tuple[FailedAttempt, ...]:
 
 
 def encode_sessions(sessions: dict[int, Session]) -> bytes:
-    parts = [bytes((FORMAT_VERSION,))]
+    parts = [VERSION_BYTE]
     for number, session in sessions.items():
         session_id, consumer_name = session.session_id.encode(), session.consumer_name.encode()
         parts.append(_SESSION.pack(number, session.timeout_ms, len(session_id), len(consumer_name)))

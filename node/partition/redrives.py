@@ -16,15 +16,15 @@ import struct
 from dataclasses import dataclass
 
 from node.partition.commands import CommandRefused, EndRedrive, Reason, Redrive, Redriven
-from node.partition.offset_bits import SettledOffsets, run_bits
-from node.partition.state import FORMAT_VERSION, FrozenSegment, UnknownFormat, check_version
+from node.partition.offset_bits import SettledOffsets, bytes_of, run_bits
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 _CORE = b"redrives/core"
 _DEPARTED = b"redrives/departed/"
-# Format; operation, its end offset and count; next number; first and next offset of records that
-# came back; floor of those departed. Then, if some are on their way: number, base offset and
-# partition; lengths of bits, topic's and subscription's id.
-_HEAD = struct.Struct("<BQQQQQQQ")
+# The operation, its end offset and its count; the next number; the first and the end offset of the
+# returned records; the floor of the departed ones. If letters are in transit, a row follows:
+# number, base offset and partition; the lengths of the bits, the topic id and the subscription id.
+_HEAD = struct.Struct("<QQQQQQQ")
 _ROW = struct.Struct("<QQIIHH")
 
 
@@ -171,8 +171,7 @@ class Redrives:
         self.departed.raise_to(first_offset)
 
     def _encode(self) -> bytes:
-        head = _HEAD.pack(
-            FORMAT_VERSION,
+        head = VERSION_BYTE + _HEAD.pack(
             self._operation,
             self._end_offset,
             self._count,
@@ -184,38 +183,20 @@ class Redrives:
         letters = self.departing
         if letters is None:
             return head
-        bits = letters.bits.to_bytes((letters.bits.bit_length() + 7) // 8, "little")
+        bits = bytes_of(letters.bits)
         texts = letters.topic_id.encode(), letters.subscription_id.encode()
         numbers = letters.first_number, letters.base_offset, letters.partition
         return b"".join((head, _ROW.pack(*numbers, len(bits), *map(len, texts)), bits, *texts))
 
     def _decode(self, data: bytes) -> None:
-        check_version(_CORE, data)
-        try:
-            (
-                _,
-                self._operation,
-                self._end_offset,
-                self._count,
-                self._next_number,
-                self._returned_from,
-                self._returned_to,
-                floor,
-            ) = _HEAD.unpack_from(data)
-            self.departed.raise_to(floor)
-            if len(data) == _HEAD.size:
-                return
-            number, base_offset, partition, *sizes = _ROW.unpack_from(data, _HEAD.size)
-            bits_at = _HEAD.size + _ROW.size
-            topic_at = bits_at + sizes[0]
-            subscription_at = topic_at + sizes[1]
+        reader = SegmentReader(_CORE, data)
+        self._operation, self._end_offset, self._count, *rest = reader.numbers(_HEAD)
+        self._next_number, self._returned_from, self._returned_to, floor = rest
+        self.departed.raise_to(floor)
+        if not reader.is_at_end:
+            number, base_offset, partition, *sizes = reader.numbers(_ROW)
+            bits = int.from_bytes(reader.take(sizes[0]), "little")
+            topic_id, subscription_id = reader.text(sizes[1]), reader.text(sizes[2])
             self.departing = DepartingLetters(
-                number,
-                base_offset,
-                int.from_bytes(data[bits_at:topic_at], "little"),
-                data[subscription_at:].decode(),
-                data[topic_at:subscription_at].decode(),
-                partition,
+                number, base_offset, bits, subscription_id, topic_id, partition
             )
-        except (struct.error, UnicodeDecodeError) as error:
-            raise UnknownFormat(f"segment {_CORE!r} is damaged: {error}") from error

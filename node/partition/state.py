@@ -49,6 +49,10 @@ class SegmentReader:
         self._data = data
         self._at = 1
 
+    @property
+    def is_at_end(self) -> bool:
+        return self._at == len(self._data)
+
     def rows(self, head: struct.Struct) -> Iterator[tuple[Any, ...]]:
         """The numbers that each row begins with, to the end. The rest of a row is to be taken
         before the next."""

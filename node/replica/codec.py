@@ -1,18 +1,19 @@
-"""Commands <-> the bytes of log entries (proto/node/v1/command.proto): the only file knowing both.
+"""Encodes commands as log entries (proto/node/v1/command.proto), and decodes them.
 
-The body of an append is the last field of its command, and the first five bytes say where that
-field begins. So decoding parses the header alone, and the body is one slice. What is written is
-nevertheless one valid protobuf message.
+An append's batch is the last field of its message, and the first five bytes give that field's
+position. Decoding therefore parses only the header and slices out the batch. The whole entry is
+still a valid protobuf message.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from dataclasses import fields
-from typing import Any
+from functools import partial
+from operator import attrgetter
+from typing import Any, TypeVar
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from cluster import features
 from node.partition.commands import (
@@ -68,6 +69,10 @@ _HEADER = struct.Struct("<BI")
 _BATCH_TAG = 0x7A  # field 15, length-delimited
 _BATCH_HEAD_BYTES = 6  # the tag and a length of always five bytes
 _SEQUENCE_RULES = {rules.value: rules for rules in SequenceRules}
+_TURN_FIELDS = QueueTurn.__match_args__
+_turn_values = attrgetter(*_TURN_FIELDS)
+
+T = TypeVar("T")
 
 
 class UnknownCommand(ValueError):
@@ -115,15 +120,10 @@ def encode_append(append: Append) -> bytes:
         body.columns = append.columns
     if append.grants:
         body.grants.extend(append.grants)
-        message.machine_version = 2
+        message.machine_version = features.QUEUES
     if append.origin is not None:
-        origin = append.origin
-        body.dead_letter_origin.topic_id = origin.topic_id
-        body.dead_letter_origin.partition = origin.partition
-        body.dead_letter_origin.subscription_id = origin.subscription_id
-        body.dead_letter_origin.number = origin.number
-        message.machine_version = features.ROUTED_LETTERS if origin.bits else 2
-        body.dead_letter_origin.bits = bytes_of(origin.bits)
+        _fill(body.dead_letter_origin, append.origin)
+        message.machine_version = features.ROUTED_LETTERS if append.origin.bits else features.QUEUES
     if append.producer is not None and append.producer.rules:
         body.sequence_rules = append.producer.rules
         message.machine_version = features.SELF_FENCING
@@ -163,7 +163,7 @@ def decode(data: bytes | memoryview) -> Command:
         return _decode_append(message.append, stamp, batch)
     if kind is None or header_bytes != len(data):
         raise UnknownCommand(f"a command of unknown kind, {len(data)} bytes")
-    return _DECODERS[kind](message, stamp)
+    return _DECODERS[kind](getattr(message, kind), stamp)
 
 
 def batch_of(data: bytes | memoryview) -> bytes:
@@ -213,309 +213,11 @@ def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> 
         body.features,
         body.columns,
         tuple(body.grants),
-        _origin(body.dead_letter_origin) if body.HasField("dead_letter_origin") else None,
+        _read(DeadLetterOrigin, body.dead_letter_origin)
+        if body.HasField("dead_letter_origin")
+        else None,
         partition_epoch=body.partition_epoch,
         dedup_ids=tuple(body.dedup_ids[:]),
-    )
-
-
-def _origin(origin: pb.DeadLetterOrigin) -> DeadLetterOrigin:
-    bits = int.from_bytes(origin.bits, "little")
-    return DeadLetterOrigin(
-        origin.topic_id, origin.partition, origin.subscription_id, origin.number, bits
-    )
-
-
-def _put_commit_positions(message: pb.Command, command: CommitPositions) -> None:
-    message.commit_positions.SetInParent()
-    for commit in command.commits:
-        body = message.commit_positions.commits.add(
-            subscription_id=commit.subscription_id,
-            position=commit.position,
-            generation=commit.generation,
-            metadata=commit.metadata,
-        )
-        if commit.mark is not None:
-            message.machine_version = 8
-            body.mark.epoch = commit.mark.epoch
-            body.mark.sequence = commit.mark.sequence
-            body.mark.offset = commit.mark.offset
-
-
-def _put_deliver(message: pb.Command, command: Deliver) -> None:
-    is_newer = any(turn.dropped_reason or turn.keeps_attempts for turn in command.turns)
-    message.machine_version = 3 if is_newer else 2
-    message.deliver.SetInParent()
-    for turn in command.turns:
-        add_turn(message.deliver, turn)
-
-
-def _put_redrive(message: pb.Command, command: Redrive) -> None:
-    message.machine_version = 2
-    body = message.redrive
-    body.operation = command.operation
-    body.base_offset = command.base_offset
-    body.bits = bytes_of(command.bits)
-    body.subscription_id = command.subscription_id
-    body.topic_id = command.topic_id
-    body.partition = command.partition
-
-
-def _put_trim(message: pb.Command, command: Trim) -> None:
-    message.trim.SetInParent()
-    message.trim.first_offset = command.first_offset
-    message.trim.is_purge = command.is_purge
-    message.trim.holes.extend(number for hole in command.holes for number in hole)
-    message.machine_version = 2 if command.holes else 0
-
-
-def _put_compact(message: pb.Command, command: Compact) -> None:
-    message.machine_version = features.COMPACTION
-    message.compact.base_offset = command.base_offset
-    message.compact.bits = bytes_of(command.bits)
-    message.compact.stored_bytes = command.stored_bytes
-
-
-def _put_configure(message: pb.Command, command: Configure) -> None:
-    settings = command.settings
-    message.configure.version = settings.version
-    message.configure.dedup_window_count = settings.dedup_window_count
-    message.configure.dedup_overflow = int(settings.dedup_overflow)  # type: ignore[assignment]
-    message.configure.dedup_window_ms = settings.dedup_window_ms
-    message.configure.producer_expiry_ms = settings.producer_expiry_ms
-
-
-_ENCODERS: dict[type, Callable[..., None]] = {
-    CommitPositions: _put_commit_positions,
-    Deliver: _put_deliver,
-    Redrive: _put_redrive,
-    Trim: _put_trim,
-    Compact: _put_compact,
-    Configure: _put_configure,
-}
-
-
-def _commit_positions(message: pb.Command, stamp: Stamp) -> Command:
-    return CommitPositions(
-        stamp,
-        tuple(
-            PositionCommit(
-                commit.subscription_id,
-                commit.position,
-                commit.generation if commit.HasField("generation") else None,
-                commit.metadata,
-                GroupMark(commit.mark.epoch, commit.mark.sequence, commit.mark.offset)
-                if commit.HasField("mark")
-                else None,
-            )
-            for commit in message.commit_positions.commits
-        ),
-    )
-
-
-def _deliver(message: pb.Command, stamp: Stamp) -> Command:
-    return Deliver(stamp, tuple(map(decode_turn, message.deliver.turns)))
-
-
-def _redrive(message: pb.Command, stamp: Stamp) -> Command:
-    body = message.redrive
-    return Redrive(
-        stamp,
-        body.operation,
-        body.base_offset,
-        bits_of(body.bits),
-        body.subscription_id,
-        body.topic_id,
-        body.partition,
-    )
-
-
-def _trim(message: pb.Command, stamp: Stamp) -> Command:
-    holes = map(Hole, *[iter(message.trim.holes)] * 5)
-    return Trim(stamp, message.trim.first_offset, tuple(holes), message.trim.is_purge)
-
-
-def _compact(message: pb.Command, stamp: Stamp) -> Command:
-    body = message.compact
-    return Compact(stamp, body.base_offset, bits_of(body.bits), body.stored_bytes)
-
-
-def _configure(message: pb.Command, stamp: Stamp) -> Command:
-    body = message.configure
-    try:
-        overflow = DedupOverflow(body.dedup_overflow)
-    except ValueError as error:
-        raise UnknownCommand(f"dedup_overflow {body.dedup_overflow} is not known") from error
-    settings = Settings(
-        body.version,
-        body.dedup_window_count,
-        overflow,
-        body.dedup_window_ms,
-        body.producer_expiry_ms,
-    )
-    return Configure(stamp, settings)
-
-
-_DECODERS: dict[str, Callable[[pb.Command, Stamp], Command]] = {
-    "commit_positions": _commit_positions,
-    "deliver": _deliver,
-    "redrive": _redrive,
-    "trim": _trim,
-    "compact": _compact,
-    "configure": _configure,
-}
-
-
-def _plain(kind: type[Any], name: str, *, machine_version: int = 0) -> None:
-    """A command whose fields, behind its stamp, are those of its message."""
-    names = [field.name for field in fields(kind)][1:]
-
-    def put(message: pb.Command, command: Command) -> None:
-        message.machine_version = machine_version
-        body = getattr(message, name)
-        body.SetInParent()
-        for field in names:
-            value = getattr(command, field)
-            if isinstance(value, tuple):
-                getattr(body, field).extend(value)
-            else:
-                setattr(body, field, value)
-
-    def take(message: pb.Command, stamp: Stamp) -> Command:
-        body = getattr(message, name)
-        values = [getattr(body, field) for field in names]
-        command: Command = kind(
-            stamp, *(v if isinstance(v, int | str | bytes) else tuple(v) for v in values)
-        )
-        return command
-
-    _ENCODERS[kind], _DECODERS[name] = put, take
-
-
-_plain(OpenProducer, "open_producer")
-_plain(AssignPartition, "assign_partition", machine_version=2)
-_plain(DropPositions, "drop_positions")
-_plain(OpenQueue, "open_queue", machine_version=2)
-_plain(SeekQueue, "seek_queue", machine_version=2)
-_plain(CancelRecords, "cancel_records", machine_version=2)
-_plain(EndRedrive, "end_redrive", machine_version=2)
-_plain(ExpireProducers, "expire_producers")
-_plain(SetMachineVersion, "set_machine_version")
-_plain(SkipOffsets, "skip_offsets", machine_version=6)
-_plain(StageState, "stage_state", machine_version=6)
-_plain(FinishImport, "finish_import", machine_version=6)
-_plain(PurgeQueue, "purge_queue", machine_version=7)
-_plain(EndCompaction, "end_compaction", machine_version=features.COMPACTION)
-_plain(FenceSlotMap, "fence_slot_map", machine_version=8)
-
-
-def add_turn(deliver: pb.Deliver, turn: QueueTurn) -> None:
-    deliver.turns.add(
-        queue=turn.queue,
-        failed_attempts_max=turn.failed_attempts_max,
-        opened=[
-            pb.SessionOpening(
-                session_id=opening.session_id,
-                timeout_ms=opening.timeout_ms,
-                consumer_name=opening.consumer_name,
-            )
-            for opening in turn.opened
-        ],
-        settled=turn.settled,
-        returned=turn.returned,
-        given_up=[
-            pb.GiveUp(
-                lease_id=give_up.lease_id,
-                first=give_up.first,
-                count=give_up.count,
-                reason=give_up.reason,
-                headers=give_up.headers,
-            )
-            for give_up in turn.given_up
-        ],
-        extended=turn.extended,
-        closed=turn.closed,
-        expired=turn.expired,
-        dropped=turn.dropped,
-        dropped_reason=turn.dropped_reason,
-        keeps_attempts=turn.keeps_attempts,
-        reasons=[pb.FailureReason(entry=entry, reason=text) for entry, text in turn.reasons],
-        retry_rows_max=turn.retry_rows_max,
-        extended_ranges=turn.extended_ranges,
-        disconnected=turn.disconnected,
-        is_only_partition=turn.is_only_partition,
-        settles_waiting=turn.settles_waiting,
-        counts_every_delivery=turn.counts_every_delivery,
-        lease_total_ms_max=turn.lease_total_ms_max,
-        undelivered=turn.undelivered,
-        evicted=[pb.Eviction(source=one.source, bits=bytes_of(one.bits)) for one in turn.evicted],
-        evicted_reason=turn.evicted_reason,
-        presence=turn.presence,
-        had_consumer=turn.had_consumer,
-        purged_below=turn.purged_below,
-        reclaimed=turn.reclaimed,
-        sorted=map(_sorting_message, turn.sorted),
-        selected=map(_selection_message, turn.selected),
-        dead_lettered_below=turn.dead_lettered_below,
-        granted=turn.granted,
-        ahead=None
-        if turn.ahead is None
-        else pb.GrantsAhead(next_offset=turn.ahead.next_offset, granted=turn.ahead.granted),
-    )
-
-
-def _selection_message(chosen: Selection) -> pb.Selection:
-    bits = bytes_of(chosen.bits)
-    return pb.Selection(
-        session=chosen.session, lease_ms=chosen.lease_ms, source=chosen.source, bits=bits
-    )
-
-
-def decode_turn(turn: pb.QueueTurn) -> QueueTurn:
-    return QueueTurn(
-        turn.queue,
-        turn.failed_attempts_max,
-        tuple(
-            SessionOpening(opening.session_id, opening.timeout_ms, opening.consumer_name)
-            for opening in turn.opened
-        ),
-        tuple(turn.settled),
-        tuple(turn.returned),
-        tuple(
-            GiveUp(give_up.lease_id, give_up.first, give_up.count, give_up.reason, give_up.headers)
-            for give_up in turn.given_up
-        ),
-        tuple(turn.extended),
-        tuple(turn.closed),
-        tuple(turn.expired),
-        tuple(turn.dropped),
-        tuple(map(_sorting, turn.sorted)),
-        turn.dead_lettered_below,
-        tuple(turn.granted),
-        GrantsAhead(turn.ahead.next_offset, tuple(turn.ahead.granted))
-        if turn.HasField("ahead")
-        else None,
-        tuple(
-            Selection(chosen.session, chosen.lease_ms, chosen.source, bits_of(chosen.bits))
-            for chosen in turn.selected
-        ),
-        turn.dropped_reason,
-        turn.keeps_attempts,
-        tuple((told.entry, told.reason) for told in turn.reasons),
-        turn.retry_rows_max,
-        tuple(turn.extended_ranges),
-        tuple(turn.disconnected),
-        turn.is_only_partition,
-        turn.settles_waiting,
-        turn.counts_every_delivery,
-        turn.lease_total_ms_max,
-        tuple(turn.undelivered),
-        tuple(Eviction(one.source, bits_of(one.bits)) for one in turn.evicted),
-        turn.evicted_reason,
-        tuple(turn.presence),
-        turn.had_consumer,
-        turn.purged_below,
-        reclaimed=tuple(turn.reclaimed),
     )
 
 
@@ -523,7 +225,74 @@ def bits_of(data: bytes) -> int:
     return int.from_bytes(data, "little")
 
 
-def _sorting_message(sorting: Sorting) -> pb.Sorting:
+# --- dataclasses whose fields have the same names in their messages ------------------------------
+
+
+def _values(item: Any) -> dict[str, Any]:
+    """Returns the fields of a dataclass, except its stamp, as the arguments of its message."""
+    values = {name: getattr(item, name) for name in item.__match_args__ if name != "stamp"}
+    if "bits" in values:
+        values["bits"] = bytes_of(values["bits"])
+    return values
+
+
+def _fill(body: Message, item: object) -> None:
+    body.SetInParent()
+    body.MergeFrom(type(body)(**_values(item)))
+
+
+def _read(kind: type[T], body: Message, *values: object) -> T:
+    """Builds a dataclass from `values` and, for its remaining fields, from its message."""
+    for name in kind.__match_args__[len(values) :]:  # type: ignore[attr-defined]
+        value = bits_of(getattr(body, name)) if name == "bits" else getattr(body, name)
+        values += (value if isinstance(value, int | str | bytes) else tuple(value),)
+    return kind(*values)
+
+
+# --- turns ---------------------------------------------------------------------------------------
+
+
+def _encode_deliver(message: pb.Command, command: Deliver) -> None:
+    is_newer = any(turn.dropped_reason or turn.keeps_attempts for turn in command.turns)
+    message.machine_version = features.FAILED_ATTEMPTS if is_newer else features.QUEUES
+    message.deliver.SetInParent()
+    for turn in command.turns:
+        # A turn uses few of its fields, and protobuf is slow for each one that it is given.
+        pairs = zip(_TURN_FIELDS, _turn_values(turn), strict=True)
+        values = {name: value for name, value in pairs if value}
+        for name, value in values.items():
+            if name in _TURN_LISTS:
+                values[name] = map(_TURN_LISTS[name][0], value)
+        if (ahead := turn.ahead) is not None:
+            values["ahead"] = pb.GrantsAhead(next_offset=ahead.next_offset, granted=ahead.granted)
+        message.deliver.turns.add(**values)
+
+
+def _decode_turn(body: pb.QueueTurn) -> QueueTurn:
+    turn = QueueTurn(0)
+    for field, value in body.ListFields():
+        name = field.name
+        if name in _TURN_LISTS:
+            value = tuple(map(_TURN_LISTS[name][1], value))
+        elif name == "ahead":
+            value = GrantsAhead(value.next_offset, tuple(value.granted))
+        elif not isinstance(value, (int, str)):
+            value = tuple(value)
+        setattr(turn, name, value)
+    return turn
+
+
+# A turn may have a selection or a group for each record, so these avoid `_values` and `_read`.
+def _encode_selection(one: Selection) -> pb.Selection:
+    bits = bytes_of(one.bits)
+    return pb.Selection(session=one.session, lease_ms=one.lease_ms, source=one.source, bits=bits)
+
+
+def _decode_selection(body: pb.Selection) -> Selection:
+    return Selection(body.session, body.lease_ms, body.source, bits_of(body.bits))
+
+
+def _encode_sorting(sorting: Sorting) -> dict[str, Any]:
     groups = [
         pb.RecordGroup(
             bits=bytes_of(group.bits),
@@ -537,16 +306,10 @@ def _sorting_message(sorting: Sorting) -> pb.Sorting:
         )
         for group in sorting.groups
     ]
-    return pb.Sorting(
-        first=sorting.first,
-        count=sorting.count,
-        groups=groups,
-        source=sorting.source,
-        source_due_at_ms=sorting.source_due_at_ms,
-    )
+    return _values(sorting) | {"groups": groups}
 
 
-def _sorting(sorting: pb.Sorting) -> Sorting:
+def _decode_sorting(body: pb.Sorting) -> Sorting:
     groups = (
         RecordGroup(
             bits_of(group.bits),
@@ -558,8 +321,110 @@ def _sorting(sorting: pb.Sorting) -> Sorting:
             group.joins,
             group.is_deferred,
         )
-        for group in sorting.groups
+        for group in body.groups
     )
-    return Sorting(
-        sorting.first, sorting.count, tuple(groups), sorting.source, sorting.source_due_at_ms
-    )
+    return Sorting(body.first, body.count, tuple(groups), body.source, body.source_due_at_ms)
+
+
+# The encoder and the decoder of each item, for the fields of a turn that are lists of messages.
+_TURN_LISTS: dict[str, tuple[Callable[[Any], object], Callable[[Any], object]]] = {
+    "opened": (_values, partial(_read, SessionOpening)),
+    "given_up": (_values, partial(_read, GiveUp)),
+    "evicted": (_values, partial(_read, Eviction)),
+    "sorted": (_encode_sorting, _decode_sorting),
+    "selected": (_encode_selection, _decode_selection),
+    "reasons": (lambda r: pb.FailureReason(entry=r[0], reason=r[1]), attrgetter("entry", "reason")),
+}
+
+
+# --- other commands ------------------------------------------------------------------------------
+
+
+def _encode_commits(message: pb.Command, command: CommitPositions) -> None:
+    message.commit_positions.SetInParent()
+    for commit in command.commits:
+        body = message.commit_positions.commits.add(
+            subscription_id=commit.subscription_id,
+            position=commit.position,
+            generation=commit.generation,
+            metadata=commit.metadata,
+        )
+        if commit.mark is not None:
+            message.machine_version = features.GROUPS
+            body.mark.epoch = commit.mark.epoch
+            body.mark.sequence = commit.mark.sequence
+            body.mark.offset = commit.mark.offset
+
+
+def _decode_commit(body: pb.PositionCommit) -> PositionCommit:
+    generation = body.generation if body.HasField("generation") else None
+    mark = None
+    if body.HasField("mark"):
+        mark = GroupMark(body.mark.epoch, body.mark.sequence, body.mark.offset)
+    return PositionCommit(body.subscription_id, body.position, generation, body.metadata, mark)
+
+
+def _encode_trim(message: pb.Command, command: Trim) -> None:
+    message.trim.SetInParent()
+    message.trim.first_offset = command.first_offset
+    message.trim.is_purge = command.is_purge
+    message.trim.holes.extend(number for hole in command.holes for number in hole)
+    message.machine_version = features.QUEUES if command.holes else 0  # Holes came with queues.
+
+
+def _decode_trim(body: pb.Trim, stamp: Stamp) -> Trim:
+    return Trim(stamp, body.first_offset, tuple(map(Hole, *[iter(body.holes)] * 5)), body.is_purge)
+
+
+def _decode_configure(body: pb.Configure, stamp: Stamp) -> Configure:
+    settings = _read(Settings, body)
+    try:
+        settings.dedup_overflow = DedupOverflow(body.dedup_overflow)
+    except ValueError as error:
+        raise UnknownCommand(f"dedup_overflow {body.dedup_overflow} is not known") from error
+    return Configure(stamp, settings)
+
+
+_ENCODERS: dict[type, Callable[..., None]] = {
+    CommitPositions: _encode_commits,
+    Deliver: _encode_deliver,
+    Trim: _encode_trim,
+    Configure: lambda message, command: _fill(message.configure, command.settings),
+}
+_DECODERS: dict[str, Callable[[Any, Stamp], Command]] = {
+    "commit_positions": lambda body, stamp: CommitPositions(
+        stamp, tuple(map(_decode_commit, body.commits))
+    ),
+    "deliver": lambda body, stamp: Deliver(stamp, tuple(map(_decode_turn, body.turns))),
+    "trim": _decode_trim,
+    "configure": _decode_configure,
+}
+
+
+def _register(kind: type[Any], name: str, machine_version: int = 0) -> None:
+    """Registers a command whose fields, after its stamp, are those of the message `name`."""
+
+    def encode_fields(message: pb.Command, command: Command) -> None:
+        message.machine_version = machine_version
+        _fill(getattr(message, name), command)
+
+    _ENCODERS[kind], _DECODERS[name] = encode_fields, partial(_read, kind)
+
+
+_register(OpenProducer, "open_producer")
+_register(DropPositions, "drop_positions")
+_register(ExpireProducers, "expire_producers")
+_register(SetMachineVersion, "set_machine_version")
+_register(AssignPartition, "assign_partition", features.STREAM_OWNERS)
+_register(OpenQueue, "open_queue", features.QUEUES)
+_register(SeekQueue, "seek_queue", features.QUEUES)
+_register(CancelRecords, "cancel_records", features.QUEUES)
+_register(Redrive, "redrive", features.QUEUES)
+_register(EndRedrive, "end_redrive", features.QUEUES)
+_register(SkipOffsets, "skip_offsets", features.RESTORE)
+_register(StageState, "stage_state", features.RESTORE)
+_register(FinishImport, "finish_import", features.RESTORE)
+_register(PurgeQueue, "purge_queue", features.LEASE_OPTIONS)
+_register(Compact, "compact", features.COMPACTION)
+_register(EndCompaction, "end_compaction", features.COMPACTION)
+_register(FenceSlotMap, "fence_slot_map", features.GROWTH)
