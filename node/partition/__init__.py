@@ -1,16 +1,13 @@
-"""What a partition's log means: a pure, deterministic machine from commands to replies and effects.
+"""Implements a partition as a pure, deterministic machine from commands to replies and effects.
 
-commands.py   what can be said, and what is answered
-machine.py    applies one command after the other
-producers.py  who produced what last: sequences, epochs, the window of known batches
-dedup.py      ids of stateless callers; append_runs.py divides a batch that has several
-positions.py  how far stream subscriptions are
-queues.py     queue subscriptions; queue.py implements one, with its input in queue_turn.py and its
-              data structures in queue_rows.py and offset_bits.py
-suspects.py   which records a lost consumer is charged for
-redrives.py   dead letters that go back, where they leave and where they arrive
-compacted.py  which records key compaction has removed; compaction_progress.py: how far it has come
-state.py      a frozen copy of it all, in segments
-retention.py  what is due: which records are too old or too many; delayed_batches.py finds the
-              exceptions
+commands.py   defines the commands, replies and effects; machine.py applies them in order
+producers.py  checks producer sequences and epochs, and remembers recent batches
+dedup.py      remembers the ids of stateless callers; append_runs.py splits a batch with several
+positions.py  holds the positions and owners of stream subscriptions
+queues.py     holds the queue subscriptions: each is a queue.py with the tables of queue_tables.py
+queue_turn.py describes a leader's changes to a queue; turn_applier.py and requeuer.py apply them
+redrives.py   tracks dead letters that return to their subscription
+compacted.py  lists the records that compaction has removed; holes.py lists removed batches
+state.py      defines checkpoint segments; imports.py loads those of a backup
+due_trims.py  decides what retention removes, using retention.py, consumed.py and delayed_batches.py
 """

@@ -1,4 +1,4 @@
-"""Tables in buckets, so that a checkpoint writes only those that changed."""
+"""Divides a table into buckets, so that a checkpoint writes only those that have changed."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from node.partition.state import FrozenSegment
 Key = TypeVar("Key")
 Row = TypeVar("Row")
 
-# Of every table by subscription id: the leader looks for deleted ones in all tables at once.
+# All tables keyed by subscription id use it, so one scan finds deleted subscriptions in all.
 SUBSCRIPTION_BUCKETS = 64
 _NO_ROWS: Mapping[Any, Any] = MappingProxyType({})
 
 
 class BucketTable(Generic[Key, Row]):
-    """Rows are replaced, never changed in place. Each bucket is a segment, whose bytes `encode`
-    makes and `decode(name, data)` reads."""
+    """Stores each bucket as one segment, which `encode` writes and `decode(name, data)` reads. Rows
+    are replaced rather than modified, so a freeze copies only references."""
 
     def __init__(
         self,
@@ -34,18 +34,17 @@ class BucketTable(Generic[Key, Row]):
         self._prefix = prefix
         self._encode = encode
         self._decode = decode
-        # Only those that had rows: a node may have 10,000 partitions, most of them with none.
+        # Buckets are created on demand: a node may have 10,000 partitions, most without rows.
         self._buckets: dict[int, dict[Key, Row]] = {}
         self._dirty = bytearray(bucket_count)
 
     @property
     def is_empty(self) -> bool:
-        """It never had a row: there is nothing to look at."""
+        """Whether the table has never had a row, so that a scan can be skipped."""
         return not self._buckets
 
     @property
     def count(self) -> int:
-        """Of rows."""
         return sum(map(len, self._buckets.values()))
 
     def items(self) -> list[tuple[Key, Row]]:
@@ -56,7 +55,7 @@ class BucketTable(Generic[Key, Row]):
         return self._buckets.get(bucket, _NO_ROWS)
 
     def _change(self, bucket: int) -> dict[Key, Row]:
-        """Its rows, of which some are replaced now."""
+        """Marks a bucket as changed, and returns its rows for modification."""
         self._dirty[bucket] = 1
         return self._buckets.setdefault(bucket, {})
 
@@ -74,7 +73,7 @@ class BucketTable(Generic[Key, Row]):
         return frozen
 
     def restore(self, name: bytes, data: bytes) -> None:
-        """Take in one segment; the others of this table were empty before."""
+        """Loads the segment of a bucket, which must be empty."""
         bucket = int(name.removeprefix(self._prefix), 16)
         assert not self._rows(bucket), f"bucket {bucket} restored twice"
         self._buckets[bucket] = self._decode(name, data)

@@ -1,9 +1,8 @@
-"""What a log entry says to a partition (commands), what it answers (replies), what follows from it
-(effects).
+"""Defines the commands of a partition's log, their replies and their effects.
 
-Slotted and plain rather than frozen: a frozen dataclass takes six times as long to build (measured:
-1.3 µs against 0.2 µs for twelve fields), and one is built for each append. Nobody changes one after
-its creation. All times are milliseconds; offsets, sequences and ids are at most 2^53-1.
+The dataclasses are never modified, but they are not frozen either: one is built for each append,
+and a frozen one takes six times as long (1.3 µs against 0.2 µs for twelve fields). Times are in
+milliseconds. Offsets, sequences and ids are at most 2^53-1.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from cluster import features
 from node.partition.holes import Hole
 from node.partition.queue_turn import QueueTurn, SessionOpening
 
-# Bounds of one partition's state. What happens at each of them stands where it is checked.
+# These bound one partition's state. The code that checks a limit describes its effect.
 PRODUCER_WINDOW_BATCHES = 64
 PRODUCERS_MAX = 100_000
 PRODUCER_STATE_BYTES_MAX = 256
@@ -33,20 +32,20 @@ DEPARTED_AHEAD_MAX = 100_000
 DEAD_LETTERS_MAX = 10_000
 DEAD_LETTER_REASON_BYTES_MAX = 1_000
 
-# A bit of Append.features, beside those of quorumq.v1.Feature: the batch belongs to one queue
-# subscription alone, which its columns name.
+# This bit of Append.features, in addition to those of quorumq.v1.Feature, addresses the batch to
+# the one queue subscription that its columns name.
 ADDRESSED = 1 << 40
 
 DAY_MS = 86_400_000
 
 
 class NewerMachineVersion(Exception):
-    """The other replicas apply the log by rules that this code does not know. Not one replica but
-    the whole node must stop, until it runs the version that the others do."""
+    """The log uses rules that this software does not know. The whole node, not just the replica,
+    must stop until it is upgraded."""
 
 
 def check_machine_version(version: int) -> None:
-    """Raises NewerMachineVersion."""
+    """Raises NewerMachineVersion if this software cannot apply the version."""
     if version > features.MACHINE_VERSION:
         raise NewerMachineVersion(
             f"a partition is at machine version {version}, this software knows"
@@ -55,7 +54,7 @@ def check_machine_version(version: int) -> None:
 
 
 class Reason(StrEnum):
-    """Why a command was refused: names of quorumq.v1.Reason without their prefix."""
+    """Explains a refusal. The names are those of quorumq.v1.Reason without their prefix."""
 
     SEQUENCE_GAP = "SEQUENCE_GAP"
     PRODUCER_FENCED = "PRODUCER_FENCED"
@@ -68,7 +67,7 @@ class Reason(StrEnum):
     FEATURE_NOT_ENABLED = "FEATURE_NOT_ENABLED"
     OPERATION_CONFLICT = "OPERATION_CONFLICT"
     STALE_PARTITIONS = "STALE_PARTITIONS"
-    # Found out before anything is proposed (node/records/ingest.py).
+    # node/records/ingest.py detects these before a command is proposed.
     RECORD_TOO_LARGE = "RECORD_TOO_LARGE"
     BATCH_TOO_LARGE = "BATCH_TOO_LARGE"
     MALFORMED_BATCH = "MALFORMED_BATCH"
@@ -78,15 +77,14 @@ class Reason(StrEnum):
 
 @dataclass(slots=True)
 class Stamp:
-    """The two times of the leader that proposed a command (house rule "Time"). Log time drives
-    expiry and never jumps; wall time dates records. The machine lets neither fall."""
+    """Carries the proposing leader's clocks, so that replicas never read their own. Log time drives
+    expiry and never jumps; wall time dates records. The machine lets neither decrease."""
 
     log_time_ms: int
     wall_time_ms: int
 
 
-# Of a command that nobody has proposed yet.
-UNSTAMPED = Stamp(0, 0)
+UNSTAMPED = Stamp(0, 0)  # for a command that has not been proposed yet
 
 
 class SequenceRules(IntEnum):
@@ -102,8 +100,8 @@ class SequenceRules(IntEnum):
 
 @dataclass(slots=True)
 class ProducerSequence:
-    """Makes repeats harmless: `base_sequence` counts this producer's records in this partition,
-    dense from 0. `producer_id` and `epoch` are at least 1."""
+    """Identifies a batch, so that a repeat is detected. `base_sequence` counts the producer's
+    records in this partition, from 0 and without gaps. The id and epoch are at least 1."""
 
     producer_id: int
     epoch: int
@@ -113,11 +111,12 @@ class ProducerSequence:
 
 @dataclass(slots=True)
 class DeadLetterOrigin:
-    """Where dead letters come from, and the number of the first of them: numbers rise there, so
-    one that is not above the last is a repeat.
+    """Names the source of dead letters and the number of the first. The source's numbers increase,
+    so one that is not above the last is a repeat.
 
-    An exchange sends only some numbers to a partition. Bit i of `bits` then stands for
-    `number` + i, and the source has settled all numbers below `number`."""
+    An exchange sends only some numbers to a partition. Bit i of `bits` then stands for `number` +
+    i, and the source has settled all numbers below `number`.
+    """
 
     topic_id: str
     partition: int
@@ -128,17 +127,18 @@ class DeadLetterOrigin:
 
 @dataclass(slots=True)
 class Append:
-    """Store the batch's records, all or none.
+    """Stores all records of a batch, or none. The machine does not parse `batch` or `columns`.
 
-    `batch` is opaque here. `producer_state` (<= 256 bytes, only with `producer`) is kept with the
-    batch; empty leaves the former one. `dedup_id` (<= 200 bytes, only with record_count 1) empty =
-    none. `created_count`: how many records carry a timestamp of their own, `created_min_ms` and
-    `created_max_ms` are the range of those. `columns` goes to the record index as it is.
-    `grants`: leases for consumers that wait for new records, in columns: queue, session, lease_ms,
-    first (relative to the batch), count. One that comes too late is void.
+    - `producer_state` (at most 256 bytes) requires `producer`. If it is empty, the former stays.
+    - `dedup_id` (at most 200 bytes, empty for none) requires a `record_count` of 1.
+    - `created_count` records have their own timestamp, from `created_min_ms` to `created_max_ms`.
+    - `columns` is copied to the record index.
+    - `grants` leases the new records to waiting consumers, in entries of five numbers: queue,
+      session, lease_ms, first (relative to the batch), count. An outdated entry is ignored.
 
     With `dedup_ids`, one for each record, the batch is stored without its repeated and refused
-    records. It is uncompressed and has no `dedup_id`, `origin` or `expected_next_offset`."""
+    records. It is uncompressed and has no `dedup_id`, `origin` or `expected_next_offset`.
+    """
 
     stamp: Stamp
     batch: bytes | memoryview
@@ -160,8 +160,8 @@ class Append:
 
 @dataclass(slots=True)
 class OpenProducer:
-    """Make an epoch real here. What an older epoch has in flight is before this entry and counted,
-    or after it and refused. Repeating it changes nothing."""
+    """Activates a producer's epoch. An append of an older epoch either precedes this entry and is
+    counted, or follows it and is refused. A repeat changes nothing."""
 
     stamp: Stamp
     producer_id: int
@@ -181,8 +181,8 @@ class GroupMark:
 
 @dataclass(slots=True)
 class PositionCommit:
-    """`position`: the next offset to read; may go back, but not as a commit of the owner, which
-    names its `generation`. None = not checked."""
+    """Sets the next offset to read. It may move back, except in a commit of the partition's owner,
+    which names its `generation`. A generation of None is not checked."""
 
     subscription_id: str
     position: int
@@ -193,7 +193,7 @@ class PositionCommit:
 
 @dataclass(slots=True)
 class CommitPositions:
-    """Each commit stands for itself: one refused fails no other."""
+    """Applies each commit independently, so a refusal does not affect the others."""
 
     stamp: Stamp
     commits: tuple[PositionCommit, ...]
@@ -201,10 +201,11 @@ class CommitPositions:
 
 @dataclass(slots=True)
 class AssignPartition:
-    """Of a stream subscription. The partition is `session_id`'s from now on; empty = nobody's.
-    `generation` and `stream` are those that hold, as whoever decided saw them: else it is void, so
-    one that is late or comes twice changes nothing. `timeout_ms`: silent for longer, the session
-    loses the partition."""
+    """Assigns the partition to a session of a stream subscription, or to none if the id is empty.
+
+    The command is refused unless `generation` and `stream` are current, so a late or repeated one
+    changes nothing. A session that is silent for longer than `timeout_ms` loses the partition.
+    """
 
     stamp: Stamp
     subscription_id: str
@@ -216,7 +217,7 @@ class AssignPartition:
 
 @dataclass(slots=True)
 class DropPositions:
-    """Forget subscriptions that were deleted, of either kind. Unknown ones are ignored."""
+    """Removes the state of deleted subscriptions of either kind. Unknown ids are ignored."""
 
     stamp: Stamp
     subscription_ids: tuple[str, ...]
@@ -224,10 +225,11 @@ class DropPositions:
 
 @dataclass(slots=True)
 class Trim:
-    """Records below `first_offset` are gone, never beyond the next offset, never back; and those
-    in `holes`. One that is gone in part or reaches the last record is void.
+    """Removes the records below `first_offset`, and those in `holes`.
 
-    `is_purge` marks an operator's deletion, which queues do not count as dropped records.
+    The first offset never decreases or passes the next offset. A hole is ignored if it is partly
+    removed already or includes the last record. `is_purge` marks an operator's deletion, which
+    queues do not count as dropped records.
     """
 
     stamp: Stamp
@@ -266,8 +268,8 @@ class EndCompaction:
 
 @dataclass(slots=True)
 class ExpireProducers:
-    """Forget those of `producer_ids` (<= 1000) that have been idle for `idle_ms` of log time when
-    this is applied, and for PRODUCER_IDLE_MS_MIN at least: the leader may have been early."""
+    """Removes those of at most 1,000 producers that have been idle for `idle_ms` of log time, and
+    for at least PRODUCER_IDLE_MS_MIN. Idleness is checked again, as the leader may be early."""
 
     stamp: Stamp
     producer_ids: tuple[int, ...]
@@ -275,7 +277,7 @@ class ExpireProducers:
 
 
 class DedupOverflow(IntEnum):
-    """What happens to a dedup id that finds the window full."""
+    """Selects what happens to a new dedup id when the window is full."""
 
     EVICT_OLDEST = 1
     REFUSE = 2
@@ -283,8 +285,8 @@ class DedupOverflow(IntEnum):
 
 @dataclass(slots=True)
 class Settings:
-    """The topic's settings that decide what a command does. `version` is the topic's config version
-    in the catalog, 0 = these defaults. `dedup_window_ms` 0 = ids count until evicted."""
+    """Holds the topic settings that affect commands. `version` is the topic's config version in the
+    catalog, or 0 for these defaults. With a `dedup_window_ms` of 0, ids never expire by age."""
 
     version: int = 0
     dedup_window_count: int = 100_000
@@ -295,7 +297,7 @@ class Settings:
 
 @dataclass(slots=True)
 class Configure:
-    """Ignored unless its version is above the present one, so a late repeat undoes nothing."""
+    """Replaces the settings if their version is higher, so a late repeat undoes nothing."""
 
     stamp: Stamp
     settings: Settings
@@ -303,7 +305,7 @@ class Configure:
 
 @dataclass(slots=True)
 class SetMachineVersion:
-    """Commands after it mean what `machine_version` says. Never falls."""
+    """Raises the machine version under which later commands are applied. It never decreases."""
 
     stamp: Stamp
     machine_version: int
@@ -311,7 +313,7 @@ class SetMachineVersion:
 
 @dataclass(slots=True)
 class OpenQueue:
-    """Begin a queue subscription at `position`; one that is there already stays as it is.
+    """Starts a queue subscription at `position`, unless it exists.
 
     From features.INHERITED_USE on, the other fields describe a session that has exclusive use of
     the queue in the topic's older partitions, and so begins with it here.
@@ -334,8 +336,8 @@ class OpenQueue:
 
 @dataclass(slots=True)
 class SeekQueue:
-    """Go on from `position`, back or ahead, within what is there. Every lease and session is void,
-    retries are forgotten; what was given up below `position` still becomes dead letters."""
+    """Moves a queue back or ahead to `position`, within the stored records. All sessions, leases
+    and retries are discarded. Records given up below `position` still become dead letters."""
 
     stamp: Stamp
     subscription_id: str
@@ -358,7 +360,7 @@ class PurgeQueue:
 
 @dataclass(slots=True)
 class CancelRecords:
-    """Settle records of a queue whoever has them. `offsets` rise, at most CANCELLED_MAX of them."""
+    """Settles records of a queue, even leased ones. It has at most CANCELLED_MAX sorted offsets."""
 
     stamp: Stamp
     subscription_id: str
@@ -367,9 +369,9 @@ class CancelRecords:
 
 @dataclass(slots=True)
 class Redrive:
-    """Dead letters leave this partition, one for each bit from `base_offset` on, back to the
-    subscription that gave them up. Without one they are deleted. `operation`: its number; a higher
-    one than before begins an operation, which is about what is stored then."""
+    """Sends dead letters, one for each bit from `base_offset` on, back to the subscription that
+    gave them up, or deletes them if none is named. A higher `operation` number than the last starts
+    a new operation, which covers the records stored at that moment."""
 
     stamp: Stamp
     operation: int
@@ -382,8 +384,8 @@ class Redrive:
 
 @dataclass(slots=True)
 class EndRedrive:
-    """Those whose first one has this number are stored at the subscription, or it is no more and
-    they stay."""
+    """Ends the transfer whose first letter has this number. The letters either have arrived, or
+    stay here because their subscription was deleted."""
 
     stamp: Stamp
     number: int
@@ -392,7 +394,7 @@ class EndRedrive:
 
 @dataclass(slots=True)
 class Deliver:
-    """All that consumers said and are given in one turn of the partition's leader."""
+    """Carries the settlements and new leases of one turn of the partition's leader."""
 
     stamp: Stamp
     turns: tuple[QueueTurn, ...]
@@ -461,8 +463,8 @@ Command = (
 
 @dataclass(slots=True)
 class Appended:
-    """The records have offsets base_offset .. base_offset + record_count - 1. `duplicate`: they
-    were stored before, and this is the answer of that time."""
+    """Reports that the records have consecutive offsets from `base_offset` on. If `duplicate` is
+    set, they were stored earlier, and this is the original reply."""
 
     base_offset: int
     record_count: int
@@ -472,7 +474,7 @@ class Appended:
 
 @dataclass(slots=True)
 class CommandRefused:
-    """Nothing was changed, and never will be by this command. The fields are those of
+    """Reports that the command had no effect and never will. The fields are those of
     quorumq.v1.Error; `limit` is a name and a value."""
 
     reason: Reason
@@ -495,8 +497,8 @@ class AppendedInPart:
 
 @dataclass(slots=True)
 class ProducerOpened:
-    """What the partition knows of the producer: the next base_sequence is last_sequence + 1.
-    `last_sequence` and `last_offset` are None when it has stored nothing here."""
+    """Reports a producer's state. Its next base sequence is `last_sequence` + 1. That field and
+    `last_offset` are None if it has stored nothing here."""
 
     epoch: int
     last_sequence: int | None
@@ -506,23 +508,23 @@ class ProducerOpened:
 
 @dataclass(slots=True)
 class PositionCommitted:
-    """The position that holds now."""
+    """Reports the current position."""
 
     position: int
 
 
 @dataclass(slots=True)
 class PositionsCommitted:
-    """One result per commit, in order."""
+    """Lists one result for each commit, in order."""
 
     results: tuple[PositionCommitted | CommandRefused, ...]
 
 
 @dataclass(slots=True)
 class PartitionAssigned:
-    """What holds now. `generation` rises whenever the partition gets or loses an owner. `stream`
-    counts how often the owner's session took it, each time on another stream; 0 = nobody has it.
-    `position`: the next offset to read."""
+    """Reports the current assignment and the next offset to read. `generation` increases whenever
+    the partition gains or loses an owner. `stream` counts the streams on which the owner's session
+    has claimed it, and is 0 without an owner."""
 
     generation: int
     stream: int
@@ -536,11 +538,11 @@ class PositionsDropped:
 
 @dataclass(slots=True)
 class Trimmed:
-    """As reply and as effect: nothing below `first_offset` is left, nor in `holes`."""
+    """Is both reply and effect: no record is left below `first_offset` or in `holes`."""
 
     first_offset: int
     holes: tuple[Hole, ...] = ()
-    records: int = 0  # that went
+    records: int = 0  # the number removed
 
 
 @dataclass(slots=True)
@@ -559,7 +561,7 @@ class ProducersExpired:
 
 @dataclass(slots=True)
 class Configured:
-    """The settings that hold now."""
+    """Reports the current settings."""
 
     settings: Settings
 
@@ -571,16 +573,15 @@ class MachineVersionSet:
 
 @dataclass(slots=True)
 class Delivered:
-    """For each turn a SettlementOutcome a byte: of `settled`, `returned`, `given_up`, `extended`,
-    in this order. What was granted is in the queue's tables, under rising ids."""
+    """Has, for each turn, a SettlementOutcome byte for each entry of `settled`, `returned`,
+    `given_up` and `extended`, in that order. New leases are found in the queue by their ids."""
 
     outcomes: tuple[bytes, ...]
 
 
 @dataclass(slots=True)
 class QueueOpened:
-    """`queue`: its number in this partition, by which commands name it. `position`: all records
-    below it are settled."""
+    """Reports the number by which commands name the queue, and its first unsettled offset."""
 
     queue: int
     position: int
@@ -588,8 +589,7 @@ class QueueOpened:
 
 @dataclass(slots=True)
 class QueueSought:
-    """Where the queue goes on. `passed_records`: how many were not settled, and count as settled
-    now."""
+    """Reports the queue's new position, and how many unsettled records it has skipped."""
 
     position: int
     passed_records: int
@@ -597,16 +597,15 @@ class QueueSought:
 
 @dataclass(slots=True)
 class RecordsCancelled:
-    """For each offset a SettlementOutcome a byte; NOT_FOUND also of what is to become a dead
-    letter."""
+    """Has a SettlementOutcome byte for each offset. A pending dead letter is NOT_FOUND."""
 
     outcomes: bytes
 
 
 @dataclass(slots=True)
 class Redriven:
-    """How far the last operation is: it is about records below `end_offset`, and moved `count`,
-    those on their way included."""
+    """Reports the progress of the latest operation. It covers the records below `end_offset`, and
+    has moved `count` of them, including those in transit."""
 
     end_offset: int
     count: int
@@ -650,8 +649,8 @@ Reply = (
 
 @dataclass(slots=True)
 class RecordsAppended:
-    """The entry at `index` holds records: what the record index keeps of it. `start_bytes`: bytes
-    of all batches that this partition stored before it: sizes of ranges are differences."""
+    """Describes the records of the entry at `index` for the record index. `start_bytes` is the size
+    of all earlier batches, so the size of a range is a difference."""
 
     index: int
     base_offset: int

@@ -1,8 +1,8 @@
-"""Which batches no subscription needs any more though older records stay. Decided by the leader,
-carried out by a Trim command.
+"""Finds the batches that no subscription needs although older records remain.
 
-What is settled is known record by record, but only whole batches can go. So runs of settled records
-are looked up in the record index, the longest first and a limited number at a time.
+The leader removes them with a Trim command. Records are settled individually, but only whole
+batches can be removed. Runs of settled records are therefore looked up in the record index, the
+longest first and a limited number at a time.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import BLOCK_OFFSETS, by_block, run_bits, runs
 from node.partition.retention import FindBatch
 
-_RUNS_AT_ONCE = 10_000
-_OFFSETS_AT_ONCE = 4_096 * BLOCK_OFFSETS
+_RUNS_PER_SCAN = 10_000
+_OFFSETS_PER_SCAN = 4_096 * BLOCK_OFFSETS
 _LOOKED_UP_AT_ONCE = 200
 
 Run = tuple[int, int]  # first <= offset < end
 
 
 class ConsumedBatches:
-    """Looks at a part of the partition each time, and begins anew when it came to the end."""
+    """Scans a part of the partition on each call, and starts again after reaching the end."""
 
     def __init__(self) -> None:
-        self._from = 0
-        self._without_batch: dict[Run, None] = {}  # looked up last time, and maybe still there
+        self._resume_offset = 0
+        self._without_batch: dict[Run, None] = {}  # runs known to contain no whole batch
 
     def find(
         self,
@@ -40,17 +40,17 @@ class ConsumedBatches:
         expired_end: int = 0,
         delayed: Mapping[int, int] | None = None,
     ) -> tuple[Hole, ...]:
-        """Of the records at `first_offset` and above it. The last batch always stays. Below
-        `expired_end` nothing is needed but dead letters on their way and the `delayed` records,
-        which are given as bits by block number."""
-        needless = _Needless(machine, subscription_ids, expired_end, delayed or {})
-        end = min(needless.end, machine.next_offset - 1)
-        begin = max(first_offset, self._from)
-        self._from = begin + _OFFSETS_AT_ONCE if end - begin > _OFFSETS_AT_ONCE else 0
-        end = min(end, begin + _OFFSETS_AT_ONCE)
-        settled = list(islice(_runs(machine, needless, begin, end), _RUNS_AT_ONCE))
-        if len(settled) == _RUNS_AT_ONCE:
-            self._from = settled[-1][1]
+        """Returns removable batches from `first_offset` on, but never the last batch. Below
+        `expired_end`, only pending dead letters and the `delayed` records, which are given as bits
+        by block number, are needed."""
+        removable = _RemovableRecords(machine, subscription_ids, expired_end, delayed or {})
+        end = min(removable.end, machine.next_offset - 1)
+        begin = max(first_offset, self._resume_offset)
+        self._resume_offset = begin + _OFFSETS_PER_SCAN if end - begin > _OFFSETS_PER_SCAN else 0
+        end = min(end, begin + _OFFSETS_PER_SCAN)
+        settled = list(islice(_runs(machine, removable, begin, end), _RUNS_PER_SCAN))
+        if len(settled) == _RUNS_PER_SCAN:
+            self._resume_offset = settled[-1][1]
         known = {run: None for run in settled if run in self._without_batch}
         new = (run for run in settled if run not in known and machine.holes.has_room_for(*run))
         holes = []
@@ -63,9 +63,9 @@ class ConsumedBatches:
         return tuple(sorted(holes))
 
 
-class _Needless:
-    """What all these subscriptions are done with, what is too old, and dead letters that were
-    redriven. None of it lies at `end` or above."""
+class _RemovableRecords:
+    """Lists the records that all the subscriptions have settled, that are too old, or that were
+    redriven. All of them lie below `end`."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class _Needless:
         self._queues = [queue for queue in found.values() if queue is not None]
         positions = [machine.done_below(name) for name, queue in found.items() if queue is None]
         ends = positions + [queue.cursor for queue in self._queues]
-        # Positions alone leave no holes.
+        # Streams consume in order, so only queues can leave holes.
         self._consumed_end = min(ends) if self._queues else 0
         self._departed = machine.redrives.departed if machine.redrives.is_used else None
         self._expired_end = expired_end
@@ -91,7 +91,7 @@ class _Needless:
         )
 
     def block(self, number: int) -> int:
-        """Of the offsets from number * BLOCK_OFFSETS on."""
+        """Returns the removable offsets from number * BLOCK_OFFSETS on."""
         consumed = _below(self._consumed_end, number)
         for queue in self._queues:
             consumed &= queue.settled.block(number)
@@ -102,17 +102,19 @@ class _Needless:
 
 
 def _below(end: int, number: int) -> int:
-    """The offsets below `end` of a block."""
+    """Returns the bits of a block's offsets below `end`."""
     return run_bits(0, min(BLOCK_OFFSETS, max(0, end - number * BLOCK_OFFSETS)))
 
 
-def _runs(machine: PartitionMachine, needless: _Needless, begin: int, end: int) -> Iterator[Run]:
-    """Of what is not gone yet, as long ones as possible."""
+def _runs(
+    machine: PartitionMachine, removable: _RemovableRecords, begin: int, end: int
+) -> Iterator[Run]:
+    """Yields the maximal runs of removable records that are still stored."""
     at = machine.live_offset(begin)
     for hole in (*machine.holes.within(at, end), None):
         first = last = at
         for number, bits in by_block(at, end if hole is None else hole.first_offset):
-            for run_first, run_last in runs(number * BLOCK_OFFSETS, bits & needless.block(number)):
+            for run_first, run_last in runs(number * BLOCK_OFFSETS, bits & removable.block(number)):
                 if run_first != last:
                     if first < last:
                         yield first, last
@@ -124,8 +126,8 @@ def _runs(machine: PartitionMachine, needless: _Needless, begin: int, end: int) 
 
 
 def _dead_letters(machine: PartitionMachine, expired_end: int) -> dict[int, int]:
-    """By block, those still to be read that are too old, or count as settled: a seek passed
-    them."""
+    """Returns, by block, the pending dead letters that would otherwise be removed because they are
+    too old or a seek has passed them."""
     found: dict[int, int] = {}
     for queue in machine.queues:
         for row in queue.dead_letters.values():
@@ -137,7 +139,7 @@ def _dead_letters(machine: PartitionMachine, expired_end: int) -> dict[int, int]
 
 
 def _whole_batches(batch_at: FindBatch, first: int, end: int) -> Hole | None:
-    """Those that lie in first <= offset < end."""
+    """Returns the batches that lie entirely within first <= offset < end."""
     batch, last = batch_at(first), batch_at(end - 1)
     if batch is None or last is None:
         return None

@@ -46,7 +46,7 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
         super().__init__(_PREFIX, SUBSCRIPTION_BUCKETS, encode=_encode, decode=_decode)
 
     def check(self, origin: DeadLetterOrigin) -> CommandRefused | None:
-        """Refuses a batch that holds a repeat. `expected_sequence` is where to go on."""
+        """Refuses a batch that holds a repeat, with the next number as `expected_sequence`."""
         last = self._get(_key(origin)).last
         if not (self.stored(origin) if origin.bits else origin.number <= last):
             return None
@@ -127,7 +127,7 @@ class DeadLetterOrigins(BucketTable[_Key, StoredNumbers]):
                 del self._change(bucket)[key]
 
     def ids_in(self, bucket: int) -> list[str]:
-        """Of the subscriptions in one of `bucket_count` buckets."""
+        """Returns the sorted subscription ids in one of the `bucket_count` buckets."""
         return sorted({key[2] for key in self._rows(bucket) if key[2]})
 
     def _set(self, key: _Key, row: StoredNumbers) -> None:

@@ -1,12 +1,9 @@
-"""Ids of stateless callers: a second record with the same id is not stored (contract "dedup_id").
+"""Remembers the dedup ids of stateless callers, so that a repeated record is not stored again.
 
-The window is bounded by count and, if the topic says so, by age in log time. Ids are numbered as
-they come and kept in blocks of 1024: a full block never changes, so a checkpoint writes the blocks
-that grew and deletes those that were left behind; how much of the oldest block has been left is one
-number in the core segment.
-
-Rejected: an ordered dict alone, of which the next checkpoint would have to write everything when
-its oldest entry is dropped.
+The window is bounded by count and, optionally, by age in log time. Ids are numbered on arrival and
+kept in blocks of 1,024. A full block never changes, so a checkpoint writes only the blocks that
+grew and deletes the expired ones. One number in the core segment marks the expired part of the
+oldest block. A single ordered dict would have to be rewritten whenever its oldest id is dropped.
 """
 
 from __future__ import annotations
@@ -27,12 +24,12 @@ _PREFIX = b"dedup/"
 _BLOCK_IDS = 1_024
 _COUNT = struct.Struct("<I")
 
-# How many ids one command drops at most, so that a window made smaller costs no long pause.
-_DROPPED_AT_ONCE_MAX = 64
+# One command drops at most this many ids, so that shrinking the window causes no long pause.
+_DROPS_PER_COMMAND_MAX = 64
 
 
 class _Block:
-    """Columns of up to 1024 ids, in order of their numbers. Only grows."""
+    """Holds up to 1,024 ids as append-only columns, in the order of their numbers."""
 
     __slots__ = ("append_times_ms", "ids", "log_times_ms", "offsets")
 
@@ -52,7 +49,7 @@ class _Block:
 
 
 class DedupWindow:
-    """`first` <= numbers of remembered ids < `next`."""
+    """Holds the ids with `first` <= number < `next`."""
 
     def __init__(self) -> None:
         self.first = 0
@@ -67,7 +64,7 @@ class DedupWindow:
 
     @property
     def oldest_log_time_ms(self) -> int | None:
-        """When the oldest id remembered came; None without ids."""
+        """The log time at which the oldest id arrived, or None if the window is empty."""
         if self.first == self.next:
             return None
         return self._blocks[self.first // _BLOCK_IDS].log_times_ms[self.first % _BLOCK_IDS]
@@ -75,7 +72,7 @@ class DedupWindow:
     def check(
         self, dedup_id: bytes, settings: Settings, log_time_ms: int
     ) -> Appended | CommandRefused | None:
-        """None: the id is new and there is room, `appended` may follow. Else the answer."""
+        """Returns the reply to the record, or None if its id is new and `appended` may follow."""
         if settings.dedup_window_count == 0:
             return CommandRefused(
                 Reason.FEATURE_NOT_ENABLED,
@@ -95,12 +92,12 @@ class DedupWindow:
         )
 
     def find(self, dedup_id: bytes, settings: Settings, log_time_ms: int) -> Appended | None:
-        """The answer that the first record with this id got, while it is remembered."""
+        """Returns the reply to the first record with this id, if that is still in the window."""
         number = self._numbers.get(dedup_id)
         if number is None:
             return None
         block, at = self._blocks[number // _BLOCK_IDS], number % _BLOCK_IDS
-        if _is_over(block.log_times_ms[at], settings, log_time_ms):
+        if _has_expired(block.log_times_ms[at], settings, log_time_ms):
             return None
         return Appended(block.offsets[at], 1, block.append_times_ms[at], duplicate=True)
 
@@ -113,7 +110,7 @@ class DedupWindow:
         append_time_ms: int,
         log_time_ms: int,
     ) -> None:
-        """Remember an id that `check` let pass; with EVICT_OLDEST forget old ones for it."""
+        """Remembers an id that `check` has accepted. With EVICT_OLDEST, it evicts old ones."""
         is_evicting = settings.dedup_overflow is DedupOverflow.EVICT_OLDEST
         room = settings.dedup_window_count - 1 if is_evicting else self.count
         self._drop(settings, log_time_ms, room=room)
@@ -155,7 +152,7 @@ class DedupWindow:
         """Remembers ids that `accepts_all` let pass, for consecutive records from `offset` on."""
         is_evicting = settings.dedup_overflow is DedupOverflow.EVICT_OLDEST
         room = settings.dedup_window_count - len(ids) if is_evicting else self.count
-        self._drop(settings, log_time_ms, room=room, count_max=len(ids) + _DROPPED_AT_ONCE_MAX)
+        self._drop(settings, log_time_ms, room=room, count_max=len(ids) + _DROPS_PER_COMMAND_MAX)
         self._numbers.update(zip(ids, range(self.next, self.next + len(ids)), strict=True))
         done = 0
         while done < len(ids):
@@ -171,7 +168,7 @@ class DedupWindow:
             self.next, done = self.next + count, done + count
 
     def is_whole(self) -> bool:
-        """Whether the restored blocks are those that the bounds speak of."""
+        """Returns whether the restored blocks match the restored bounds."""
         kept_from = self.first - self.first % _BLOCK_IDS
         return sum(len(block.ids) for block in self._blocks.values()) == self.next - kept_from
 
@@ -181,19 +178,19 @@ class DedupWindow:
         log_time_ms: int,
         *,
         room: int,
-        count_max: int = _DROPPED_AT_ONCE_MAX,
+        count_max: int = _DROPS_PER_COMMAND_MAX,
     ) -> None:
-        """Forget the oldest ids while they are more than `room`, or over by age."""
+        """Drops the oldest ids while they have expired or more than `room` remain."""
         for _ in range(count_max):
             if self.first == self.next:
                 return
             block_number, at = divmod(self.first, _BLOCK_IDS)
             block = self._blocks[block_number]
             has_room = self.next - self.first <= room
-            if has_room and not _is_over(block.log_times_ms[at], settings, log_time_ms):
+            if has_room and not _has_expired(block.log_times_ms[at], settings, log_time_ms):
                 return
             dedup_id = block.ids[at]
-            # An id that was over while still here may have come again under a higher number.
+            # An id that expired before it was dropped may have been stored again since.
             if self._numbers[dedup_id] == self.first:
                 del self._numbers[dedup_id]
             self.first += 1
@@ -212,17 +209,17 @@ class DedupWindow:
             if block is None:
                 frozen.append((name, None))
                 continue
-            still = block if len(block.ids) == _BLOCK_IDS else block.copy()
-            frozen.append((name, partial(_encode, still)))
+            snapshot = block if len(block.ids) == _BLOCK_IDS else block.copy()
+            frozen.append((name, partial(_encode, snapshot)))
         self._dirty = {}
         return frozen
 
     def restore_bounds(self, first: int, next_number: int) -> None:
-        """From the core segment, before any block."""
+        """Loads the bounds from the core segment, which precedes all blocks."""
         self.first, self.next = first, next_number
 
     def restore(self, name: bytes, data: bytes) -> None:
-        """Take in one block; blocks come in rising order."""
+        """Loads one block. Blocks arrive in ascending order."""
         number = int(name.removeprefix(_PREFIX), 16)
         block = self._blocks[number] = _decode(name, data)
         for at, dedup_id in enumerate(block.ids, number * _BLOCK_IDS):
@@ -230,7 +227,7 @@ class DedupWindow:
                 self._numbers[dedup_id] = at
 
 
-def _is_over(log_time_ms: int, settings: Settings, now_ms: int) -> bool:
+def _has_expired(log_time_ms: int, settings: Settings, now_ms: int) -> bool:
     window_ms = settings.dedup_window_ms
     return window_ms > 0 and now_ms - log_time_ms >= window_ms
 

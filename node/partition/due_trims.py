@@ -1,4 +1,4 @@
-"""What retention wants gone. Decided by a partition's leader, carried out by a Trim command."""
+"""Decides, on a partition's leader, which records retention removes with a Trim command."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from node.partition.retention import FindBatch, first_offset_by_bytes, first_off
 
 
 class DueTrims:
-    """Goes on at each look where the one before stopped."""
+    """Scans incrementally: each call continues where the previous one stopped."""
 
     def __init__(self, scan: ScanBatches) -> None:
         self.is_partial = False
@@ -49,8 +49,8 @@ class DueTrims:
         retention_bytes: int,
         consumed_by: Sequence[str],
     ) -> Trim | None:
-        """0 = no limit. What all subscriptions of `consumed_by` are done with goes too, as dead
-        letters do that were redriven."""
+        """Returns the trim that is due, if any. A limit of 0 is disabled. The trim also covers
+        redriven dead letters, and records that all subscriptions in `consumed_by` have settled."""
         first_offset, self.is_partial = machine.first_offset, False
         if retention_bytes > 0:
             first_offset = first_offset_by_bytes(
@@ -73,7 +73,7 @@ class DueTrims:
                 kept_from = min(kept_from, _batch_start(batch_at, offset))
             first_offset = max(first_offset, kept_from)
         for queue in machine.queues:
-            if queue.dead_letters:  # their records are still to be read
+            if queue.dead_letters:  # Their records have yet to be copied.
                 first_offset = min(first_offset, queue.dead_letters_from)
         first_offset = max(first_offset, machine.first_offset)
         holes = self._consumed.find(

@@ -1,4 +1,4 @@
-"""The offset at which a partition stopped accepting batches that an older slot map routed."""
+"""Records the offset from which a partition refuses batches routed by an older slot map."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Batches of records that are gone though older ones stay: all subscriptions are done with them,
-while somebody holds a record before them for good (house §4.3)."""
+"""Tracks holes: runs of batches that were removed although older records remain.
+
+Without them, one record that is never settled would keep every later batch on disk.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +21,8 @@ _first_offset = attrgetter("first_offset")
 
 
 class Hole(NamedTuple):
-    """The records first_offset <= offset < next_offset, `stored_bytes` of batches, lay in entries
-    of the log from `first_index` to `last_index`, which hold no other record."""
+    """Covers first_offset <= offset < next_offset. Those records took `stored_bytes`, in the log
+    entries from `first_index` to `last_index`, which hold no other record."""
 
     first_offset: int
     next_offset: int
@@ -30,9 +32,8 @@ class Hole(NamedTuple):
 
 
 class Holes:
-    """In order, with records between them: what touches becomes one. `records` and `stored_bytes`
-    are those of all. There are records behind the last one, so a partition's end is always one of a
-    batch that can be read."""
+    """Keeps the holes sorted and merges adjacent ones. `records` and `stored_bytes` are totals. A
+    record always follows the last hole, so the partition ends with a readable batch."""
 
     def __init__(self) -> None:
         self.records = 0
@@ -48,7 +49,7 @@ class Holes:
         return iter(self._holes)
 
     def add(self, hole: Hole) -> bool:
-        """Whether it is new: one that overlaps another changes nothing, nor does one too many."""
+        """Adds a hole. Returns False if it overlaps another or would exceed HOLES_MAX."""
         holes = self._holes
         at = bisect_left(holes, hole.first_offset, key=_first_offset)
         begin, end = at, at
@@ -86,7 +87,7 @@ class Holes:
         return len(self._holes) < HOLES_MAX or bool(self.within(first - 1, end + 1))
 
     def trim(self, first_offset: int) -> int:
-        """Forget those that begin below it or there. Returns the first offset that is left then."""
+        """Drops the holes that begin at or below the offset. Returns the first offset left."""
         while self._holes and self._holes[0].first_offset <= first_offset:
             hole = self._holes.pop(0)
             self._count(hole, -1)
@@ -94,19 +95,19 @@ class Holes:
         return first_offset
 
     def skip(self, offset: int) -> int:
-        """`offset`, or where the hole ends that it lies in."""
+        """Returns the end of the hole that contains `offset`, or else `offset`."""
         at = bisect_right(self._holes, offset, key=_first_offset)
         return max(offset, self._holes[at - 1].next_offset) if at else offset
 
     def within(self, first: int, end: int) -> list[Hole]:
-        """Those that have offsets first <= offset < end."""
+        """Returns the holes that overlap first <= offset < end."""
         at = bisect_right(self._holes, first, key=_first_offset)
         if at and self._holes[at - 1].next_offset > first:
             at -= 1
         return self._holes[at : bisect_left(self._holes, end, key=_first_offset)]
 
     def above(self, offset: int) -> tuple[int, int]:
-        """Records and stored bytes of those that begin at the offset or above it."""
+        """Returns the records and stored bytes of the holes that begin at or above the offset."""
         if not self._holes or offset <= self._holes[0].first_offset:
             return self.records, self.stored_bytes
         if offset > self._holes[-1].first_offset:

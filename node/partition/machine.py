@@ -1,8 +1,9 @@
-"""The partition's state machine: one command after the other, deterministic, no IO (house §4.2).
+"""Applies a partition's commands in order, deterministically and without I/O.
 
-Equal entries in equal order give equal state, replies and effects on every replica. A command that
-cannot be carried out is answered with `CommandRefused` and changes nothing but the clocks. A failed
-assert is our own bug and stops the replica."""
+The same entries give the same state, replies and effects on every replica. A command that cannot be
+carried out returns `CommandRefused` and changes only the clocks. A failed assertion is a bug in the
+broker, and stops the replica.
+"""
 
 from __future__ import annotations
 
@@ -92,16 +93,19 @@ _CORE = b"core"
 # expired producer id; first and next dedup number; the settings in their order
 _CORE_LAYOUT = struct.Struct("<BIQQQQQQQQQIBQQ")
 
-_FORGOTTEN_MAX = 1 << 32  # leases, or generations, that a lost majority may have given
+_LOST_IDS_MAX = 1 << 32  # lease ids or generations that a lost majority may have issued
 _UNKNOWN_QUEUE = CommandRefused(Reason.BAD_REQUEST, "the partition does not know the subscription")
 
 Outcome = tuple[Reply, tuple[Effect, ...]]
 
 
 class PartitionMachine:
-    """Records are offsets first_offset <= offset < next_offset, without `holes` and `compacted`;
-    no hole begins at first_offset. `log_time_ms` and `wall_time_ms` never fall.
-    `stored_bytes_ever` counts the batches of all records, trimmed ones included."""
+    """Holds the replicated state of one partition.
+
+    Its records have first_offset <= offset < next_offset, except those in `holes` and `compacted`.
+    No hole begins at `first_offset`. `log_time_ms` and `wall_time_ms` never decrease.
+    `stored_bytes_ever` is the size of all batches, including trimmed ones.
+    """
 
     def __init__(self, machine_version: int = features.MACHINE_VERSION_MIN) -> None:
         self.applied_index = 0
@@ -128,8 +132,8 @@ class PartitionMachine:
         self.fence = SlotMapFence()
 
     def apply(self, index: int, term: int, command: Command) -> Outcome:
-        """Carry out the command of the entry at `index`. `term` is the entry's: nothing depends on
-        it yet, it is part of what a command may ever depend on."""
+        """Applies the command of the entry at `index`. A command may depend on the entry's `term`,
+        although none does yet."""
         self.skip(index)
         self._advance_clocks(command.stamp)
         if type(command) is Append:
@@ -139,7 +143,7 @@ class PartitionMachine:
         return self._apply_other(index, command)
 
     def done_below(self, subscription_id: str) -> int:
-        """The subscription, of either kind, needs no record below this offset."""
+        """Returns the offset below which a subscription of either kind needs no record."""
         queue = self.queues.get(subscription_id)
         if queue is not None:
             return queue.done_below
@@ -150,16 +154,16 @@ class PartitionMachine:
 
     @property
     def shared_end(self) -> int:
-        """Behind it are only records that belong to one queue subscription alone."""
+        """The offset from which every record is addressed to a single queue subscription."""
         return self.redrives.shared_end(self.next_offset)
 
     @property
     def is_consumed(self) -> bool:
-        """A queue, an owner, or dead letters on their way may need the leader as time passes."""
+        """Whether a queue, a stream owner or a redrive needs the leader's periodic attention."""
         return bool(len(self.queues) or self.positions.owners or self.redrives.departing)
 
     def count_records(self, first: int = 0, end: int | None = None) -> int:
-        """How many there are with first <= offset < end."""
+        """Returns the number of records with first <= offset < end."""
         first, end = (
             self.live_offset(at) for at in (first, self.next_offset if end is None else end)
         )
@@ -175,7 +179,7 @@ class PartitionMachine:
         return [(first, end) for first, end in zip(firsts, ends, strict=True) if first < end]
 
     def live_offset(self, offset: int) -> int:
-        """`offset`, or the next one whose record is not gone."""
+        """Returns the first offset from `offset` on whose record has not been removed."""
         return skip_gaps(max(offset, self.first_offset), self.holes, self.compacted)
 
     def stored_bits(self, base: int, count: int) -> int:
@@ -203,17 +207,17 @@ class PartitionMachine:
         return bits
 
     def skip(self, index: int) -> None:
-        """An entry that holds no command was applied."""
+        """Advances the applied index without applying a command."""
         assert index > self.applied_index, f"entry {index} after {self.applied_index}"
         self.applied_index = index
 
     def lost_majority(self) -> None:
-        """A term began with a configuration, not with a leader's no-op: one replica goes on alone,
-        as a person ordered (cluster/recovery.py). It does not know which leases and generations the
-        others gave, and gives none of them again."""
+        """Handles a forced recovery (cluster/recovery.py), whose term begins with a configuration
+        instead of a no-op. The surviving replica does not know which lease ids and generations the
+        lost ones issued, so it skips all that they could have used."""
         if self.machine_version >= features.RECOVERY_FENCING:
-            self.queues.skip_ids(_FORGOTTEN_MAX)
-            self.positions.skip_generations(_FORGOTTEN_MAX)
+            self.queues.skip_ids(_LOST_IDS_MAX)
+            self.positions.skip_generations(_LOST_IDS_MAX)
 
     def _apply_other(self, index: int, command: Command) -> Outcome:
         match command:
@@ -228,9 +232,9 @@ class PartitionMachine:
                     command, first_offset=self.first_offset, log_time_ms=self.log_time_ms
                 )
             case DropPositions():
-                reply = self._drop(command.subscription_ids)
+                reply = self._drop_subscriptions(command.subscription_ids)
             case OpenQueue():
-                position = self._within(command.position)
+                position = self._clamp_position(command.position)
                 owner = command.exclusive_session(self.machine_version)
                 reply = self.queues.open(command.subscription_id, position, owner, index=index)
             case SeekQueue():
@@ -339,15 +343,15 @@ class PartitionMachine:
         return reply, (effect,)
 
     def _assign_offsets(self, append: Append) -> Appended | CommandRefused:
-        """Repeats are answered before expected_next_offset is looked at: the first try of the very
-        same request may be what moved it."""
+        """Stores a batch or refuses it. Repeats are detected before `expected_next_offset` is
+        checked, because the request's own first attempt may have moved the next offset."""
         answer = self._answer_if_stale(append) if self.fence.epoch else None
         answer = answer or self._answer_without_storing(append)
         if answer is not None:
             return answer
         count, base_offset, now_ms = append.record_count, self.next_offset, self.wall_time_ms
         if append.producer is not None:
-            self._count_sequence(append.producer, append, base_offset, now_ms)
+            self._advance_sequence(append.producer, append, base_offset, now_ms)
         if append.dedup_id:
             self.dedup.appended(
                 append.dedup_id,
@@ -412,7 +416,7 @@ class PartitionMachine:
         return stale
 
     def _answer_without_storing(self, append: Append) -> Appended | CommandRefused | None:
-        """None: the batch is to be stored."""
+        """Returns the reply to a repeated or refused batch, or None if it is to be stored."""
         count = append.record_count
         assert count > 0, "an append without records"
         if append.origin is not None:
@@ -421,7 +425,7 @@ class PartitionMachine:
         if producer is not None:
             answer = self.producers.check(producer, count)
             if isinstance(answer, CommandRefused) and dedup_id and answer.already_stored:
-                # The producers' window leaves it to the id to remember where the record is.
+                # Such a record is not in the producer's window, so only its id gives the offset.
                 answer = self.dedup.find(dedup_id, self.settings, self.log_time_ms) or answer
             if answer is not None:
                 return answer
@@ -429,8 +433,8 @@ class PartitionMachine:
             assert count == 1, f"a dedup id for {count} records"
             answer = self.dedup.check(dedup_id, self.settings, self.log_time_ms)
             if producer is not None and isinstance(answer, Appended):
-                # It takes its place in the producer's sequence though it was stored before.
-                self._count_sequence(producer, append, answer.base_offset, answer.append_time_ms)
+                # The duplicate is not stored, but it still uses up its sequence number.
+                self._advance_sequence(producer, append, answer.base_offset, answer.append_time_ms)
             if answer is not None:
                 return answer
         expected = append.expected_next_offset
@@ -442,7 +446,7 @@ class PartitionMachine:
             )
         return None
 
-    def _count_sequence(
+    def _advance_sequence(
         self, producer: ProducerSequence, append: Append, base_offset: int, append_time_ms: int
     ) -> None:
         self.producers.appended(
@@ -456,7 +460,7 @@ class PartitionMachine:
         )
 
     def _grant(self, append: Append, base_offset: int) -> None:
-        """In the order given; a run that does not begin where its queue stands is void."""
+        """Applies an append's leases in order, except those that do not begin at the cursor."""
         at_ms = self.wall_time_ms if self.machine_version >= features.LEASE_OPTIONS else 0
         numbers = iter(append.grants)
         for number, session, lease_ms, first, count in zip(*[numbers] * 5, strict=True):
@@ -480,14 +484,17 @@ class PartitionMachine:
         queue = self.queues.get(command.subscription_id)
         if queue is None:
             return _UNKNOWN_QUEUE
-        position = self._within(command.position)
+        position = self._clamp_position(command.position)
         return QueueSought(position, queue.seek(position))
 
     def _purge(self, command: PurgeQueue) -> Reply:
         queue = self.queues.get(command.subscription_id)
         if queue is None:
             return _UNKNOWN_QUEUE
-        position, pending = self._within(command.position), queue.pending_records(self.next_offset)
+        position, pending = (
+            self._clamp_position(command.position),
+            queue.pending_records(self.next_offset),
+        )
         if command.spares_leases and self.machine_version >= features.DECLARED_QUEUES:
             queue.purge_ready(position)
         else:
@@ -527,10 +534,10 @@ class PartitionMachine:
             )
         return RecordsCancelled(queue.cancel(command.offsets, next_offset=self.next_offset))
 
-    def _within(self, position: int) -> int:
+    def _clamp_position(self, position: int) -> int:
         return self.live_offset(min(position, self.next_offset))
 
-    def _drop(self, subscription_ids: tuple[str, ...]) -> PositionsDropped:
+    def _drop_subscriptions(self, subscription_ids: tuple[str, ...]) -> PositionsDropped:
         dropped = self.positions.drop(subscription_ids)
         self.origins.drop(subscription_ids)
         return PositionsDropped(dropped + sum(map(self.queues.drop, subscription_ids)))
@@ -546,10 +553,10 @@ class PartitionMachine:
         )
 
     def _trim(self, command: Trim) -> Outcome:
-        """Dead letters on their way stay, also those that were not yet when this was decided."""
+        """Keeps pending dead letters, even those given up after the leader proposed the trim."""
         records = self.count_records()
         pending = [(queue, queue.pending_records(self.next_offset)) for queue in self.queues]
-        is_counted = self.machine_version >= features.DROP_COUNTS and not self._is_requested(
+        is_counted = self.machine_version >= features.DROP_COUNTS and not self._is_operator_trim(
             command
         )
         letters = self.queues.dead_letter_offsets(self.machine_version)
@@ -609,7 +616,7 @@ class PartitionMachine:
         compacted = RecordsCompacted(records, stored_bytes, wanted.bit_count() - records)
         return compacted, (compacted,)
 
-    def _is_requested(self, command: Trim) -> bool:
+    def _is_operator_trim(self, command: Trim) -> bool:
         """Whether the trim removes only records that an operator has deleted or redriven."""
         departed = self.redrives.departed
         ranges = [(self.first_offset, command.first_offset), *(hole[:2] for hole in command.holes)]
@@ -632,7 +639,7 @@ class PartitionMachine:
         return MachineVersionSet(self.machine_version)
 
     def freeze(self) -> FrozenPartition:
-        """What changed since the freeze or restore before, at this applied index."""
+        """Returns the changes since the last freeze or restore, as of the applied index."""
         core = self._encode_core()
         segments: list[FrozenSegment] = [(_CORE, lambda: core)]
         for table in self._tables().values():
@@ -640,12 +647,12 @@ class PartitionMachine:
         return FrozenPartition(self.applied_index, segments)
 
     def mark_all_changed(self) -> None:
-        """The next freeze gives the whole state."""
+        """Makes the next freeze return the whole state."""
         for table in self._tables().values():
             table.mark_all_changed()
 
     def _tables(self) -> dict[bytes, StateTable]:
-        """By the first part of their segments' names."""
+        """Returns the tables by the first part of their segment names."""
         return {
             b"compacted": self.compacted,
             b"compaction": self.compaction,
@@ -664,11 +671,10 @@ class PartitionMachine:
     def restored(
         cls, applied_index: int, segments: Iterable[tuple[bytes, bytes]]
     ) -> PartitionMachine:
-        """The machine that a checkpoint at `applied_index` is of. Raises UnknownFormat,
-        NewerMachineVersion."""
+        """Builds a machine from a checkpoint. Raises UnknownFormat or NewerMachineVersion."""
         machine = cls()
         machine.applied_index = applied_index
-        # `core` comes first: it says which dedup ids of the oldest block are still remembered.
+        # `core` comes first, because it says which dedup ids of the oldest block are still valid.
         segments = sorted(segments, key=lambda segment: (segment[0] != _CORE, segment[0]))
         if not segments or segments[0][0] != _CORE:
             raise UnknownFormat("a checkpoint without core segment")
@@ -707,7 +713,7 @@ class PartitionMachine:
 
     def _decode_core(self, data: bytes) -> None:
         check_version(_CORE, data)
-        # First: what a newer version wrote may have another length.
+        # This check comes first, because a newer version may write a different length.
         check_machine_version(int.from_bytes(data[1:5], "little"))
         if len(data) != _CORE_LAYOUT.size:
             raise UnknownFormat(f"core segment has {len(data)} bytes, not {_CORE_LAYOUT.size}")
@@ -734,7 +740,7 @@ class PartitionMachine:
 
 
 def _created_range(append: Append, append_time_ms: int) -> tuple[int, int]:
-    """A record without a timestamp counts as created when it was appended."""
+    """Returns the range of creation times. A record without one uses the append time."""
     if append.created_count == append.record_count:
         return append.created_min_ms, append.created_max_ms
     if append.created_count == 0:

@@ -1,9 +1,8 @@
-"""Sets of offsets as integers: bit i of `bits` stands for offset `base + i`.
+"""Represents sets of offsets as integers: bit i of `bits` stands for offset `base + i`.
 
-Python's integers do unions, differences and counts of thousands of records at once, cost a bit a
-record, and never change in place, so freezing one for a checkpoint copies nothing. Rejected:
-Roaring bitmaps (pyroaring), which win where sets are sparse over millions; here they are dense and
-end where the ack floor has passed.
+Python integers combine and count thousands of records in one operation, cost one bit per record,
+and are immutable, so a checkpoint copies nothing. Roaring bitmaps are better for sparse sets over
+millions of offsets, but these sets are dense and are dropped as the ack floor passes them.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _BLOCK_HEAD = struct.Struct("<BH")  # number within the segment, bytes that foll
 
 
 def run_bits(first: int, count: int) -> int:
-    """`count` offsets from `first` on, relative to the same base."""
+    """Returns `count` consecutive bits from position `first` on."""
     return ((1 << count) - 1) << first
 
 
@@ -32,7 +31,7 @@ def bytes_of(bits: int) -> bytes:
 
 
 def bits_at(places: Sequence[int], count: int) -> int:
-    """Those places of `count`."""
+    """Returns the bits at distinct `places`, which are below `count`."""
     if len(places) == count:
         return run_bits(0, count)
     marks = bytearray(b"0" * count)
@@ -42,7 +41,7 @@ def bits_at(places: Sequence[int], count: int) -> int:
 
 
 def runs(base: int, bits: int) -> Iterator[tuple[int, int]]:
-    """(first, last) of each run of consecutive offsets, in order."""
+    """Yields the first and the last offset of each run of consecutive offsets, in order."""
     while bits:
         gap = (bits & -bits).bit_length() - 1
         bits >>= gap
@@ -71,7 +70,7 @@ def offsets_of(base: int, bits: int) -> Sequence[int]:
 
 
 def lowest(bits: int, count: int) -> int:
-    """The `count` lowest of the set bits, all if there are fewer."""
+    """Returns the `count` lowest set bits, or all if there are fewer."""
     if bits.bit_count() <= count:
         return bits
     low, high = 0, bits.bit_length()  # the answer ends within low < end <= high
@@ -85,13 +84,13 @@ def lowest(bits: int, count: int) -> int:
 
 
 def _low_ones(bits: int) -> int:
-    """How many bits are set from the lowest one on."""
+    """Returns the number of consecutive set bits from position 0 on."""
     return (~bits & (bits + 1)).bit_length() - 1
 
 
 class SettledOffsets:
-    """All offsets below `floor`, and some above it: one integer for each 4,096 of them. What lies
-    behind a record that is never settled costs at most a bit a record."""
+    """Contains all offsets below `floor` and some above it, in one integer per 4,096 offsets.
+    Records after one that is never settled therefore cost at most one bit each."""
 
     def __init__(self, floor: int = 0) -> None:
         self.floor = floor
@@ -99,7 +98,7 @@ class SettledOffsets:
         self._dirty: dict[int, None] = {}  # segments
 
     def add(self, base: int, bits: int) -> None:
-        """Settle them. Those below the floor are settled already."""
+        """Settles the offsets. Those below the floor are ignored."""
         if base < self.floor:
             bits >>= self.floor - base
             base = self.floor
@@ -117,7 +116,7 @@ class SettledOffsets:
         self._raise_floor()
 
     def add_run(self, first: int, end: int) -> None:
-        """Settle first <= offset < end, millions of them in no time."""
+        """Settles first <= offset < end. The cost grows with blocks, not with offsets."""
         if first <= self.floor:
             self.raise_to(end)
             return
@@ -127,14 +126,14 @@ class SettledOffsets:
             self._dirty[number // _SEGMENT_BLOCKS] = None
 
     def block(self, number: int) -> int:
-        """Those settled of the offsets from number * BLOCK_OFFSETS on."""
+        """Returns the settled offsets of the block that begins at number * BLOCK_OFFSETS."""
         below = self.floor - number * BLOCK_OFFSETS
         if below >= BLOCK_OFFSETS:
             return _FULL
         return self._blocks.get(number, 0) | run_bits(0, max(0, below))
 
     def holds_run(self, first: int, end: int) -> bool:
-        """Whether all of first <= offset < end are settled."""
+        """Returns whether all of first <= offset < end are settled."""
         runs = by_block(max(first, self.floor), end)
         return not any(bits & ~self._blocks.get(number, 0) for number, bits in runs)
 
@@ -145,7 +144,7 @@ class SettledOffsets:
         return max(0, min(end, self.floor) - first) + above
 
     def holds_all(self, base: int, bits: int) -> bool:
-        """Whether every one of them is settled."""
+        """Returns whether all the offsets are settled."""
         if base < self.floor:
             bits >>= self.floor - base
             base = self.floor
@@ -159,7 +158,7 @@ class SettledOffsets:
         return True
 
     def unsettled(self, base: int, bits: int) -> int:
-        """Those of them that are not settled."""
+        """Returns those of the offsets that are not settled."""
         if base < self.floor:
             bits = bits >> (self.floor - base) << (self.floor - base)
         number, shift = divmod(base, BLOCK_OFFSETS)
@@ -169,13 +168,13 @@ class SettledOffsets:
         return bits
 
     def move(self, floor: int) -> None:
-        """Settled is what lies below `floor`, and nothing else: a new start."""
+        """Resets the set to exactly the offsets below `floor`."""
         self.floor = floor
         self.mark_all_changed()
         self._blocks.clear()
 
     def raise_to(self, floor: int) -> None:
-        """All below `floor` counts as settled now."""
+        """Settles all offsets below `floor`."""
         if floor <= self.floor:
             return
         self.floor = floor
@@ -204,7 +203,7 @@ class SettledOffsets:
         self._dirty.update((number // _SEGMENT_BLOCKS, None) for number in self._blocks)
 
     def freeze(self, prefix: bytes) -> list[FrozenSegment]:
-        """The changed segments, their names behind `prefix`. The floor is the owner's to keep."""
+        """Returns the changed segments, named after `prefix`. The caller stores the floor."""
         frozen: list[FrozenSegment] = []
         for segment in self._dirty:
             first = segment * _SEGMENT_BLOCKS
@@ -216,7 +215,7 @@ class SettledOffsets:
         return frozen
 
     def restore(self, name: bytes, segment: int, data: bytes) -> None:
-        """Take in one segment, after the floor."""
+        """Loads one segment. The floor must be restored first."""
         reader = SegmentReader(name, data)
         for number, size in reader.rows(_BLOCK_HEAD):
             block = int.from_bytes(reader.take(size), "little") if size else _FULL
@@ -224,7 +223,7 @@ class SettledOffsets:
 
 
 def by_block(first: int, end: int) -> Iterator[tuple[int, int]]:
-    """(number, bits) of each block that has some of first <= offset < end."""
+    """Yields the number and the bits of each block that overlaps first <= offset < end."""
     while first < end:
         number, shift = divmod(first, BLOCK_OFFSETS)
         count = min(end - first, BLOCK_OFFSETS - shift)
@@ -233,7 +232,7 @@ def by_block(first: int, end: int) -> Iterator[tuple[int, int]]:
 
 
 def _encode(blocks: list[int]) -> bytes:
-    """A full block has no bytes, an empty one does not appear."""
+    """Encodes a segment. A full block has only a head, and an empty one is omitted."""
     parts = [VERSION_BYTE]
     for number, block in enumerate(blocks):
         if block:

@@ -1,9 +1,9 @@
-"""How far stream subscriptions are in this partition, and whose it is.
+"""Tracks the position and the owner of each stream subscription in a partition.
 
-A position is the next offset to read. It may go back, but not by an owner's commit, and it may lie
-below the first record that is left; never beyond the next offset to be given. Consumers of a
-subscription share partitions: each belongs to one session at a time (house §4.8). The generation
-rises whenever that changes, and a commit that names an older one is refused.
+A position is the next offset to read. It may lie below the first stored record, but never beyond
+the next offset. It may move back, except by an owner's commit. A subscription's consumers divide
+the partitions, and each partition belongs to one session at a time. The generation increases
+whenever the owner changes, and a commit with an older generation is refused.
 
 The commits of a consumer group carry a mark instead, which orders them and stays with the position.
 """
@@ -29,15 +29,15 @@ from node.partition.commands import (
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 _PREFIX = b"positions/"
-_OWNERS = b"positions/owners"  # behind all buckets
+_OWNERS = b"positions/owners"  # sorts after all buckets
 _HEAD = struct.Struct("<HHQQQ")  # lengths of id and metadata, position, generation, log time
-_HAS_MARK = 1 << 15  # in the length of the metadata, behind which the mark follows
+_HAS_MARK = 1 << 15  # set in the length of the metadata if a mark follows it
 _MARK = struct.Struct("<QQq")  # epoch, sequence, offset
 _OWNER = struct.Struct("<HHQQ")  # lengths of ids of subscription and session, timeout, stream
 
 
 class Position(NamedTuple):
-    """`log_time_ms`: when it was committed."""
+    """Holds a position that was committed at `log_time_ms`."""
 
     position: int
     generation: int
@@ -52,8 +52,8 @@ class Position(NamedTuple):
 
 
 class Owner(NamedTuple):
-    """The session that has the partition, until it is silent for `timeout_ms`. `stream`: how often
-    it took it, each time on another stream of its consumer."""
+    """Names the session that owns the partition until it is silent for `timeout_ms`. `stream`
+    counts the streams on which its consumer has claimed the partition."""
 
     session_id: str
     timeout_ms: int
@@ -61,8 +61,8 @@ class Owner(NamedTuple):
 
 
 class Positions(BucketTable[str, Position]):
-    """By subscription id. One more than POSITIONS_MAX is refused (QUOTA). `owners`: where somebody
-    has the partition; for reading."""
+    """Maps subscription ids to positions, and refuses more than POSITIONS_MAX with QUOTA. `owners`
+    lists the subscriptions whose partition is assigned; callers must not modify it."""
 
     def __init__(self) -> None:
         super().__init__(_PREFIX, SUBSCRIPTION_BUCKETS, encode=_encode, decode=_decode)
@@ -78,7 +78,9 @@ class Positions(BucketTable[str, Position]):
         known = self.get(commit.subscription_id)
         generation = known.generation if known is not None else 0
         if commit.mark is not None:
-            if known is not None and (answer := self._void_mark(commit, commit.mark, known)):
+            if known is not None and (
+                answer := self._answer_if_superseded(commit, commit.mark, known)
+            ):
                 return answer
             at = min(commit.position, next_offset)
             marked = Position(at, generation, log_time_ms, commit.metadata, commit.mark)
@@ -100,13 +102,13 @@ class Positions(BucketTable[str, Position]):
             and commit.generation is not None
             and commit.subscription_id in self.owners
         ):
-            return PositionCommitted(known.position)  # late: the owner has committed more since
+            return PositionCommitted(known.position)  # A later commit has overtaken this one.
         # The mark stays, so that a late commit of a group cannot undo this one.
         mark = replace(known.mark, offset=commit.position) if known and known.mark else None
         position = Position(commit.position, generation, log_time_ms, commit.metadata, mark)
         return self._put(commit.subscription_id, position) or PositionCommitted(commit.position)
 
-    def _void_mark(
+    def _answer_if_superseded(
         self, commit: PositionCommit, mark: GroupMark, known: Position
     ) -> PositionCommitted | CommandRefused | None:
         """Returns the answer to a group's commit that must not replace the known position."""
@@ -123,8 +125,8 @@ class Positions(BucketTable[str, Position]):
     def assign(
         self, command: AssignPartition, *, first_offset: int, log_time_ms: int
     ) -> PartitionAssigned | CommandRefused:
-        """A session that has the partition and takes it again keeps its generation: nobody else had
-        it meanwhile."""
+        """Applies AssignPartition. The current owner keeps its generation if it claims the
+        partition again, because no other session has had it meanwhile."""
         subscription_id, session_id = command.subscription_id, command.session_id
         known = self.get(subscription_id) or Position(first_offset, 0, log_time_ms, "")
         owner = self.owners.get(subscription_id)
@@ -159,7 +161,7 @@ class Positions(BucketTable[str, Position]):
         return None
 
     def drop(self, subscription_ids: tuple[str, ...]) -> int:
-        """Returns how many were known."""
+        """Removes the subscriptions. Returns how many of them had a position."""
         dropped = 0
         for subscription_id in subscription_ids:
             bucket = subscription_bucket(subscription_id)
@@ -171,7 +173,7 @@ class Positions(BucketTable[str, Position]):
         return dropped
 
     def skip_generations(self, count: int) -> None:
-        """Whoever had the partition has lost it."""
+        """Advances every generation by `count`, and removes all owners."""
         for subscription_id in self.ids():
             rows = self._change(subscription_bucket(subscription_id))
             known = rows[subscription_id]
@@ -179,11 +181,11 @@ class Positions(BucketTable[str, Position]):
         self.owners, self._owners_changed = {}, True
 
     def ids(self) -> list[str]:
-        """Of all subscriptions that have a position."""
+        """Returns the ids of all subscriptions that have a position."""
         return [subscription_id for bucket in self._buckets.values() for subscription_id in bucket]
 
     def ids_in(self, bucket: int) -> list[str]:
-        """Of the subscriptions in one of `bucket_count` buckets."""
+        """Returns the sorted subscription ids in one of the `bucket_count` buckets."""
         return sorted(self._rows(bucket))
 
     def mark_all_changed(self) -> None:
@@ -199,7 +201,6 @@ class Positions(BucketTable[str, Position]):
         return frozen
 
     def restore(self, name: bytes, data: bytes) -> None:
-        """Take in one segment."""
         if name == _OWNERS:
             self.owners = _decode_owners(name, data)
         else:

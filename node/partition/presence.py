@@ -24,7 +24,7 @@ def encode_presence(had_consumer: bool, presence: Mapping[int, SessionPresence])
 
 
 def decode_presence(name: bytes, data: bytes) -> tuple[bool, dict[int, SessionPresence]]:
-    """Raises UnknownFormat."""
+    """Reverses `encode_presence`. Raises UnknownFormat."""
     reader = SegmentReader(name, data)
     had_consumer = bool(reader.take(1)[0])
     return had_consumer, {

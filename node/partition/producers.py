@@ -1,15 +1,14 @@
-"""Who produced what: sequences, epochs and the window of known batches (house §4.10, rule R16).
+"""Tracks producer sequences and epochs, so that a retried batch is stored only once.
 
-A producer's sequence counts its records in this partition, dense from 0, through all its epochs.
-The last PRODUCER_WINDOW_BATCHES batches are remembered with their offsets, so that a repeat gets
-the original answer. A repeat that is older than the window is not stored again either, but its
-offset is forgotten: it is refused as SEQUENCE_GAP with `stored: true`: an answer without an offset
-would look like offset 0. Rejected: remembering runs instead of batches, which would answer a repeat
-that was cut differently from the original, and so hide a broken client. A record with a dedup id
-takes no place in the window: its id says where it is (dedup.py).
+A producer's sequence counts its records in this partition from 0, without gaps and across epochs.
+The last PRODUCER_WINDOW_BATCHES batches are kept with their offsets, so that a repeat gets the
+original reply. An older repeat is refused as SEQUENCE_GAP with `already_stored`, because a success
+without an offset would look like offset 0. The window holds batches rather than runs: accepting a
+repeat with different boundaries would hide a broken client. A record with a dedup id takes no place
+in the window, since dedup.py knows its offset.
 
-An unknown id is accepted at sequence 0 only, and only above the highest id ever expired here: one
-below may have been forgotten, and its "first" batch be a repeat.
+An unknown id is accepted only at sequence 0, and only above the highest id that has expired here. A
+lower id may have been forgotten, and its apparent first batch may be a repeat.
 
 Self-fencing producers, such as Kafka's, follow other rules: see SequenceRules.
 """
@@ -42,9 +41,9 @@ _SEQUENCE_WRAP = 1 << 31
 
 
 class KnownProducer(NamedTuple):
-    """What is known of one producer. Immutable: an append replaces it, so freezing needs no copy.
-    `window`: the latest batches, packed, oldest first. `last_offset` is -1 when nothing is stored;
-    then `next_sequence` is 0."""
+    """Holds one producer's state. It is immutable, so a freeze needs no copy. `window` packs the
+    latest batches, oldest first. Until a record is stored, `last_offset` is -1 and `next_sequence`
+    is 0."""
 
     epoch: int
     next_sequence: int
@@ -55,8 +54,8 @@ class KnownProducer(NamedTuple):
 
 
 class Producers(BucketTable[int, KnownProducer]):
-    """All producers of a partition, in buckets by id so that a checkpoint writes changed ones only.
-    Bounded by PRODUCERS_MAX: one more is refused (QUOTA) until the leader had idle ones expired."""
+    """Holds a partition's producers, in buckets by id. Beyond PRODUCERS_MAX, new ones are refused
+    with QUOTA until the leader has expired idle ones."""
 
     def __init__(self) -> None:
         super().__init__(_PREFIX, _BUCKETS, encode=_encode, decode=_decode)
@@ -72,19 +71,20 @@ class Producers(BucketTable[int, KnownProducer]):
     def check(
         self, sequence: ProducerSequence, record_count: int
     ) -> Appended | CommandRefused | None:
-        """None: the batch is the producer's next one, `appended` must follow. Else the answer."""
+        """Returns the reply to the batch, or None if it is the producer's next one. In that case
+        the caller stores it and calls `appended`."""
         known = self._rows(sequence.producer_id % _BUCKETS).get(sequence.producer_id)
         if sequence.rules:
             return self._check_self_fencing(sequence, known, record_count)
         if known is None:
             return self._check_unknown(sequence)
         if sequence.epoch != known.epoch:
-            return _other_epoch(sequence, known)
+            return _refuse_epoch(sequence, known)
         if sequence.base_sequence == known.next_sequence:
             return None
         if sequence.base_sequence > known.next_sequence:
             return _gap(sequence, known.next_sequence)
-        return _repeat(sequence, known, record_count)
+        return _answer_repeat(sequence, known, record_count)
 
     def appended(
         self,
@@ -97,7 +97,7 @@ class Producers(BucketTable[int, KnownProducer]):
         producer_state: bytes,
         in_window: bool = True,
     ) -> None:
-        """Count a batch that `check` let pass. `in_window`: repeats are answered from it."""
+        """Records a batch that `check` has accepted. `in_window` keeps it to answer repeats."""
         bucket = sequence.producer_id % _BUCKETS
         known = self._rows(bucket).get(sequence.producer_id)
         base_sequence = sequence.base_sequence
@@ -110,7 +110,9 @@ class Producers(BucketTable[int, KnownProducer]):
             assert base_sequence == 0 or sequence.rules, f"{sequence} is not a first batch"
             window = batch
         else:
-            assert base_sequence == _expected(sequence, known), f"{sequence} does not fit {known}"
+            assert base_sequence == _next_sequence(sequence, known), (
+                f"{sequence} does not fit {known}"
+            )
             window = known.window + batch
             if len(window) > _WINDOW_BYTES:
                 window = window[_BATCH.size :]
@@ -128,13 +130,13 @@ class Producers(BucketTable[int, KnownProducer]):
     def open(
         self, producer_id: int, epoch: int, log_time_ms: int
     ) -> ProducerOpened | CommandRefused:
-        """Make the epoch real. An expired producer begins anew at sequence 0: what its older epochs
-        still have in flight is refused by the epoch."""
+        """Activates an epoch. An expired producer starts again at sequence 0; the epoch fences any
+        of its older appends that are still in flight."""
         bucket = producer_id % _BUCKETS
         known = self._rows(bucket).get(producer_id)
         if known is None:
             if self.count >= PRODUCERS_MAX:
-                return _too_many()
+                return _quota_exceeded()
             known = KnownProducer(epoch, 0, -1, log_time_ms, b"", b"")
         elif epoch < known.epoch:
             return _fenced(producer_id, epoch, known.epoch)
@@ -148,7 +150,7 @@ class Producers(BucketTable[int, KnownProducer]):
         )
 
     def expire(self, producer_ids: tuple[int, ...], *, idle_ms: int, log_time_ms: int) -> int:
-        """Forget those idle long enough; returns how many."""
+        """Removes those of the producers that have been idle long enough. Returns how many."""
         idle_since_ms = log_time_ms - max(idle_ms, PRODUCER_IDLE_MS_MIN)
         expired = 0
         for producer_id in producer_ids:
@@ -162,7 +164,7 @@ class Producers(BucketTable[int, KnownProducer]):
         return expired
 
     def idle_in(self, bucket: int, idle_since_ms: int) -> list[int]:
-        """Ids in one of `bucket_count` buckets, last active at or before that log time."""
+        """Returns the sorted ids in one bucket that were last active at or before a log time."""
         known = self._rows(bucket)
         return sorted(i for i, p in known.items() if p.log_time_ms <= idle_since_ms)
 
@@ -174,12 +176,12 @@ class Producers(BucketTable[int, KnownProducer]):
         if known is not None and sequence.epoch < known.epoch:
             return _fenced(sequence.producer_id, sequence.epoch, known.epoch)
         if known is None and self.count >= PRODUCERS_MAX:
-            return _too_many()
+            return _quota_exceeded()
         if known is None and sequence.rules is SequenceRules.RESUMING:
             return None
         window, expected = b"", 0
         if known is not None and sequence.epoch == known.epoch:
-            window, expected = known.window, _expected(sequence, known)
+            window, expected = known.window, _next_sequence(sequence, known)
         if sequence.base_sequence == expected:
             return None
         for base_sequence, count, base_offset, append_time_ms in _BATCH.iter_unpack(window):
@@ -200,15 +202,15 @@ class Producers(BucketTable[int, KnownProducer]):
                 f"{sequence.base_sequence}, the next is 0",
                 expected_sequence=0,
             )
-        return _too_many() if self.count >= PRODUCERS_MAX else None
+        return _quota_exceeded() if self.count >= PRODUCERS_MAX else None
 
 
-def _expected(sequence: ProducerSequence, known: KnownProducer) -> int:
+def _next_sequence(sequence: ProducerSequence, known: KnownProducer) -> int:
     return known.next_sequence % _SEQUENCE_WRAP if sequence.rules else known.next_sequence
 
 
-def _other_epoch(sequence: ProducerSequence, known: KnownProducer) -> CommandRefused:
-    """A lower epoch was fenced. A higher one is not real before an OpenProducer in this log."""
+def _refuse_epoch(sequence: ProducerSequence, known: KnownProducer) -> CommandRefused:
+    """Refuses a lower epoch as fenced, and a higher one until an OpenProducer activates it."""
     if sequence.epoch < known.epoch:
         return _fenced(sequence.producer_id, sequence.epoch, known.epoch)
     return CommandRefused(
@@ -229,7 +231,7 @@ def _fenced(producer_id: int, epoch: int, newer: int) -> CommandRefused:
     )
 
 
-def _too_many() -> CommandRefused:
+def _quota_exceeded() -> CommandRefused:
     return CommandRefused(
         Reason.QUOTA,
         f"the partition has {PRODUCERS_MAX} producers, the maximum",
@@ -237,16 +239,17 @@ def _too_many() -> CommandRefused:
     )
 
 
-def _repeat(
+def _answer_repeat(
     sequence: ProducerSequence, known: KnownProducer, record_count: int
 ) -> Appended | CommandRefused:
-    """The answer to a batch below next_sequence: the original one if it is a whole known batch."""
+    """Answers a batch below `next_sequence`, with the original reply if the window has that
+    batch."""
     window, base_sequence = known.window, sequence.base_sequence
     for at in range(len(window) - _BATCH.size, -1, -_BATCH.size):
-        sequence_there, count, base_offset, append_time_ms = _BATCH.unpack_from(window, at)
-        if sequence_there > base_sequence:
+        known_sequence, count, base_offset, append_time_ms = _BATCH.unpack_from(window, at)
+        if known_sequence > base_sequence:
             continue
-        if sequence_there == base_sequence and count == record_count:
+        if known_sequence == base_sequence and count == record_count:
             return Appended(base_offset, record_count, append_time_ms, duplicate=True)
         break
     end = base_sequence + record_count

@@ -1,8 +1,7 @@
-"""What a queue subscription knows of records that are leased, wait or are given up, and its form in
-checkpoints.
+"""Defines the rows and sessions of a queue subscription, and their encoding in checkpoints.
 
-Records with the same past share a row, a bit each: those that are held lie in one stored batch,
-those that wait may lie in several. Rows are replaced, never changed in place.
+Records with the same history share a row, at one bit each. A lease lies within one stored batch; a
+waiting row may span several. Rows are replaced, never modified in place.
 """
 
 from __future__ import annotations
@@ -18,18 +17,18 @@ from node.partition.offset_bits import bytes_of, run_bits
 from node.partition.queue_turn import LEASE_EXPIRED
 from node.partition.state import VERSION_BYTE, SegmentReader, UnknownFormat
 
-# Of each record that failed: memory on every replica.
+# These bound the memory that each failed record takes on every replica.
 ATTEMPTS_KEPT, REASON_KEPT_MAX = 16, 200
 
-# A checkpoint writes blocks of rows: what changed is kept by block, since rows come and go by the
-# million between two checkpoints.
+# Changes are tracked and written by block, since millions of rows may come and go between two
+# checkpoints.
 ROWS_PER_BLOCK = 256
 
 
 @dataclass(slots=True)
 class Session:
-    """A consumer. Silent for `timeout_ms`, it is lost; 0 = it lives as long as it holds records.
-    `consumer_name` is for people."""
+    """Represents a consumer, which is lost once it is silent for `timeout_ms`. With a timeout of 0,
+    the session lasts as long as it holds records. `consumer_name` is only for display."""
 
     session_id: str
     timeout_ms: int
@@ -37,7 +36,7 @@ class Session:
 
 
 class FailedAttempt(NamedTuple):
-    """Wall time, and why, as a person is told."""
+    """Holds the wall time of a failure and a human-readable reason."""
 
     at_ms: int
     reason: str
@@ -45,10 +44,11 @@ class FailedAttempt(NamedTuple):
 
 @dataclass(slots=True)
 class History:
-    """What the records of a row have in common besides their place. `failed_at_ms`: wall time of
-    the first failed attempt, 0 = none. Higher priorities are leased first. `expires_at_ms`: wall
-    time from which nobody wants them, 0 = never. `tenant`: see RecordGroup. `attempts`: the failed
-    ones, the last ATTEMPTS_KEPT. Rows share it; it never changes in place.
+    """Holds what the records of a row have in common. Rows share it, so it is never modified.
+
+    `failed_at_ms` is the wall time of the first failed attempt, or 0. `attempts` has the last
+    ATTEMPTS_KEPT failures. Higher priorities are leased first. The records expire at wall time
+    `expires_at_ms`, or never if it is 0. RecordGroup explains `tenant`.
 
     `was_lost` marks records that a lost consumer held. `is_suspect` marks those that the leader
     must lease in isolation; see suspects.py.
@@ -109,7 +109,7 @@ class History:
         )
 
     def failed(self, at_ms: int, reason: str | None) -> History:
-        """After one more failed attempt, of which nothing more is kept without a reason."""
+        """Returns the history after one more failure. Without a reason, it keeps no attempts."""
         attempts: tuple[FailedAttempt, ...] = ()
         if reason is not None:
             attempt = FailedAttempt(at_ms, reason[:REASON_KEPT_MAX])
@@ -124,8 +124,8 @@ class History:
 
 @dataclass(slots=True)
 class Lease:
-    """Held by a session until log time `expires_at_ms`; 0 = as long as the session lasts. Its
-    delivery_count counts this lease too.
+    """Holds records for a session until log time `expires_at_ms`, or until the session ends if that
+    is 0. The history's delivery count includes this lease.
 
     If the records have different deadlines, `deadlines` lists (log time, bits) in order and
     `expires_at_ms` is the earliest. `expired` has the bits of those that have already expired.
@@ -142,7 +142,7 @@ class Lease:
 
 @dataclass(slots=True)
 class Waiting:
-    """To be leased again, from wall time `due_at_ms` on; 0 = at once."""
+    """Holds records that may be leased from wall time `due_at_ms` on, or at once if it is 0."""
 
     base_offset: int
     bits: int
@@ -152,8 +152,8 @@ class Waiting:
 
 @dataclass(slots=True)
 class DeadLetters:
-    """On their way to the dead-letter topic, where numbers tell a repeat: the lowest record has
-    `first_number`, the others follow without gap."""
+    """Holds records that are in transit to the dead-letter topic, which detects repeats by number.
+    The lowest record has `first_number`, and the others follow consecutively."""
 
     base_offset: int
     bits: int
@@ -168,7 +168,7 @@ Row = Lease | Waiting | DeadLetters
 
 
 def within(row: Row, first: int, count: int) -> int:
-    """The row's records first <= offset < first + count."""
+    """Returns the bits of the row's records with first <= offset < first + count."""
     shift = first - row.base_offset
     if shift < 0:
         count, shift = count + shift, 0
@@ -178,7 +178,7 @@ def within(row: Row, first: int, count: int) -> int:
 
 
 def among(row: Lease | Waiting, offsets: tuple[int, ...], found: dict[int, None]) -> int:
-    """The row's records that are among the offsets, which rise; they are put into `found`."""
+    """Returns the bits of the row's records among the sorted offsets, and adds them to `found`."""
     end, bits = row.base_offset + row.bits.bit_length(), 0
     for offset in offsets[bisect_left(offsets, row.base_offset) : bisect_left(offsets, end)]:
         if bit := row.bits & 1 << (offset - row.base_offset):
@@ -188,7 +188,7 @@ def among(row: Lease | Waiting, offsets: tuple[int, ...], found: dict[int, None]
 
 
 def below(row: Row, offset: int) -> int:
-    """The row's records below the offset."""
+    """Returns the bits of the row's records below the offset."""
     count = offset - row.base_offset
     if count >= row.bits.bit_length():
         return row.bits
@@ -197,9 +197,8 @@ def below(row: Row, offset: int) -> int:
 
 @dataclass(slots=True)
 class QueueCounts:
-    """What became of records, for metrics: added up since somebody took it. No part of the state,
-    and nothing may depend on it. What each number means is said in
-    node/observability/counters.py."""
+    """Accumulates metrics until `Queues.take_counts` resets them. They are not replicated state, so
+    no command may depend on them. node/observability/counters.py defines each one."""
 
     delivered_records: int = 0
     redelivered_records: int = 0
@@ -234,8 +233,8 @@ _LENGTHS = struct.Struct("<HI")  # of the reason and the headers of dead letters
 _ATTEMPT = struct.Struct("<QH")  # wall time, length of the reason
 _SESSION = struct.Struct("<QQHH")  # number, timeout, lengths of the id and the name
 _LEASE, _WAITING, _DEAD_LETTERS = 1, 2, 3
-_HAS_ATTEMPTS = 0x80  # a bit of the kind: their number and they themselves follow the bits
-_WAS_LOST, _IS_SUSPECT, _HAS_DEADLINES = 0x40, 0x20, 0x10  # more such bits, from version 5 on
+_HAS_ATTEMPTS = 0x80  # a flag in the kind: a count and the attempts follow the bits
+_WAS_LOST, _IS_SUSPECT, _HAS_DEADLINES = 0x40, 0x20, 0x10  # more flags, from version 5 on
 _HAS_DELIVERY_TIMES = 0x08  # from version 7 on
 _KIND_MASK = 0x07
 _DELIVERY_TIMES = struct.Struct("<QQ")
@@ -243,7 +242,7 @@ _DEADLINE = struct.Struct("<QI")  # log time, bytes of bits
 
 
 def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
-    """In order of their ids."""
+    """Encodes the rows in the order of their ids."""
     parts = [VERSION_BYTE]
     for row_id, row in sorted(rows, key=itemgetter(0)):
         match row:
@@ -278,7 +277,7 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
         )
         parts.append(row.bits.to_bytes(size, "little"))
         if history.attempts:
-            parts += _encoded_attempts(history.attempts)
+            parts += _encode_attempts(history.attempts)
         if history.delivered_at_ms:
             times = history.first_delivered_at_ms, history.delivered_at_ms
             parts.append(_DELIVERY_TIMES.pack(*times))
@@ -290,7 +289,7 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
 
 
 def decode_rows(name: bytes, data: bytes) -> list[tuple[int, Row]]:
-    """Raises UnknownFormat."""
+    """Reverses `encode_rows`. Raises UnknownFormat."""
     reader = SegmentReader(name, data)
     rows: list[tuple[int, Row]] = []
     for flags, row_id, base_offset, size, *numbers, first, second in reader.rows(_HEAD):
@@ -336,7 +335,7 @@ def _decode_deadlines(reader: SegmentReader) -> tuple[int, tuple[tuple[int, int]
     return groups[0][1], tuple(groups[1:])
 
 
-def _encoded_attempts(attempts: Sequence[FailedAttempt]) -> Iterator[bytes]:
+def _encode_attempts(attempts: Sequence[FailedAttempt]) -> Iterator[bytes]:
     yield bytes((len(attempts),))
     for at_ms, text in attempts:
         reason = text.encode()
@@ -361,7 +360,7 @@ def encode_sessions(sessions: dict[int, Session]) -> bytes:
 
 
 def decode_sessions(name: bytes, data: bytes) -> dict[int, Session]:
-    """Raises UnknownFormat."""
+    """Reverses `encode_sessions`. Raises UnknownFormat."""
     reader = SegmentReader(name, data)
     sessions: dict[int, Session] = {}
     for number, timeout_ms, id_bytes, name_bytes in reader.rows(_SESSION):

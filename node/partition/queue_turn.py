@@ -1,4 +1,4 @@
-"""What changes in a queue subscription in one turn of its leader: a part of the Deliver command."""
+"""Describes what a leader changes in one queue in one turn, as part of a Deliver command."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def reclaim_session_id(lease_id: int) -> str:
 
 
 class SettlementOutcome(IntEnum):
-    """Of quorumq.v1.SettlementOutcome."""
+    """Mirrors quorumq.v1.SettlementOutcome."""
 
     SETTLED = 1
     ALREADY_SETTLED = 2
@@ -29,7 +29,7 @@ class SettlementOutcome(IntEnum):
 
 @dataclass(slots=True)
 class SessionOpening:
-    """`timeout_ms`: silent for longer, the session is lost. `consumer_name` is for people."""
+    """Opens a session or updates its settings. queue_rows.Session explains the fields."""
 
     session_id: str
     timeout_ms: int
@@ -38,8 +38,8 @@ class SessionOpening:
 
 @dataclass(slots=True)
 class GiveUp:
-    """The consumer that holds these records wants them dead-lettered. `headers`: of the dead
-    letters, opaque here. `count` 0 = all that the lease still holds."""
+    """Dead-letters leased records at their consumer's request. A `count` of 0 means the whole
+    lease. `headers` are added to the dead letters and are opaque here."""
 
     lease_id: int
     first: int
@@ -50,13 +50,15 @@ class GiveUp:
 
 @dataclass(slots=True)
 class RecordGroup:
-    """Some of a run of records: bit i stands for the i-th. `due_at_ms`: wall time from which they
-    may be leased, 0 = at once. `is_unwanted`: the subscription's filter leaves them out. `tenant`:
-    a number by which the leader tells whose they are. `joins`: a waiting row that they become a
-    part of, if it is still there and all this is the same.
+    """Selects records of a run that are scheduled alike: bit i stands for the i-th record.
+
+    They may be leased from wall time `due_at_ms` on, or at once if it is 0. `is_unwanted` means
+    that the subscription's filter excludes them. `tenant` is the leader's number for their owner.
+    They are added to the waiting row `joins` if it still exists and has the same attributes.
 
     From machine version 5 on, `is_deferred` means that `due_at_ms` is only the earliest due time of
-    the records. They may join a row with another due time, which keeps the earlier one."""
+    the records. They may join a row with another due time, which keeps the earlier one.
+    """
 
     bits: int
     priority: int = 0
@@ -70,11 +72,12 @@ class RecordGroup:
 
 @dataclass(slots=True)
 class Sorting:
-    """The next records that were never leased, each in one of the groups.
+    """Divides the records at the cursor into groups. Each record belongs to exactly one.
 
     From machine version 5 on, the groups may instead take delayed records that have become due from
     the waiting row `source`, which begins at `first`. The rest of that row is then due at
-    `source_due_at_ms`."""
+    `source_due_at_ms`.
+    """
 
     first: int
     count: int
@@ -85,7 +88,7 @@ class Sorting:
 
 @dataclass(slots=True)
 class Selection:
-    """A lease of some records of a waiting row: bit i stands for the row's base offset + i."""
+    """Leases some records of a waiting row: bit i stands for the row's base offset + i."""
 
     session: int
     lease_ms: int
@@ -103,9 +106,9 @@ class Eviction:
 
 @dataclass(slots=True)
 class GrantsAhead:
-    """Leases of records that were proposed before the turn, and not applied when it was decided;
-    `granted` is a column as in QueueTurn. If one of these appends came to nothing, the next offset
-    is not `next_offset`, and all of it is void."""
+    """Leases records whose appends were proposed, but not yet applied, when the turn was planned.
+    `granted` is a column as in QueueTurn. If one of the appends stored nothing, the partition does
+    not end at `next_offset`, and all these leases are ignored."""
 
     next_offset: int
     granted: tuple[int, ...]
@@ -113,22 +116,24 @@ class GrantsAhead:
 
 @dataclass(slots=True)
 class QueueTurn:
-    """What changes in one queue, in the order of the fields. Columns of plain numbers, since there
-    may be thousands (house §4a); `count` 0 = all that the lease still holds.
+    """Lists the changes to one queue, which are applied in the order of the fields.
 
-    `settled`: lease_id, first, count · `returned`: lease_id, first, count, whether it counts as a
-    failure, wall time from which the records may be leased again · `extended`: lease_id, lease_ms
-    (0 = with the session) · `closed`: session, whether it was lost · `expired`: lease_id ·
-    `dropped`: waiting rows whose records have expired · `granted`: session, lease_ms, source (a
-    waiting row, 0 = the next records never leased), first, count.
+    A turn may have thousands of entries, so these fields are flat columns of numbers instead of
+    objects. A count of 0 means all that the lease still holds.
 
-    `failed_attempts_max`: a record that fails this often is given up; 0 = never.
-    `dead_lettered_below`: all dead letters with lower numbers are stored in their topic.
-    From machine version 3 on:
-    `dropped_reason`: for which those in `dropped` are given up; empty = they count as settled.
-    `keeps_attempts`: of each failed attempt is kept when and why it was. `reasons`: why, by the
-    number of the entry in `returned`. `retry_rows_max`: where more rows wait, records that failed
-    share them; 0 = never.
+    - `settled`: lease id, first, count.
+    - `returned`: lease id, first, count, whether it is a failure, wall time at which it is due.
+    - `extended`: lease id, lease_ms (0 lasts as long as the session).
+    - `closed`: session, whether it was lost.
+    - `expired`: lease id. `dropped`: id of a waiting row whose records have expired.
+    - `granted`: session, lease_ms, source (a waiting row, or 0 for the cursor), first, count.
+
+    A record that fails `failed_attempts_max` times is given up, unless that is 0. All dead letters
+    with numbers below `dead_lettered_below` are stored in their topic.
+
+    From machine version 3 on, `dropped` rows are given up for `dropped_reason`, or settled without
+    one. `keeps_attempts` keeps the time and reason of each failure, and `reasons` gives them by
+    entry of `returned`. From `retry_rows_max` waiting rows on, unless 0, failed records share rows.
 
     The next fields are ignored before machine version 5. `extended_ranges` restricts entries
     of `extended` to some records: entry number, first, count. `disconnected` lists sessions without

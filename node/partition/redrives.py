@@ -1,13 +1,13 @@
-"""Dead letters that go back to the subscription that gave them up (house §4.9).
+"""Tracks dead letters that return to the subscription that gave them up.
 
-    here ──Redrive──► on their way ──stored at the subscription──► departed
-     ▲                     │
-     └──the subscription is no more
+    stored ──Redrive──► in transit ──stored at the subscription──► departed
+      ▲                     │
+      └──the subscription was deleted
 
-Both ends are in this file: the partition of the dead-letter topic that they leave, and that of the
-source, where they are records of one subscription alone. That they leave is in the log before they
-do, with a number each. The source's partition remembers the last number (dead_letters.py), so a
-repeat is known as one. Departed ones are gone for readers, and trimmed once all before them are.
+This module serves both ends: the dead-letter partition that they leave, and the source partition,
+where they become records for one subscription only. Their departure is logged first, with a number
+for each. The source remembers the last number (dead_letters.py), and so detects a repeat. Departed
+letters are hidden from readers, and trimmed once all earlier records are.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ _ROW = struct.Struct("<QQIIHH")
 
 @dataclass(frozen=True, slots=True)
 class DepartingLetters:
-    """Bit i of `bits` stands for `base_offset` + i; the lowest has `first_number`, the others
-    follow without gap."""
+    """Describes letters in transit. Bit i of `bits` stands for `base_offset` + i. The lowest letter
+    has `first_number`, and the others follow consecutively."""
 
     first_number: int
     base_offset: int
@@ -42,18 +42,19 @@ class DepartingLetters:
 
 
 class Redrives:
-    """Of a partition. `departing`: at most one lot is on its way, so numbers arrive in order."""
+    """Holds a partition's redrive state. Only one transfer is `departing` at a time, so the numbers
+    arrive in order."""
 
     def __init__(self) -> None:
         self.departing: DepartingLetters | None = None
         self.departed = SettledOffsets()
         self._operation = self._end_offset = self._count = 0
         self._next_number = 1
-        # The last records that came back to some subscription: returned_from <= o < returned_to.
+        # The latest run of returned records is _returned_from <= offset < _returned_to.
         self._returned_from = self._returned_to = 0
         self._has_changed = False
 
-    # --- where dead letters leave ----------------------------------------------------------------
+    # --- in the dead-letter topic ----------------------------------------------------------------
 
     def begin(self, command: Redrive, *, next_offset: int) -> Redriven | CommandRefused:
         if command.operation < self._operation:
@@ -88,12 +89,12 @@ class Redrives:
         self._operation = min(self._operation, 1)
 
     def state_of(self, operation: int) -> Redriven | None:
-        """None: it has not begun here, or another one has since."""
+        """Returns an operation's progress, or None if it has not begun or was superseded."""
         is_last = operation == self._operation
         return Redriven(self._end_offset, self._count) if is_last else None
 
     def end(self, command: EndRedrive) -> Redriven:
-        """A repeat changes nothing."""
+        """Applies EndRedrive. A repeat changes nothing."""
         letters = self.departing
         if letters is not None and letters.first_number == command.number:
             self._has_changed, self.departing = True, None
@@ -105,33 +106,33 @@ class Redrives:
 
     @property
     def is_used(self) -> bool:
-        """Some have left, or were to."""
+        """Whether a redrive has ever begun in this partition."""
         return self._operation > 0
 
     def present(self, first: int, count: int) -> int:
-        """Which of these records are still here for readers, a bit each."""
+        """Returns the bits of those of the records that readers still see."""
         return self.departed.unsettled(first, run_bits(0, count))
 
     def trim(self, first_offset: int) -> None:
-        """Records below it are gone. None of them was on its way, see `needed_from`."""
+        """Notes a trim, from which `needed_from` has excluded the letters in transit."""
         self._has_changed |= self._operation > 0
         self.departed.raise_to(first_offset)
 
     def needed_from(self, first_offset: int) -> int:
-        """The most that may be trimmed of what is to go below `first_offset`."""
+        """Lowers the target of a trim, so that it spares the letters in transit."""
         return min(first_offset, self.departing.base_offset) if self.departing else first_offset
 
     def needs(self, first: int, end: int) -> bool:
-        """Whether one of first <= offset < end is on its way."""
+        """Returns whether first <= offset < end overlaps the letters in transit."""
         letters = self.departing
         return letters is not None and (
             letters.base_offset < end and first < letters.base_offset + letters.bits.bit_length()
         )
 
-    # --- where they come back --------------------------------------------------------------------
+    # --- in the source topic ---------------------------------------------------------------------
 
     def returned(self, base_offset: int, next_offset: int) -> None:
-        """These records belong to one subscription alone."""
+        """Notes that the records in this range are addressed to one subscription only."""
         if self._returned_to != base_offset:
             self._returned_from = base_offset
         self._returned_to = next_offset
@@ -143,7 +144,7 @@ class Redrives:
         return range(self._returned_from, self._returned_to)
 
     def shared_end(self, next_offset: int) -> int:
-        """Where the records end that are for everybody."""
+        """Returns the offset after the last record that is visible to all subscriptions."""
         return self._returned_from if self._returned_to == next_offset else next_offset
 
     # --- checkpoints -----------------------------------------------------------------------------
@@ -160,14 +161,14 @@ class Redrives:
         return [(_CORE, lambda: core), *self.departed.freeze(_DEPARTED)]
 
     def restore(self, name: bytes, data: bytes) -> None:
-        """Take in one segment; `core` comes first."""
+        """Loads one segment. `core` arrives first."""
         if name == _CORE:
             self._decode(data)
         else:
             self.departed.restore(name, int(name.removeprefix(_DEPARTED), 16), data)
 
     def restored(self, first_offset: int) -> None:
-        """All segments were taken in."""
+        """Completes a restore after all segments are loaded."""
         self.departed.raise_to(first_offset)
 
     def _encode(self) -> bytes:

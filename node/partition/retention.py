@@ -1,7 +1,7 @@
-"""Which records are too old or too many. Decided by the leader, carried out by a Trim command.
+"""Finds the offset below which records exceed a topic's age or size limit.
 
-Records go by whole batches, and the last batch stays however large it is. The work is bounded: a
-binary search over the rows of the record index, which is given as a function.
+The leader removes them with a Trim command. Only whole batches are removed, and the size limit
+always spares the last one. The work is bounded by a binary search over the record index.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 
 class BatchPlace(NamedTuple):
-    """A batch of records. `start_bytes`: what is stored before it, but for a constant. It and the
-    offsets rise from batch to batch; append times never fall."""
+    """Locates a batch. `start_bytes` is the size of the earlier batches plus a constant. It and the
+    offsets increase from batch to batch, and append times never decrease."""
 
     base_offset: int
     next_offset: int
@@ -22,14 +22,14 @@ class BatchPlace(NamedTuple):
     entry_index: int
 
 
-# The batch that holds the offset, else the next one after it, None beyond the last.
+# Returns the batch that holds an offset, or else the next one, or None beyond the last.
 FindBatch = Callable[[int], BatchPlace | None]
 
 
 def first_offset_by_bytes(
     find: FindBatch, *, first_offset: int, next_offset: int, stored_bytes_ever: int, bytes_max: int
 ) -> int:
-    """The lowest first_offset with which at most `bytes_max` stay."""
+    """Returns the lowest first offset that keeps at most `bytes_max`."""
     start_bytes_min = stored_bytes_ever - bytes_max
     return _first_kept(
         find,
@@ -43,7 +43,7 @@ def first_offset_by_bytes(
 def first_offset_by_time(
     find: FindBatch, *, first_offset: int, next_offset: int, append_time_ms_min: int
 ) -> int:
-    """The lowest first_offset with which only records appended at that time or later stay."""
+    """Returns the lowest first offset that keeps no record appended before that time."""
     return _first_kept(
         find,
         first_offset=first_offset,
@@ -61,8 +61,8 @@ def _first_kept(
     is_kept: Callable[[BatchPlace], bool],
     keep_last: bool,
 ) -> int:
-    """Once a batch is kept, all later ones are. Looks first where the answer mostly is: nothing is
-    due, or only a little more than last time."""
+    """Finds the first kept batch; all later ones must be kept too. The search gallops from the
+    start, because usually nothing or little has become due since the last trim."""
     low, step = first_offset, 1
     found = next_offset
     last_base = first_offset

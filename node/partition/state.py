@@ -1,13 +1,12 @@
-"""A machine's state frozen at one applied index, as named segments of bytes.
+"""Represents a machine's state at one applied index as named segments of bytes.
 
-A table keeps its own dirty marks. Freezing copies references (tables replace their values and never
-change one in place); bytes are made when the iterator is advanced, one segment a step, so that the
-owner can spread a checkpoint over many turns. The bytes depend on the state alone, not on the way
-it came about: two replicas at one index give equal segments.
+Each table tracks its own changes. A freeze copies only references, because tables replace values
+instead of modifying them. Segments are encoded lazily, one per iteration step, so that the caller
+can spread a checkpoint over many turns. The bytes depend only on the state, not on its history, so
+two replicas at the same index produce equal segments.
 
-Segment names: `core`, `dedup/<block>`, `positions/<bucket>`, `producers/<bucket>`, numbers in
-fixed-width hexadecimal so that names sort like numbers. Every segment begins with the format's
-version.
+Names look like `core`, `dedup/<block>` or `producers/<bucket>`. Numbers in them are fixed-width
+hexadecimal, so that names sort numerically. Every segment begins with the format version.
 """
 
 from __future__ import annotations
@@ -19,21 +18,21 @@ from typing import Any, Protocol
 FORMAT_VERSION = 1
 VERSION_BYTE = bytes((FORMAT_VERSION,))
 
-# A name, and what makes its bytes; None instead: the segment is no more.
+# A segment's name and a function that encodes it, or None if the segment is deleted.
 FrozenSegment = tuple[bytes, Callable[[], bytes] | None]
 
 
 class StateTable(Protocol):
-    """A part of the state whose segments are named `<table>` or `<table>/...`."""
+    """Is a part of the state whose segments are named `<table>` or `<table>/...`."""
 
     def freeze(self) -> list[FrozenSegment]:
-        """What changed since the freeze or restore before."""
+        """Returns the segments that have changed since the last freeze or restore."""
 
     def mark_all_changed(self) -> None:
-        """The next freeze gives everything."""
+        """Makes the next freeze return all segments."""
 
     def restore(self, name: bytes, data: bytes) -> None:
-        """Take in one segment. They come in order of names."""
+        """Loads one segment. Segments arrive sorted by name."""
 
 
 class UnknownFormat(ValueError):
@@ -41,7 +40,7 @@ class UnknownFormat(ValueError):
 
 
 class SegmentReader:
-    """The parts of a segment behind its version, one after the other. Raises UnknownFormat."""
+    """Checks a segment's version and reads its fields in order. Methods raise UnknownFormat."""
 
     def __init__(self, name: bytes, data: bytes) -> None:
         check_version(name, data)
@@ -54,8 +53,7 @@ class SegmentReader:
         return self._at == len(self._data)
 
     def rows(self, head: struct.Struct) -> Iterator[tuple[Any, ...]]:
-        """The numbers that each row begins with, to the end. The rest of a row is to be taken
-        before the next."""
+        """Yields the head of each remaining row. The caller must read the rest of each row."""
         while self._at < len(self._data):
             yield self.numbers(head)
 
@@ -92,8 +90,8 @@ class SegmentReader:
 
 
 class FrozenPartition:
-    """Fulfils cluster.interfaces.FrozenState once its owner, who has the record index, has set
-    `live_index`. `changed_segments` can be called once."""
+    """Implements cluster.interfaces.FrozenState. The owner of the record index must set
+    `live_index`."""
 
     def __init__(self, applied_index: int, segments: Iterable[FrozenSegment]) -> None:
         self.applied_index = applied_index
@@ -101,7 +99,7 @@ class FrozenPartition:
         self._segments = sorted(segments, key=lambda segment: segment[0])
 
     def changed_segments(self) -> Iterator[tuple[bytes, bytes | None]]:
-        """In rising order of names."""
+        """Yields the segments sorted by name. It can be called only once."""
         segments, self._segments = self._segments, []
         for name, make in segments:
             yield name, make() if make is not None else None

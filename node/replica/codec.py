@@ -76,12 +76,12 @@ T = TypeVar("T")
 
 
 class UnknownCommand(ValueError):
-    """An entry's bytes are no command that this code knows: they are damaged, or of a newer version
-    that does not say so. The replica stops."""
+    """An entry is damaged, or comes from a newer version that did not mark it. The replica
+    stops."""
 
 
 def encode(command: Command) -> bytes:
-    """The bytes of a COMMAND entry."""
+    """Returns the data of a COMMAND entry."""
     if type(command) is Append:
         return encode_append(command)
     message = pb.Command(
@@ -93,7 +93,7 @@ def encode(command: Command) -> bytes:
 
 
 def encode_append(append: Append) -> bytes:
-    """The same for an append, the frequent case. Copies the batch once, into the entry."""
+    """Encodes an append, the most frequent command. The batch is copied only once."""
     stamp = append.stamp
     message = pb.Command(log_time_ms=stamp.log_time_ms, wall_time_ms=stamp.wall_time_ms)
     body = message.append
@@ -146,7 +146,7 @@ def encode_append(append: Append) -> bytes:
 
 
 def decode(data: bytes | memoryview) -> Command:
-    """What an entry says. The batch of an append is a slice of `data`. Raises UnknownCommand,
+    """Decodes an entry, with an append's batch as a slice of `data`. Raises UnknownCommand or
     NewerMachineVersion."""
     header_bytes = _header_bytes(data)
     try:
@@ -167,8 +167,8 @@ def decode(data: bytes | memoryview) -> Command:
 
 
 def batch_of(data: bytes | memoryview) -> bytes:
-    """The batch of an append's entry as it came from the producer, without decoding anything else.
-    Raises UnknownCommand when the entry holds none."""
+    """Returns an append's batch as it was produced, without decoding the rest of the entry. Raises
+    UnknownCommand if the entry has no batch."""
     at = _header_bytes(data) + _BATCH_HEAD_BYTES
     if at > len(data):
         raise UnknownCommand("a command without batch")
@@ -183,7 +183,7 @@ def latest_due_ms(columns: bytes, append_time_ms: int) -> int:
 
 
 def _header_bytes(data: bytes | memoryview) -> int:
-    """Where the header ends. The rest is guarded by the entry's CRC, not checked again."""
+    """Returns where the header ends. The entry's CRC protects the rest, so it is not checked."""
     try:
         tag, header_bytes = _HEADER.unpack_from(data)
     except struct.error as error:

@@ -22,8 +22,8 @@ from node.storage.record_index import RecordRow
 
 KEYS_MAX = 200_000  # in the map of one round
 _DIGEST_BYTES = 16
-_ROWS_AT_ONCE = 100
-_RECORDS_AT_ONCE = 2_000
+_ROWS_PER_READ = 100
+_RECORDS_PER_SLICE = 2_000
 
 # The place of a record in its batch, its key, and whether it is a tombstone.
 _Keyed = tuple[int, bytes, bool]
@@ -144,7 +144,7 @@ class CompactionPass:
         """Yields the visible records with keys from `first` to `end`, in slices."""
         store = self._store
         while (first := max(first, store.machine.first_offset)) < end:
-            rows = list(islice(store.live_rows(first), _ROWS_AT_ONCE))
+            rows = list(islice(store.live_rows(first), _ROWS_PER_READ))
             for row in rows:
                 if row.base_offset >= end:
                     return
@@ -152,7 +152,7 @@ class CompactionPass:
                 if wanted := self._visible(row, first, end):
                     batch = store.batch(row)
                     records = keyed_records(batch, wanted)
-                    while some := list(islice(records, _RECORDS_AT_ONCE)):
+                    while some := list(islice(records, _RECORDS_PER_SLICE)):
                         yield row, some
                         await self._pace.spend(len(some))
                     await self._pace.spend(work_of(len(batch)))

@@ -22,7 +22,7 @@ from node.replica.store import PartitionStore
 
 logger = logging.getLogger(__name__)
 
-_SLICE = 32  # partitions looked at before the loop gets its turn
+_PARTITIONS_PER_YIELD = 32
 _PROPOSAL_S = 10.0
 
 _QueueStates = tuple[tuple[int, ...], ...]
@@ -42,8 +42,8 @@ class _PassAbandoned(Exception):
 
 
 class KeyCompactor:
-    """`settings_of` and `queues_of` take a topic's number, and the latter returns the ids of its
-    queue subscriptions. `damaged` starts the repair of a replica."""
+    """Starts the passes that are due. `settings_of` and `queues_of` take a topic's number, and the
+    latter returns the ids of its queue subscriptions. `damaged` starts the repair of a replica."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class KeyCompactor:
                     logger.error("group %d: a batch cannot be compacted: %s", local.group_id, error)
                 except _PassAbandoned as reason:
                     logger.info("group %d: compaction stopped: %s", local.group_id, reason)
-                if number % _SLICE == 0:
+                if number % _PARTITIONS_PER_YIELD == 0:
                     await asyncio.sleep(0)
 
     async def _compact_if_due(self, local: LocalReplica) -> None:

@@ -1,17 +1,17 @@
-"""The partitions that this node holds a replica of, as the catalog wants them.
+"""Keeps the partition replicas on this node in line with the catalog.
 
-Level-triggered: whenever the catalog changed a group, what this node should hold of it is compared
-with what it holds, by a task that lets the loop go on after each group: there may be hundreds to
-open. Replicas are created and deleted here and nowhere else, and only for entries that name this
-very incarnation (rule R12).
+Reconciliation is level-triggered: whenever the catalog changes a group, a task compares the replica
+that this node should hold with the one that it holds. It yields after each group, because there may
+be hundreds to open. Only this module creates and deletes replicas, and only for this incarnation of
+the node: one assigned to an earlier incarnation has lost its votes and its log.
 
-After a restart the catalog replays the past: it names replicas that this node has deleted since, or
-replaced by later ones of the same group. So the disk remembers, for each group, the last replica
-that was here and whether it was deleted; ids only rise, and a name from the past is passed over.
-Without that, a deleted founding replica would come back empty and vote again.
+After a restart, the catalog replays its history and names replicas that this node has since deleted
+or replaced. The disk therefore records each group's last replica id and whether it was deleted. Ids
+only increase, so outdated assignments are recognized and ignored. Otherwise a deleted founding
+replica would come back empty and vote again.
 
-Nobody keeps a list of what a node has to delete: it would grow while the node is down. Once the
-catalog here is known to be the present one, what is on the disk and not named is deleted.
+The catalog keeps no list of pending deletions, which would grow while a node is down. Once the
+local catalog is known to be current, any stored replica that it does not name is deleted.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ from node.storage.tail_cache import TailBudget
 logger = logging.getLogger(__name__)
 
 _IDENTITY = struct.Struct("<Q?")  # replica id, whether it was deleted
-_SWEPT_AT_ONCE = 256
+_GROUPS_PER_YIELD = 256
 
 
 @dataclass(slots=True)
 class LocalReplica:
-    """This node's replica of a partition: what agrees (`group`), what was agreed on and applied
-    (`store`), and the entries (`log`). `topic` is the topic's number in the catalog. `moved_index`:
-    the last entry proposed here that may move a subscription back."""
+    """Combines the Raft `group`, the applied state and the log of one partition replica. `topic` is
+    the topic's number in the catalog. `moved_index` is the last entry proposed here that may move a
+    subscription back."""
 
     group: Group
     store: PartitionStore
@@ -58,12 +58,12 @@ class LocalReplica:
         return self.group.group_id
 
     def moves_back(self) -> None:
-        """What is proposed next may do so."""
+        """Notes that the next proposal may move a subscription back."""
         self.moved_index = self.group.last_index + 1
 
     @property
     def is_moving_back(self) -> bool:
-        """Until that is applied, a subscription may need what it was done with."""
+        """Whether that proposal is pending, so a subscription may need settled records again."""
         return self.store.machine.applied_index < min(self.moved_index, self.group.last_index)
 
 
@@ -78,9 +78,9 @@ class LocalReplicas:
         on_deleted: Callable[[int, int], None],
         damaged: Callable[[StorageError], None],
     ) -> None:
-        """`damaged` is told when what is stored of a replica can not be trusted: durable data is
-        gone, and this incarnation must not go on (rule R14). `on_deleted`: of each replica that is
-        deleted, the group and how many bytes its log had."""
+        """`damaged` is called when a replica's stored state cannot be trusted. Durable data is lost
+        then, so this incarnation must not vote again. `on_deleted` receives the group id and the
+        log size in bytes of each deleted replica."""
         self._cluster = cluster
         self._catalog = cluster.catalog
         self._engine = engine
@@ -88,20 +88,20 @@ class LocalReplicas:
         self._new_store = new_store
         self._on_deleted = on_deleted
         self._damaged = damaged
-        self.opened = 0  # so far
+        self.opened = 0  # counts all replicas opened since the start
         self._replicas: dict[int, LocalReplica] = {}
-        self._led: dict[int, LocalReplica] = {}  # with some that this node led until lately
-        self._consumed: dict[int, None] = {}  # groups, as their stores say
-        self._changed: dict[int, None] = {}  # groups to look at
-        self._awake = asyncio.Event()
-        self._is_current = False  # the catalog here shows no longer the past
-        self._unopened: dict[int, None] = {}  # replica ids, of those that this code can not open
+        self._led: dict[int, LocalReplica] = {}  # may include recently deposed leaders
+        self._consumed: dict[int, None] = {}  # group ids, maintained by the stores
+        self._changed: dict[int, None] = {}  # groups to reconcile
+        self._has_work = asyncio.Event()
+        self._is_current = False  # whether the local catalog has caught up
+        self._unopened: dict[int, None] = {}  # ids of replicas that this software cannot open
         cluster.on_change(self._catalog_changed)
         cluster.watch_leaders(self._leader_changed)
 
     @property
     def is_catalog_current(self) -> bool:
-        """False while the catalog of a restarted node may still show the past."""
+        """False while the catalog of a restarted node may still be outdated."""
         return self._is_current
 
     def get(self, group_id: int) -> LocalReplica | None:
@@ -111,12 +111,12 @@ class LocalReplicas:
         return list(self._replicas.values())
 
     def led(self) -> list[LocalReplica]:
-        """Those that lead and are ready to serve."""
+        """Returns the replicas that lead their group and are ready to serve."""
         return [local for local in self._led.values() if local.store.leader_term]
 
     def consumed(self) -> list[LocalReplica]:
-        """Those of them whose consumers, or dead letters, are looked after as time passes. Asked
-        several times a second: the others may be thousands."""
+        """Returns the led replicas whose consumers or dead letters need periodic attention. It is
+        called several times a second, so it avoids scanning thousands of idle replicas."""
         replicas = (self._led.get(group_id) for group_id in self._consumed)
         return [local for local in replicas if local is not None and local.store.leader_term]
 
@@ -130,79 +130,78 @@ class LocalReplicas:
     def _catalog_changed(self, changes: Changes) -> None:
         if changes.everything:
             me = self._cluster.me
-            named = self._catalog.replicas_on(me.node_id, me.incarnation)
-            self._look_at([*self._replicas, *(row.group_id for row, _ in named)])
+            assigned = self._catalog.replicas_on(me.node_id, me.incarnation)
+            self._schedule([*self._replicas, *(row.group_id for row, _ in assigned)])
         else:
-            self._look_at(changes.groups)
+            self._schedule(changes.groups)
 
-    def _look_at(self, group_ids: Iterable[int]) -> None:
+    def _schedule(self, group_ids: Iterable[int]) -> None:
         self._changed.update(dict.fromkeys(group_ids))
-        self._awake.set()
+        self._has_work.set()
 
     async def run(self) -> None:
-        """For ever: hold what the catalog names, and nothing else."""
+        """Opens and deletes replicas as the catalog changes, until cancelled."""
         while True:
-            await self._awake.wait()
-            self._awake.clear()
+            await self._has_work.wait()
+            self._has_work.clear()
             while self._changed:
-                # The latest first: who creates a topic need not wait until a node that has just
-                # started is through with the thousands that it had before.
+                # Newest first, so that a new topic does not wait while a restarted node opens
+                # thousands of existing replicas.
                 group_id, _ = self._changed.popitem()
-                await self._follow(group_id)
+                await self._reconcile(group_id)
                 await asyncio.sleep(0)
 
     async def sweep(self) -> None:
-        """Delete what the catalog ceased to name while this node was down. It shows only the past
-        at first, which may lack what was created since: so this waits until it shows the present.
-        """
+        """Deletes the replicas that were unassigned while this node was down. It first waits for a
+        current catalog, because an outdated one may lack replicas that are still assigned."""
         while not self._is_current:
             with contextlib.suppress(ControllerUnavailable):
                 await self._cluster.controller.refresh()
                 self._is_current = True
         for group_id in range(CONTROLLER_GROUP_ID + 1, self._catalog.counters.next_group_id):
-            if group_id % _SWEPT_AT_ONCE == 0:
+            if group_id % _GROUPS_PER_YIELD == 0:
                 await asyncio.sleep(0)
             try:
                 if group_id in self._replicas or not self._is_stored(self._identity(group_id)):
                     continue
             except CorruptEntry:
-                pass  # told where the group is looked at
-            self._look_at((group_id,))
+                pass  # `_reconcile` reads it again and raises the error.
+            self._schedule((group_id,))
 
-    async def _follow(self, group_id: int) -> None:
+    async def _reconcile(self, group_id: int) -> None:
         if group_id == CONTROLLER_GROUP_ID:
             return
-        row, named = self._named(group_id)
+        row, assigned = self._assignment(group_id)
         local = self._replicas.get(group_id)
         if local is not None:
-            if local.group.replica_id == named:
+            if local.group.replica_id == assigned:
                 return
-            self._delete(local)  # it was named before, so this is not the past
+            self._delete(local)  # It was assigned earlier, so this change is not a replay.
         identity = self._identity(group_id)
-        if row is None or not named:
+        if row is None or not assigned:
             if self._is_current and self._is_stored(identity):
                 self._purge(self._engine.new_batch(), group_id, identity[0])
             return
-        if named in self._unopened or identity >= (named, True):
-            return  # the latter: the catalog tells the past, this one was here and is deleted
+        if assigned in self._unopened or identity >= (assigned, True):
+            return  # In the second case, the catalog is replaying a deleted replica.
         try:
-            await self._create(row, named)
+            await self._create(row, assigned)
         except StorageError as error:
             self._changed.clear()
             self._damaged(error)
         except OF_ONE_GROUP as error:
-            self._unopened[named] = None
+            self._unopened[assigned] = None
             logger.critical(
                 "group %d: replica %d can not be opened: %r. The node runs without it; its data"
                 " stays as it is, for a version that can read it",
                 group_id,
-                named,
+                assigned,
                 error,
                 exc_info=error,
             )
 
-    def _named(self, group_id: int) -> tuple[CatalogGroup | None, int]:
-        """The group, and the id of its replica that this incarnation should hold, 0 = none."""
+    def _assignment(self, group_id: int) -> tuple[CatalogGroup | None, int]:
+        """Returns the group, and the id of the replica assigned to this incarnation or 0."""
         row, me = self._catalog.group(group_id), self._cluster.me
         for replica in row.replicas if row is not None else ():
             if (replica.node_id, replica.incarnation) == (me.node_id, me.incarnation):
@@ -210,7 +209,7 @@ class LocalReplicas:
         return row, 0
 
     async def _create(self, row: CatalogGroup, replica_id: int) -> None:
-        self._begin(row.group_id, replica_id)
+        self._claim_storage(row.group_id, replica_id)
         log = await RaftLog.open(self._engine, row.group_id, self._tail_budget)
         store = self._new_store(row, log, self._consumed)
         group = self._cluster.create_replica(
@@ -226,7 +225,7 @@ class LocalReplicas:
         is_new = replica_id in row.founding and log.last_index == 0
         if is_new and self._cluster.may_lead(row.node_of(row.desired[0])):
             if row.desired[0] == replica_id:
-                group.campaign()  # at once: a new topic need not wait for an election timeout
+                group.campaign()  # A new topic need not wait for an election timeout.
             else:
                 group.expect_leader()
 
@@ -241,8 +240,8 @@ class LocalReplicas:
         self._purge(batch, local.group_id, local.group.replica_id)
 
     def _identity(self, group_id: int) -> tuple[int, bool]:
-        """The last replica of the group that was here, and whether it was deleted. Raises
-        CorruptEntry: without it a replica that was deleted could come back and vote again."""
+        """Returns the group's last replica id on this node, and whether it was deleted. Raises
+        CorruptEntry if that is unreadable, since a deleted replica could then vote again."""
         try:
             stored = self._engine.get(keys.group_key(group_id, keys.IDENTITY))
             replica_id, deleted = (0, False) if stored is None else _IDENTITY.unpack(stored)
@@ -257,8 +256,8 @@ class LocalReplicas:
         replica_id, deleted = identity
         return replica_id > 0 and not deleted
 
-    def _begin(self, group_id: int, replica_id: int) -> None:
-        """What is stored of the group is this replica's: nothing, if it was not here before."""
+    def _claim_storage(self, group_id: int, replica_id: int) -> None:
+        """Claims the group's storage for a replica, and deletes the data of any earlier one."""
         known, _ = self._identity(group_id)
         assert known <= replica_id, f"group {group_id}: replica {known} was here after {replica_id}"
         if known == replica_id:
@@ -270,8 +269,7 @@ class LocalReplicas:
         self._engine.write(batch)
 
     def _purge(self, batch: WriteBatch, group_id: int, replica_id: int) -> None:
-        """Write the batch, after which nothing is left of the group but the memory that this
-        replica is gone: both or neither, whenever the node may crash."""
+        """Writes the batch, deletes the group's data and records the deletion, all atomically."""
         delete_all(self._engine, batch, *keys.group_bounds(group_id))
         batch.put(keys.group_key(group_id, keys.IDENTITY), _IDENTITY.pack(replica_id, True))
         self._engine.write(batch)

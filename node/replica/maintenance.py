@@ -1,7 +1,7 @@
-"""What the leaders of partitions do besides answering: look what is due, propose it as a command.
+"""Periodically proposes the maintenance commands that are due in the partitions led here.
 
-Apply only checks and executes (house §4.4); the looking is here, on the leader, at intervals. All
-of it is level-triggered: what a lost leader did not get to, the next one finds still due.
+The leader searches for due work, so that applying a command only has to validate and execute it.
+The search is level-triggered: a new leader finds whatever its predecessor left undone.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ from node.replica.local import LocalReplica, LocalReplicas
 
 logger = logging.getLogger(__name__)
 
-_SLICE = 32  # partitions looked at before the loop gets its turn
+_PARTITIONS_PER_YIELD = 32
 _TRIM_STEPS_MAX, _TRIM_PAUSE_S = 100, 0.01  # per partition and interval
 
 
 class MaintenanceSettings(Protocol):
-    """0 = no limit. `machine` is what the partition's machine is to know, with its version."""
+    """Describes a topic. A limit of 0 is disabled. `machine` has the versioned settings that the
+    state machine needs."""
 
     @property
     def retention_ms(self) -> int: ...
@@ -38,11 +39,14 @@ class MaintenanceSettings(Protocol):
 
 
 class LeaderMaintenance:
-    """`settings_of(topic number)`: None for a topic that was deleted meanwhile. `subscriptions_of`
-    it, and `is_deleted`: by their identities. `is_nameless(producer id)`: one with a name is never
-    forgotten, for its next process goes on after what is stored. `machine_version()`: the newest
-    that every member can apply. `damaged`: what is stored here of the partition has to be repaired
-    before it can be known what is due."""
+    """Proposes trims, expiries, settings and version upgrades.
+
+    `settings_of` and `subscriptions_of` take a topic number; the former returns None for a deleted
+    topic. Subscriptions are named by id. Only producers that are `is_nameless` expire, because the
+    next process of a named one resumes from its stored state. `machine_version` returns the newest
+    version that every member can apply. `damaged` starts the repair of a replica whose index cannot
+    be read.
+    """
 
     def __init__(
         self,
@@ -72,7 +76,7 @@ class LeaderMaintenance:
                 if local.group.is_leader:
                     self.look_at(local)
                     await self._finish_trim(local)
-                if number % _SLICE == _SLICE - 1:
+                if number % _PARTITIONS_PER_YIELD == _PARTITIONS_PER_YIELD - 1:
                     await asyncio.sleep(0)
 
     async def _finish_trim(self, local: LocalReplica) -> None:
@@ -87,7 +91,7 @@ class LeaderMaintenance:
             self._trim(local, settings)
 
     def look_at(self, local: LocalReplica) -> None:
-        """Propose what is due of one partition led here."""
+        """Proposes the commands that are due in one partition that this node leads."""
         settings = self._settings_of(local.topic)
         if settings is None:
             return
@@ -116,14 +120,14 @@ class LeaderMaintenance:
         self._propose(local, trim)
 
     def _consumed_by(self, local: LocalReplica) -> Sequence[str]:
-        """Also those that have begun here before this node heard of them."""
+        """Returns the subscriptions, including any that began before this node learned of them."""
         machine = local.store.machine
         begun = [*machine.positions.ids(), *(queue.subscription_id for queue in machine.queues)]
         known = (*self._subscriptions_of(local.topic), *filterfalse(self._is_deleted, begun))
         return tuple(dict.fromkeys(known))
 
     def _propose(self, local: LocalReplica, command: Command | None) -> None:
-        """Nobody waits for it: what came to nothing is due again at the next look."""
+        """Proposes without waiting. If the command is lost, it is due again at the next check."""
         if command is None:
             return
         try:
@@ -131,10 +135,10 @@ class LeaderMaintenance:
         except RaftRefused as error:
             logger.debug("group %d: %s not proposed: %s", local.group_id, command, error)
             return
-        future.add_done_callback(_read_outcome)
+        future.add_done_callback(_log_failure)
 
 
-def _read_outcome(future: asyncio.Future[object]) -> None:
+def _log_failure(future: asyncio.Future[object]) -> None:
     if not future.cancelled():
         error = future.exception()
         if error is not None and not isinstance(error, ProposalLost | ProposalOutcomeUnknown):

@@ -18,7 +18,7 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
     position = known.position if known is not None else machine.first_offset
     owner = machine.positions.owners.get(subscription_id)
     backlog = machine.count_records(position, machine.shared_end)
-    # Behind them may be some that came back to another subscription.
+    # Without a backlog, any later records were redriven to another subscription.
     row = local.store.find(machine.live_offset(position)) if backlog else None
     age_ms = local.store.stamp().wall_time_ms - row.append_time_ms if row is not None else 0
     return pb.SubscriptionPartition(

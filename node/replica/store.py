@@ -1,9 +1,9 @@
-"""What a replica of a partition has applied: its machine, its record index and its clocks.
+"""Holds the applied state of a partition replica: its machine, record index and clocks.
 
-Fulfils cluster.interfaces.Machine. The machine itself is pure (node/partition); here its commands
-are decoded, its effects become rows of the record index, and what only a leader knows (time, what
-is due) becomes commands for it to propose. Rows are seen by readers once the turn's batch is
-written; everybody who is told something here runs later than that.
+PartitionStore implements cluster.interfaces.Machine around the pure machine of node/partition. It
+decodes commands, turns effects into index rows, and builds the commands that depend on a leader's
+clock. Readers see new rows once the turn's write batch is written. Tasks that are woken from here
+run only after that.
 """
 
 from __future__ import annotations
@@ -62,16 +62,16 @@ from node.storage.record_index import OFFSET_MAX, RecordIndex, RecordRow
 
 _COMMAND, _CONFIGURATION = EntryKind.COMMAND, EntryKind.CONFIGURATION
 
-# What a row's opaque columns begin with: bytes stored before the batch, its bytes, its features.
+# A row's opaque columns begin with the bytes stored before its batch, its size and its features.
 _ROW_HEAD = struct.Struct("<QIQ")
 # With this among the features, the head is followed by a length and the bits of skipped records.
 _HAS_SKIPPED = 1 << 63
 _SKIPPED_BYTES = struct.Struct("<I")
 
-# With nearly as many producers as there may be, those idle for this long have to go.
-_PRESSED_EXPIRY_MS = 3_600_000
-_PRESSED_COUNT = PRODUCERS_MAX * 9 // 10
-_BUCKETS_AT_ONCE = 16
+# Near the limit on producers, idle ones expire after this shorter time.
+_CROWDED_EXPIRY_MS = 3_600_000
+_CROWDED_PRODUCERS = PRODUCERS_MAX * 9 // 10
+_BUCKETS_PER_SCAN = 16
 _SEEK_ROWS = 8  # a seek in the record index costs about as much as this many steps
 # These commands remove queues or their records, which the queues' leaders have to learn.
 _AFFECTS_CONSUMERS = (DropPositions, Redrive, EndRedrive)
@@ -79,7 +79,7 @@ _AFFECTS_CONSUMERS = (DropPositions, Redrive, EndRedrive)
 
 @dataclass(frozen=True, slots=True)
 class StoredBatch:
-    """Records as they lie in the log. It may still hold some that compaction has removed."""
+    """Holds a batch as it is stored in the log, possibly with records that are compacted."""
 
     row: RecordRow
     batch: bytes
@@ -87,21 +87,23 @@ class StoredBatch:
 
 @dataclass(frozen=True, slots=True)
 class CreatedSearch:
-    """`row` may hold the record, or is None: then the search goes on at `resume_offset`, None when
-    there is nothing to search any more."""
+    """Reports a step of a search. `row` may hold the record. If it is None, the search continues at
+    `resume_offset`, unless that is None too."""
 
     row: RecordRow | None
     resume_offset: int | None
 
 
 class PartitionStore:
-    """Used from the event loop only. `machine` is for reading; it changes through `apply` alone.
+    """Applies a partition's entries and serves its records. It runs on the event loop only.
 
-    `clock_offset_ms()`: this node's wall clock minus the median of the voters', 0 when not known.
-    `machine_version`: by which the log's first entry is applied.
-    `listeners` are called after offsets moved or leadership changed; they may only wake tasks.
-    `granters` give leases to ride on an Append that is proposed next, see Append.grants.
-    `consumed`: the groups whose machine `is_consumed`, kept by the stores of all of them."""
+    - `machine` is read-only for callers, and changes only through `apply`.
+    - `clock_offset_ms()` returns this node's wall clock minus the voters' median, or 0 if unknown.
+    - `machine_version` is the version under which the log's first entry is applied.
+    - `listeners` are called after offsets or leadership have changed. They may only wake tasks.
+    - `granters` supply the leases of the next Append to be proposed; see Append.grants.
+    - `consumed` is shared by all stores, and lists the groups whose machine `is_consumed`.
+    """
 
     def __init__(
         self,
@@ -139,14 +141,14 @@ class PartitionStore:
         self._log_time_base_ms = 0
         self._monotonic_base_ms = 0
         self._stamped_wall_ms = 0
-        self._expiry_round = _Round()
-        self._drop_round = _Round()
+        self._expiry_cursor = _BucketCursor()
+        self._drop_cursor = _BucketCursor()
         self._due_trims = DueTrims(self._due_times)
 
     # --- cluster.interfaces.Machine --------------------------------------------------------------
 
     def apply(self, entries: Sequence[Entry], batch: WriteBatch) -> list[object]:
-        """Raises codec.UnknownCommand: the replica must stop. NewerMachineVersion: the node."""
+        """Applies entries. UnknownCommand must stop the replica, NewerMachineVersion the node."""
         machine, replies, moved = self.machine, list[object](), False
         for entry in entries:
             if entry.kind != _COMMAND:
@@ -156,7 +158,7 @@ class PartitionStore:
                 replies.append(None)
                 self._finished.add(entry.index, entry.size)
                 continue
-            # It has the batch once more, and the log keeps entries longer.
+            # Release the cached command: it holds a copy of the batch, and the log keeps the entry.
             command, entry.command = entry.command or codec.decode(entry.data), None
             reply, effects = machine.apply(entry.index, entry.term, command)
             replies.append(reply)
@@ -170,13 +172,13 @@ class PartitionStore:
                 if type(effect) is RecordsAppended:
                     self.index.put(batch, _row(effect))
                 elif type(effect) is Trimmed:
-                    self._trimmed(effect, batch)
+                    self._apply_trim(effect, batch)
                 elif type(effect) is RecordsCompacted and self.leader_term:
                     self._counters.compacted_records += effect.records
                     self._counters.compacted_bytes += effect.stored_bytes
         self._note_consumed()
         if moved:
-            self._tell()
+            self._notify_listeners()
         return replies
 
     def freeze(self) -> FrozenState:
@@ -192,7 +194,7 @@ class PartitionStore:
         if machine.first_offset == machine.next_offset:
             self._live_index = machine.applied_index + 1
             return self._live_index
-        # Where a row is not written yet, or can not be read, the former bound still holds.
+        # If the row is not yet written or is unreadable, the previous bound is still valid.
         with contextlib.suppress(CorruptRow):
             first_offset = machine.live_offset(0)
             row = self.index.find(first_offset)
@@ -201,14 +203,14 @@ class PartitionStore:
         return self._live_index
 
     def history(self, reader: EngineReader, above: int) -> Iterator[tuple[int, bytes, bytes]]:
-        """Rows of untrimmed records whose entry is above `above`, as the reader sees them."""
+        """Yields the reader's rows of untrimmed records whose entry index is above `above`."""
         if (first := self._first_row_above(reader, above)) is None:
             return
         for row in self.live_rows(first.base_offset, reader):
             yield row.entry_index, *self.index.encode(row)
 
     def finished_bytes(self, below: int) -> int:
-        self._look_at_restored()
+        self._finish_restored_holes()
         return self._finished.bytes_below(below) + self._compacted_tail_bytes(below)
 
     def _compacted_tail_bytes(self, below: int) -> int:
@@ -220,16 +222,16 @@ class PartitionStore:
         return min(removed_bytes, self._log.bytes_between(mark.blocked_index, below - 1))
 
     def take_finished(self, below: int, count_max: int) -> list[tuple[int, int, int]]:
-        self._look_at_restored()
+        self._finish_restored_holes()
         if unknown := self._finished.unknown:
-            with contextlib.suppress(CorruptRow):  # then some stay until their records go
+            with contextlib.suppress(CorruptRow):  # Some entries then stay until they are trimmed.
                 rows = self.history(self._reader, unknown.start - 1)
                 self._finished.find(entry_index for entry_index, _, _ in rows)
         return self._finished.take(below, count_max)
 
-    def _look_at_restored(self) -> None:
-        """The log may have what the checkpoint calls gone: the process died before it deleted that,
-        or the replica was behind."""
+    def _finish_restored_holes(self) -> None:
+        """Schedules the entries of restored holes for deletion. They may still be in the log, if
+        the process died before deleting them or the replica was behind."""
         holes, self._restored_holes = self._restored_holes, ()
         self._finished.restored([hole[3:] for hole in holes], self._log.bytes_between)
 
@@ -238,19 +240,19 @@ class PartitionStore:
         return prefix, keys.prefix_end(prefix)
 
     def restore(self, meta: CheckpointMeta | None, segments: Iterable[tuple[bytes, bytes]]) -> None:
-        """Rows of later entries may be there already: those were committed, and are written again
-        as they are when their entries are applied."""
+        """Loads a checkpoint. Index rows of later entries may already exist. Those entries were
+        committed, so applying them writes the same rows again."""
         if meta is None:
             self.machine = PartitionMachine(self._first_machine_version)
             self._finished = FinishedEntries()
         else:
             self.machine = PartitionMachine.restored(meta.index, segments)
             self._live_index = meta.live_index
-            last = min(meta.index, self._log.last_index)  # a catch-up brings none without records
+            last = min(meta.index, self._log.last_index)  # A catch-up copies only records.
             self._finished = FinishedEntries(range(self._log.first_index, last + 1))
         self._restored_holes = tuple(self.machine.holes)
         self._note_consumed()
-        self._tell()
+        self._notify_listeners()
 
     def _note_consumed(self) -> None:
         if self.machine.is_consumed:
@@ -259,13 +261,13 @@ class PartitionStore:
             self._consumed.pop(self.group_id, None)
 
     def count_deliveries(self) -> None:
-        """Add what queues counted while this replica led to the node's counters."""
+        """Adds the queues' counts to the node's counters if this replica leads, and resets them."""
         for name, count in self.machine.queues.take_counts().items():
             if self.leader_term:
                 setattr(self._counters, name, getattr(self._counters, name) + count)
 
     def count_delivery(self, row: RecordRow) -> None:
-        """Records of this row are on their way to a consumer for the first time."""
+        """Records the latency of the first delivery of a row's records."""
         age_ms = self._clock.wall_ms() - row.append_time_ms
         self._counters.delivery_seconds.observe(max(0, age_ms) / 1000)
 
@@ -277,18 +279,18 @@ class PartitionStore:
         else:
             self._counters.elections_lost += 1
         self.leader_term = term if is_leader else 0
-        self._tell()
+        self._notify_listeners()
 
     def _continue_clocks(self) -> None:
         self._log_time_base_ms = self.machine.log_time_ms
         self._monotonic_base_ms = self._clock.monotonic_ms()
         self._stamped_wall_ms = self.machine.wall_time_ms
 
-    # --- what the leader adds --------------------------------------------------------------------
+    # --- commands that the leader proposes -------------------------------------------------------
 
     def stamp(self) -> Stamp:
-        """The times for a command proposed now (house rule "Time"). Neither ever falls, nor lies
-        before what is applied. Raises NotLeader."""
+        """Returns the times for a new command. Neither ever decreases or precedes the applied
+        state, even across leaders with different clocks. Raises NotLeader."""
         if not self.leader_term:
             raise NotLeader("leadership was lost meanwhile")
         elapsed_ms = self._clock.monotonic_ms() - self._monotonic_base_ms
@@ -304,15 +306,14 @@ class PartitionStore:
     def due_trim(
         self, *, retention_ms: int, retention_bytes: int, consumed_by: Sequence[str] = ()
     ) -> Trim | None:
-        """What retention wants gone now; 0 = no limit. `consumed_by`: what all these subscriptions
-        are done with goes too, as dead letters do that were redriven. Reads a bounded part of the
-        index. Raises CorruptRow."""
+        """Returns the trim that is due; `DueTrims.next` explains the arguments. It reads a bounded
+        part of the index. Raises CorruptRow."""
         if retention_bytes and self.machine.compacted and self.stored_bytes() <= retention_bytes:
             retention_bytes = 0  # the total is more accurate than the sizes of single batches
         return self._due_trims.next(
             self.machine,
             self.stamp(),
-            self._place,
+            self._locate_batch,
             retention_ms=retention_ms,
             retention_bytes=retention_bytes,
             consumed_by=consumed_by,
@@ -324,46 +325,46 @@ class PartitionStore:
         return self._due_trims.is_partial
 
     def due_expiry(self, is_nameless: Callable[[int], bool]) -> ExpireProducers | None:
-        """Nameless producers to forget. Looks at a sixteenth each time: call it again and again."""
+        """Returns a command to expire idle nameless producers. Each call scans a sixteenth."""
         producers = self.machine.producers
         if producers.is_empty:
             return None
         stamp = self.stamp()
         expiry_ms = self.machine.settings.producer_expiry_ms
-        if producers.count > _PRESSED_COUNT:
-            expiry_ms = min(expiry_ms, _PRESSED_EXPIRY_MS)
+        if producers.count > _CROWDED_PRODUCERS:
+            expiry_ms = min(expiry_ms, _CROWDED_EXPIRY_MS)
         due: list[int] = []
-        for bucket in self._expiry_round.next(producers.bucket_count):
+        for bucket in self._expiry_cursor.next(producers.bucket_count):
             due += filter(is_nameless, producers.idle_in(bucket, stamp.log_time_ms - expiry_ms))
         due = due[:EXPIRE_PRODUCERS_MAX]
         return ExpireProducers(stamp, tuple(due), expiry_ms) if due else None
 
     def due_drop(self, is_deleted: Callable[[str], bool]) -> DropPositions | None:
-        """What is kept of deleted subscriptions: their partition had no leader when they were
-        deleted, or a node that had not heard of it asked for it later. Looks at a quarter of the
-        positions each time."""
+        """Returns a command to remove what is left of deleted subscriptions. State remains if the
+        partition had no leader at the time, or if an outdated node used the subscription later.
+        Each call scans a quarter of the positions."""
         machine = self.machine
         known = [queue.subscription_id for queue in machine.queues]
         tables = [table for table in (machine.positions, machine.origins) if not table.is_empty]
-        for bucket in self._drop_round.next(SUBSCRIPTION_BUCKETS) if tables else ():
+        for bucket in self._drop_cursor.next(SUBSCRIPTION_BUCKETS) if tables else ():
             for table in tables:
                 known += table.ids_in(bucket)
         due = tuple(dict.fromkeys(filter(is_deleted, known)))
         return DropPositions(self.stamp(), due) if due else None
 
     def due_machine_version(self, version: int) -> SetMachineVersion | None:
-        """The command that raises the machine to `version`, if it is below."""
+        """Returns a command to raise the machine to `version`, unless it is there already."""
         is_due = version > self.machine.machine_version
         return SetMachineVersion(self.stamp(), version) if is_due else None
 
     def due_configure(self, settings: Settings) -> Configure | None:
-        """The command that brings the topic's settings here, if there is anything new in them."""
+        """Returns a command to apply the topic's settings, if they are newer and differ."""
         known, version = self.machine.settings, settings.version
         is_due = version > known.version and settings != replace(known, version=version)
         return Configure(self.stamp(), settings) if is_due else None
 
     def grants(self, append: Append) -> tuple[int, ...]:
-        """Leases for the records of a command that is proposed next, if somebody waits for them."""
+        """Returns the leases to add to the next proposed append, for consumers that are waiting."""
         return tuple(n for granter in self.granters for n in granter(append))
 
     # --- reading ---------------------------------------------------------------------------------
@@ -388,10 +389,12 @@ class PartitionStore:
     def read(
         self, offset: int, *, bytes_max: int, end_offset: int | None = None
     ) -> list[StoredBatch]:
-        """Applied batches from the one that holds `offset` (else the next one) on, as long as they
-        have at most `bytes_max` together, the first in any case. None begins at or beyond
-        `end_offset` or the next offset. The first may begin below `offset`: the caller cuts it.
-        Raises CorruptEntry, CorruptRow."""
+        """Returns applied batches, from the one that holds `offset` or else the next one.
+
+        Their total size is at most `bytes_max`, but the first is always included. None begins at or
+        beyond `end_offset` or the next offset. The first may begin below `offset`, and the caller
+        must cut it. Raises CorruptEntry or CorruptRow.
+        """
         next_offset = self.machine.next_offset
         end = next_offset if end_offset is None else min(next_offset, end_offset)
         offset = max(offset, self.machine.first_offset)
@@ -405,7 +408,7 @@ class PartitionStore:
         return found
 
     def find(self, offset: int) -> RecordRow | None:
-        """The row that holds the offset, None if the record is gone or not there yet."""
+        """Returns the row that holds the offset, or None if no such record is stored."""
         if not self.machine.first_offset <= offset < self.machine.next_offset:
             return None
         if self.machine.compacted.bits(offset, 1):
@@ -414,7 +417,7 @@ class PartitionStore:
         return row if row is not None and row.base_offset <= offset else None
 
     def offset_appended_at(self, time_ms: int) -> int:
-        """The first offset appended at that time or later, the next offset if there is none."""
+        """Returns the first offset appended at or after that time, or else the next offset."""
         row = self.index.find_by_time(time_ms)
         found = self.machine.next_offset if row is None else row.base_offset
         return min(self.machine.live_offset(found), self.machine.next_offset)
@@ -422,8 +425,8 @@ class PartitionStore:
     def search_created(
         self, time_ms: int, *, from_offset: int, rows_max: int = 1_000
     ) -> CreatedSearch:
-        """The first batch at or after from_offset that has a record created at that time or later.
-        Looks at `rows_max` rows and tells where to go on, so that the loop can breathe."""
+        """Finds the first batch from `from_offset` on with a record created at or after `time_ms`.
+        It stops after `rows_max` rows, so that the caller can yield to the event loop."""
         offset = max(from_offset, self.machine.first_offset)
         for seen, row in enumerate(self.live_rows(offset), 1):
             if row.base_offset >= self.machine.next_offset:
@@ -435,22 +438,22 @@ class PartitionStore:
         return CreatedSearch(None, None)
 
     def stored_bytes(self, offset: int = 0) -> int:
-        """Of the batches that hold untrimmed records from `offset` on, without the share of the
-        compacted ones. Raises CorruptRow."""
+        """Returns the size of the batches with untrimmed records from `offset` on, without the
+        share of compacted records. Raises CorruptRow."""
         machine = self.machine
         offset = max(offset, machine.first_offset)
         if offset >= machine.next_offset:
             return 0
         if not offset and machine.compacted:
             start_bytes = machine.holes.stored_bytes + machine.compacted.above(0)[1]
-        elif (place := self._place(offset)) is not None:
+        elif (place := self._locate_batch(offset)) is not None:
             start_bytes = place.start_bytes
         else:
             return 0
         return max(0, machine.stored_bytes_ever - start_bytes)
 
     def batch(self, row: RecordRow) -> bytes:
-        """As it was produced, or without some compacted records. Raises CorruptEntry."""
+        """Returns a row's batch, which may lack compacted records. Raises CorruptEntry."""
         index, why = row.entry_index, "it is not stored"
         try:
             if (entry := self._log.entry(index)) is not None:
@@ -467,7 +470,7 @@ class PartitionStore:
                 due_at_ms = codec.latest_due_ms(row_columns(row), row.append_time_ms)
             yield BatchDue(row.base_offset, row.next_offset, due_at_ms)
 
-    def _place(self, offset: int) -> BatchPlace | None:
+    def _locate_batch(self, offset: int) -> BatchPlace | None:
         row = next(self.live_rows(offset), None)
         if row is None or row.base_offset >= self.machine.next_offset:
             return None
@@ -488,10 +491,10 @@ class PartitionStore:
 
     # --- trimming --------------------------------------------------------------------------------
 
-    def _trimmed(self, trimmed: Trimmed, batch: WriteBatch) -> None:
-        """Rows go at once; entries go once a durable checkpoint calls them trimmed (house §4.3).
-        Rows that stay because one can not be read go with a later trim: what a replica applies must
-        not depend on its disk."""
+    def _apply_trim(self, trimmed: Trimmed, batch: WriteBatch) -> None:
+        """Deletes index rows at once. Entries stay until a durable checkpoint covers the trim,
+        because a restart replays them. An unreadable row leaves rows for a later trim instead of
+        failing this one: the result of a command must not depend on a replica's disk."""
         self.index.delete_below(batch, self._first_row_offset(trimmed.first_offset))
         for hole in trimmed.holes:
             self.index.delete(batch, hole.first_offset, hole.next_offset)
@@ -505,8 +508,8 @@ class PartitionStore:
             self.index.delete(batch, first, end)
 
     def _first_row_offset(self, first_offset: int) -> int:
-        """Base offset of the row that holds first_offset, or a lower bound of it while the row is
-        in a batch that is not written yet, or damaged."""
+        """Returns the base offset of the row that holds `first_offset`, or a lower bound if that
+        row is damaged or not yet written."""
         try:
             row = self.index.find(first_offset)
         except CorruptRow:
@@ -517,7 +520,7 @@ class PartitionStore:
         return first_offset if is_in_gap or first_offset == self.machine.next_offset else 0
 
     def _first_row_above(self, reader: EngineReader, above: int) -> RecordRow | None:
-        """The first row with an untrimmed record whose entry is above `above`: a binary search."""
+        """Finds, by binary search, the first untrimmed row whose entry index is above `above`."""
         low, high = self.machine.first_offset, self.machine.next_offset
         while low < high:
             middle = (low + high) // 2
@@ -528,23 +531,23 @@ class PartitionStore:
                 low = row.next_offset
         return self.index.find(low, reader)
 
-    def _tell(self) -> None:
+    def _notify_listeners(self) -> None:
         for listener in self.listeners:
             listener()
 
 
 def row_bytes(row: RecordRow) -> int:
-    """Bytes of the row's batch, with any records that were skipped."""
+    """Returns the size of the row's batch, including any skipped records."""
     return int(_ROW_HEAD.unpack_from(row.columns)[1])
 
 
 def row_features(row: RecordRow) -> int:
-    """Feature bits of the row's batch, completed by the leader that ingested it."""
+    """Returns the feature bits of the row's batch, as completed by the leader that ingested it."""
     return int(_ROW_HEAD.unpack_from(row.columns)[2]) & ~_HAS_SKIPPED
 
 
 def row_columns(row: RecordRow) -> bytes:
-    """The Columns message of the row's batch, empty if no feature needed one."""
+    """Returns the Columns message of the row's batch, which is empty if no feature needs it."""
     return row.columns[_skipped_slice(row).stop :]
 
 
@@ -584,12 +587,12 @@ def _row(appended: RecordsAppended) -> RecordRow:
     )
 
 
-class _Round:
-    """The buckets of a table, some at each look, again and again."""
+class _BucketCursor:
+    """Cycles through the buckets of a table, a few on each call."""
 
     def __init__(self) -> None:
         self._at = 0
 
     def next(self, bucket_count: int) -> list[int]:
-        begin, self._at = self._at, (self._at + _BUCKETS_AT_ONCE) % bucket_count
-        return [(begin + number) % bucket_count for number in range(_BUCKETS_AT_ONCE)]
+        begin, self._at = self._at, (self._at + _BUCKETS_PER_SCAN) % bucket_count
+        return [(begin + number) % bucket_count for number in range(_BUCKETS_PER_SCAN)]

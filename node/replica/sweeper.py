@@ -35,7 +35,7 @@ _PRESSURE_PAUSE_S = 0.05
 
 
 class CompactionSweeper:
-    """`damaged` starts the repair of a replica."""
+    """Periodically sweeps all local replicas. `damaged` starts the repair of a replica."""
 
     def __init__(
         self,

@@ -1,5 +1,4 @@
-"""Checkpoints of a partition: frozen in place, written in changed parts only, in a format that does
-not change unnoticed (house §4.2, rules R10 and R15)."""
+"""Tests that checkpoints are consistent, incremental, and stable in their format."""
 
 from __future__ import annotations
 
@@ -148,7 +147,7 @@ def test_freezing_needs_no_byte_to_be_made() -> None:
 
 @pytest.mark.parametrize("name", [b"core", b"dedup/0000000000000000", b"positions/", b"producers/"])
 def test_a_damaged_segment_is_no_state(name: bytes) -> None:
-    """Bug class 10: never a state made up from what could not be read."""
+    """Never a state made up from what could not be read."""
     stored = {n: d for n, d in segments_of(golden_machine()).items() if d is not None}
     (full_name,) = (n for n in stored if n.startswith(name))
     for damaged in (

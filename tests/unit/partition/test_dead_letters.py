@@ -1,4 +1,4 @@
-"""A partition of a dead-letter topic stores each dead letter once (house §4.9)."""
+"""Tests that a partition of a dead-letter topic stores each dead letter once."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""dedup_id: a window of ids of stateless callers (contract "Produce", rule R16)."""
+"""Tests the window of dedup ids, which stateless callers use to make retries safe."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Records that are gone behind one that stays: counted exactly, found by batches (house §4.3)."""
+"""Tests that holes are counted exactly and consist of whole batches."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ def append(machine: PartitionMachine, count: int = 1, stamp: Stamp = NOW) -> App
 
 
 def test_offsets_are_dense_and_refusals_use_none() -> None:
-    """Bug class 38: one offset, one record."""
+    """One offset, one record."""
     machine = PartitionMachine()
     assert append(machine, 3).base_offset == 0
     refused = apply(machine, Append(NOW, b"b", 2, ProducerSequence(7, 1, 5)))

@@ -1,5 +1,4 @@
-"""Who has a partition of a stream subscription, in the partition's machine: one session at a time,
-and nobody else's commits count (house §4.8)."""
+"""Tests that one session at a time owns a stream's partition, and only its commits count."""
 
 from __future__ import annotations
 

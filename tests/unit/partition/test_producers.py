@@ -1,4 +1,4 @@
-"""Producer dedup in the machine: rule R16, house §4.10, bug classes 36-38 and 40."""
+"""Tests that producer sequences and epochs store a retried batch exactly once."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def opened(reply: Reply) -> ProducerOpened:
 
 
 def test_r16_a_repeat_gets_the_original_offset_and_time() -> None:
-    """Bug class 36: a repeat answered with anything but the original offset becomes a duplicate
+    """A repeat answered with anything but the original offset becomes a duplicate
     at the client."""
     partition = Partition()
     partition.produce(0, 5, producer_id=3)
@@ -135,7 +135,7 @@ def test_r16_an_overlap_is_refused_as_a_whole() -> None:
 
 
 def test_r18_a_retry_on_a_new_leader_meets_the_same_answer() -> None:
-    """Bug class 40: the answer rests on replicated state, not on the old leader's memory."""
+    """The answer rests on replicated state, not on the old leader's memory."""
     entries = [
         Append(Stamp(1, 1), b"a", 2, ProducerSequence(7, 1, 0)),
         Append(Stamp(2, 2), b"b", 2, ProducerSequence(7, 1, 2)),
@@ -204,7 +204,7 @@ def test_the_producer_state_goes_with_its_batch() -> None:
 
 
 def test_r16_a_forgotten_producer_is_an_error_and_never_new() -> None:
-    """Bug class 37: expiry is a decision in the log, and what is forgotten cannot begin again."""
+    """Expiry is a decision in the log, and what is forgotten cannot begin again."""
     partition = Partition()
     partition.produce(0)
     partition.now_ms += 7 * DAY_MS

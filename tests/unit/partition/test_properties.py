@@ -1,5 +1,5 @@
-"""Any sequence of commands: offsets dense, dedup exact, replicas byte-equal, checkpoint + replay =
-state (rules R15, R16; house §4.2; bug classes 7, 36-38)."""
+"""Tests arbitrary command sequences: offsets have no gaps, deduplication is exact, replicas are
+byte-identical, and a checkpoint with a replay reproduces the state."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Queue subscriptions in the partition's machine: what is settled stays settled, each record is
-held once, and nothing is lost (house §4.6, house §4.8, house §4.9)."""
+"""Tests that a queue keeps settled records settled, leases each record once, and loses none."""
 
 from __future__ import annotations
 

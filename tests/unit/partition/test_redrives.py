@@ -1,5 +1,4 @@
-"""Dead letters leave the partition of their topic once, and come back to one subscription (house
-§4.9)."""
+"""Tests that redriven dead letters leave their partition once and reach one subscription."""
 
 from __future__ import annotations
 
