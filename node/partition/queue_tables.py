@@ -76,6 +76,8 @@ class RowIds:
     new leader, therefore finds every new row by scanning from the last id that it has seen.
     """
 
+    __slots__ = ("changed_blocks", "next")
+
     def __init__(self) -> None:
         self.next = 1
         self.changed_blocks: dict[int, None] = {}  # since the last checkpoint
@@ -92,6 +94,8 @@ class RowTable(dict[int, R]):
     Invariants: no row is empty, `records` counts the records of all rows, and every change marks
     the row's block in `ids`.
     """
+
+    __slots__ = ("ids", "records")
 
     def __init__(self, ids: RowIds) -> None:
         self.ids = ids
@@ -120,6 +124,8 @@ class LeaseTable(RowTable[Lease]):
     - `recently_settled` has the last SETTLED_LEASES_KEPT leases that ended with an acknowledgement,
       so that a repeated acknowledgement without offsets is recognized.
     """
+
+    __slots__ = ("_sessions", "recently_settled")
 
     def __init__(self, ids: RowIds, sessions: SessionTable) -> None:
         super().__init__(ids)
@@ -174,6 +180,8 @@ class WaitingTable(RowTable[Waiting]):
     Invariant: `delayed_records` counts the records of the rows with a due time, even a past one.
     """
 
+    __slots__ = ("delayed_records",)
+
     def __init__(self, ids: RowIds) -> None:
         super().__init__(ids)
         self.delayed_records = 0
@@ -209,6 +217,8 @@ class DeadLetterTable(RowTable[DeadLetters]):
     Numbers increase with row ids, are consecutive within a row, and never change. `remove` must
     therefore take either the lowest or the highest records of a row.
     """
+
+    __slots__ = ("next_number",)
 
     def __init__(self, ids: RowIds) -> None:
         super().__init__(ids)
