@@ -491,10 +491,8 @@ class PartitionMachine:
         queue = self.queues.get(command.subscription_id)
         if queue is None:
             return _UNKNOWN_QUEUE
-        position, pending = (
-            self._clamp_position(command.position),
-            queue.pending_records(self.next_offset),
-        )
+        position = self._clamp_position(command.position)
+        pending = queue.pending_records(self.next_offset)
         if command.spares_leases and self.machine_version >= features.DECLARED_QUEUES:
             queue.purge_ready(position)
         else:
@@ -556,9 +554,8 @@ class PartitionMachine:
         """Keeps pending dead letters, even those given up after the leader proposed the trim."""
         records = self.count_records()
         pending = [(queue, queue.pending_records(self.next_offset)) for queue in self.queues]
-        is_counted = self.machine_version >= features.DROP_COUNTS and not self._is_operator_trim(
-            command
-        )
+        counts_drops = self.machine_version >= features.DROP_COUNTS
+        is_counted = counts_drops and not self._is_operator_trim(command)
         letters = self.queues.dead_letter_offsets(self.machine_version)
         added = [
             hole
