@@ -131,8 +131,7 @@ def parse_endpoint(value: object) -> str:
 
 def parse_host_patterns(value: object) -> tuple[str, ...]:
     """Parses host names that are separated by commas, or an array of them."""
-    items = value if isinstance(value, list | tuple) else parse_text(value).split(",")
-    patterns = tuple(name for item in items if (name := parse_text(item).strip().lower()))
+    patterns = tuple(name.lower() for name in parse_names(value))
     for pattern in patterns:
         if not _HOST_PATTERN.fullmatch(pattern):
             raise ValueRefused(

@@ -43,6 +43,14 @@ def settings_given(
     return values
 
 
+reset_option = click.option(
+    "--reset",
+    multiple=True,
+    metavar="NAME",
+    help="Reset a setting to its default. Can be repeated.",
+)
+
+
 def changes_given(
     config: type[Message], more: tuple[str, ...], given: dict[str, Any], reset: tuple[str, ...]
 ) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from node.cli.namespaces import namespace_option
 from node.cli.numbers import Milliseconds
 from node.cli.output import Output, enum_name
 from node.cli.session import failed, run, settings_of
-from node.cli.text_encoding import check_encoding
+from node.cli.text_encoding import encoding_option
 from quorumq import Client, QuorumqError
 from quorumq.errors import from_message
 from quorumq.records import encoded_header
@@ -59,11 +59,7 @@ _BATCH_BYTES = 256 << 10
     show_default=True,
     help="How lines are read, as in `quorumq produce`.",
 )
-@click.option(
-    "--encoding",
-    callback=check_encoding,
-    help="Convert input that has no byte order mark from this encoding to UTF-8.",
-)
+@encoding_option
 @click.pass_context
 def publish(
     ctx: click.Context, /, exchange: str, file: str, namespace: str, mandatory: bool, **given: Any

@@ -23,7 +23,7 @@ from node.cli.output import Output, shown_bytes
 from node.cli.produce_input import JsonLineSender, ProduceSettings, TextLineSender, parse_separator
 from node.cli.read_ahead import ReadAhead
 from node.cli.session import failed, options, parse_pairs, run, settings_of
-from node.cli.text_encoding import check_encoding
+from node.cli.text_encoding import encoding_option
 from quorumq import Client, Producer, RecordFuture, RecordOptions
 from quorumq.batching import Batch
 from quorumq.errors import BufferFull, QuorumqError, from_message
@@ -107,11 +107,7 @@ _input = options(
         help="text: detect line endings and byte order marks. raw: split at LF and keep all other"
         " bytes. jsonl: records as printed by `quorumq read -o jsonl`.",
     ),
-    click.option(
-        "--encoding",
-        callback=check_encoding,
-        help="Convert input that has no byte order mark from this encoding to UTF-8.",
-    ),
+    encoding_option,
     click.option(
         "--keep-partitions",
         is_flag=True,

@@ -10,7 +10,7 @@ import click
 
 from node.cli import failures
 from node.cli.completion import complete_subscription, complete_topic
-from node.cli.configs import changes_given, config_option, settings_given
+from node.cli.configs import changes_given, config_option, reset_option, settings_given
 from node.cli.groups import CommandGroup
 from node.cli.numbers import Milliseconds
 from node.cli.output import Output, as_dict, shown_time
@@ -160,12 +160,7 @@ def describe(ctx: click.Context, topic: str, subscription: str) -> None:
 @command.command("alter")
 @subscription_arguments
 @_with_settings
-@click.option(
-    "--reset",
-    multiple=True,
-    metavar="NAME",
-    help="Reset a setting to its default. Can be repeated.",
-)
+@reset_option
 @click.pass_context
 def alter(
     ctx: click.Context,

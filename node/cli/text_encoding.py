@@ -21,7 +21,7 @@ _MARK_BYTES_MAX = 4
 _SAMPLE_BYTES = 4096
 
 
-def check_encoding(ctx: click.Context, param: click.Parameter, name: str | None) -> str | None:
+def _check_encoding(ctx: click.Context, param: click.Parameter, name: str | None) -> str | None:
     """Validates the --encoding option."""
     if name is not None:
         try:
@@ -29,6 +29,13 @@ def check_encoding(ctx: click.Context, param: click.Parameter, name: str | None)
         except (LookupError, UnicodeError):
             raise click.BadParameter(f"{name!r} is not a known text encoding") from None
     return name
+
+
+encoding_option = click.option(
+    "--encoding",
+    callback=_check_encoding,
+    help="Convert input that has no byte order mark from this encoding to UTF-8.",
+)
 
 
 async def as_utf8(chunks: AsyncIterator[bytes], encoding: str | None) -> AsyncIterator[bytes]:

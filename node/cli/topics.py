@@ -8,7 +8,7 @@ import click
 
 from node.cli import failures
 from node.cli.completion import complete_topic
-from node.cli.configs import changes_given, config_option, settings_given
+from node.cli.configs import changes_given, config_option, reset_option, settings_given
 from node.cli.groups import CommandGroup
 from node.cli.numbers import Milliseconds
 from node.cli.output import Output, as_dict, shown_time, table
@@ -136,12 +136,7 @@ def describe(ctx: click.Context, name: str) -> None:
     help="Add partitions until the topic has this many. They cannot be removed again.",
 )
 @_with_settings
-@click.option(
-    "--reset",
-    multiple=True,
-    metavar="NAME",
-    help="Reset a setting to its default. Can be repeated.",
-)
+@reset_option
 @click.pass_context
 def alter(
     ctx: click.Context, /, name: str, more: tuple[str, ...], reset: tuple[str, ...], **given: Any

@@ -19,13 +19,6 @@ class Verdict:
     source_hash: str
     read_hash: str
 
-    @property
-    def is_good(self) -> bool:
-        return (
-            self.lost == self.duplicated == self.out_of_order == 0
-            and self.source_hash == self.read_hash
-        )
-
 
 def compare(source: Source, read: dict[bytes, list[bytes]]) -> Verdict:
     """`read`: values by key in the order they were read."""

@@ -20,7 +20,7 @@ from cluster.controller.model import (
 from node.metadata.catalog import TopicCatalog
 from node.metadata.objects import commands as o
 from node.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
-from node.metadata.partition_router import full_name
+from node.metadata.partition_router import full_name, require_topic
 from node.metadata.routing import commands as x
 from node.metadata.routing.apply import full_routing_limit
 from node.metadata.topics import commands as t
@@ -99,14 +99,7 @@ class CatalogAccess:
 
     def topic_here(self, full: str, topic_id: str | None) -> Topic:
         """Works like `topic`, but takes a full name and reads only the local catalog."""
-        topic = self.catalog.topic_by_name(full)
-        if topic is None:
-            raise RequestRefused("TOPIC_NOT_FOUND", f"there is no topic {full}")
-        if topic_id not in (None, topic.topic_id):
-            raise RequestRefused(
-                "TOPIC_REPLACED", f"topic {full} is {topic.topic_id}, not {topic_id}"
-            )
-        return topic
+        return require_topic(self.catalog, full, topic_id)
 
     async def subscription(
         self, topic_name: str, name: str, subscription_id: str | None, deadline: Deadline

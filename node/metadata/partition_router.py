@@ -90,14 +90,7 @@ class PartitionRouter:
         if topic is not None and topic_id in (None, topic.topic_id):
             return topic
         await self._refresh(deadline, f"topic {full}")
-        topic = self.catalog.topic_by_name(full)
-        if topic is None:
-            raise RequestRefused("TOPIC_NOT_FOUND", f"there is no topic {full}")
-        if topic_id is not None and topic.topic_id != topic_id:
-            raise RequestRefused(
-                "TOPIC_REPLACED", f"topic {full} is {topic.topic_id}, not {topic_id}"
-            )
-        return topic
+        return require_topic(self.catalog, full, topic_id)
 
     async def with_partition(self, topic: Topic, partition: int, deadline: Deadline) -> Topic:
         """Returns the topic, refreshed if the partition may just have been added. Raises
@@ -509,6 +502,16 @@ class PartitionRouter:
     async def repair(self, local: LocalReplica, error: StorageError) -> bool:
         """Tries to repair corrupt data from another replica. Returns whether it is readable now."""
         return await self._cluster.repair(local.group, error)
+
+
+def require_topic(catalog: TopicCatalog, full: str, topic_id: str | None) -> Topic:
+    """Looks up a full name. Raises RequestRefused TOPIC_NOT_FOUND or TOPIC_REPLACED."""
+    topic = catalog.topic_by_name(full)
+    if topic is None:
+        raise RequestRefused("TOPIC_NOT_FOUND", f"there is no topic {full}")
+    if topic_id not in (None, topic.topic_id):
+        raise RequestRefused("TOPIC_REPLACED", f"topic {full} is {topic.topic_id}, not {topic_id}")
+    return topic
 
 
 def no_partition(topic: Topic, partition: int) -> RequestRefused:

@@ -64,9 +64,9 @@ class MetadataService:
             topic = self._access.catalog.topic_by_name(full_name(name))
         except RequestRefused as refused:
             return pb.TopicMetadata(name=name, error=refused.error)
-        return None if topic is None else self._known(topic)
+        return None if topic is None else self._describe(topic)
 
-    def _known(self, topic: Topic) -> pb.TopicMetadata:
+    def _describe(self, topic: Topic) -> pb.TopicMetadata:
         config = with_defaults(pb.TopicConfig.FromString(topic.settings))
         slots = range(topic.hash_slots if topic.slot_map else 0)
         return pb.TopicMetadata(

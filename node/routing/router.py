@@ -88,10 +88,6 @@ class Route:
         self.extra_copies = max(0, len(self.topic_ids) + len(self.targets) - 1)
         self.field = exchange_field(exchange.name)
 
-    @property
-    def names(self) -> list[str]:
-        return [destination.name for destination in self.destinations]
-
 
 class ExchangeRouter:
     """Caches the routes that do not depend on headers, until the catalog changes."""

@@ -79,15 +79,20 @@ class RaftLog:
         self._snapshot: EngineSnapshot | None = None  # the snapshot that was read last
         self._snapshot_meta = LogMeta()  # the log's metadata in that snapshot
         self._cache = TailCache(budget if budget is not None else TailBudget(), 1)
-        self._meta = LogMeta()
-        self._last_index = 0
-        self._hard_state = HardState()
-        self._configurations = [self._meta.base]
-        self._terms = TermRuns()
-        self._sizes = LogSizes(1)
-        self._staged_from = self._staged_index = self._staged_bytes = 0
         self.read_bytes = 0
         self.deleted_bytes = 0  # since the log was opened, or since `Reclaimer` reset the count
+        self._reset(LogMeta())
+
+    def _reset(self, meta: LogMeta) -> None:
+        """Resets the state to an empty tail after the compaction point of `meta`."""
+        self._meta = meta
+        self._last_index = meta.first_index - 1
+        self._hard_state = HardState()
+        self._configurations = [meta.base]
+        self._terms = TermRuns()
+        self._sizes = LogSizes(meta.first_index)
+        self._staged_from = self._staged_index = self._staged_bytes = 0
+        self._cache.restart(meta.first_index)
         self._set_prefixes()
 
     @property
@@ -314,18 +319,6 @@ class RaftLog:
             batch.delete(keys.group_key(self.group_id, kind))
         batch.delete(self._staged_key)
         self._reset(LogMeta())
-
-    def _reset(self, meta: LogMeta) -> None:
-        """Resets the state to an empty tail after the compaction point of `meta`."""
-        self._meta = meta
-        self._last_index = meta.first_index - 1
-        self._hard_state = HardState()
-        self._configurations = [meta.base]
-        self._terms = TermRuns()
-        self._sizes = LogSizes(meta.first_index)
-        self._staged_from = self._staged_index = self._staged_bytes = 0
-        self._cache.restart(meta.first_index)
-        self._set_prefixes()
 
     def _set_prefixes(self) -> None:
         generation = self._meta.generation

@@ -87,7 +87,6 @@ class Reclaimer:
         # little.
         self._unfinished: dict[int, tuple[int, int]] = {}
         self._compacted_all = False
-        self.compactions = 0
 
     def deleted(self, group_id: int, log_bytes: int) -> None:
         """Records that all data of a group was deleted."""
@@ -179,7 +178,6 @@ class Reclaimer:
                 free,
             )
             return False
-        self.compactions += 1
         before, budget = self._files.stored_bytes(), self._rewrite_budget(free)
         bounds = (
             (b"", keys.COMMIT_NUMBER) if group_id == _ALL_GROUPS else keys.group_bounds(group_id)

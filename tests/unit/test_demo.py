@@ -37,7 +37,7 @@ def counts(judged: Verdict) -> tuple[int, int, int]:
 
 def test_what_was_published_is_good() -> None:
     judged = verdict()
-    assert judged.is_good
+    assert judged.read_hash == judged.source_hash
     assert counts(judged) == (0, 0, 0)
     assert judged.read == 7
 
@@ -59,7 +59,6 @@ def test_lost_duplicated_and_disordered_records_are_counted(
 ) -> None:
     judged = verdict(re=lines)
     assert counts(judged) == expected
-    assert not judged.is_good
     assert judged.read_hash != judged.source_hash
 
 
@@ -77,7 +76,6 @@ def test_other_content_is_a_loss_a_surplus_and_another_hash() -> None:
 def test_a_key_that_nobody_sent_is_a_surplus() -> None:
     judged = verdict(unknown=[b"hello\n"])
     assert counts(judged) == (0, 1, 0)
-    assert not judged.is_good
 
 
 def test_the_hash_knows_to_which_module_a_line_belongs() -> None:

@@ -12,7 +12,6 @@ from node.metadata.security.model import (
     QUOTAS_MAX,
     TOKENS_MAX,
     USERS_MAX,
-    SecurityCounters,
     is_user_principal,
 )
 from node.metadata.security.tables import SecurityTables
@@ -72,7 +71,7 @@ def import_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogReply:
     mark = r.restore_mark(command.backup_id)
     for user in command.users:
         if user.name not in tables.users:
-            tables.put(replace(user, number=_next_number(tables), request_id=mark))
+            tables.put(replace(user, number=tables.take_row_number(), request_id=mark))
 
     def is_restored(principal: str) -> bool:
         """Excludes a user that already existed, who may be a different person of the same name."""
@@ -81,13 +80,13 @@ def import_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogReply:
 
     for token in command.tokens:
         if is_restored(token.user) and token.token_id not in tables.tokens:
-            tables.put(replace(token, number=_next_number(tables)))
+            tables.put(replace(token, number=tables.take_row_number()))
     for acl in command.acls:
         if is_restored(acl.rule.principal) and acl.rule not in tables.acls:
-            tables.put(replace(acl, number=_next_number(tables)))
+            tables.put(replace(acl, number=tables.take_row_number()))
     for quota in command.quotas:
         if is_restored(quota.principal) and (quota.principal, quota.namespace) not in tables.quotas:
-            tables.put(replace(quota, number=_next_number(tables)))
+            tables.put(replace(quota, number=tables.take_row_number()))
     return Done()
 
 
@@ -120,7 +119,3 @@ def _refuse_rows(tables: SecurityTables, command: r.ImportRows) -> CatalogRefuse
             message = f"a cluster can have {limit} {what} at most"
             return CatalogRefused(reason=CatalogReason.QUOTA, message=message)
     return None
-
-
-def _next_number(tables: SecurityTables) -> int:
-    return tables.take_number("next_row", of=SecurityCounters)

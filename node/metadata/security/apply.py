@@ -16,7 +16,6 @@ from node.metadata.security.model import (
     TOKENS_MAX,
     TOKENS_PER_USER_MAX,
     USERS_MAX,
-    SecurityCounters,
     StoredAcl,
     StoredQuota,
     StoredToken,
@@ -36,7 +35,7 @@ def add_user(tables: SecurityTables, command: s.AddUser) -> CatalogReply:
         return _full(f"a cluster can have {USERS_MAX} users")
     tables.put(
         StoredUser(
-            number=_next_number(tables),
+            number=tables.take_row_number(),
             name=command.name,
             scram_sha256=command.scram_sha256,
             scram_sha512=command.scram_sha512,
@@ -86,7 +85,7 @@ def add_token(tables: SecurityTables, command: s.AddToken) -> CatalogReply:
         tables.drop(token)
     tables.put(
         StoredToken(
-            number=_next_number(tables),
+            number=tables.take_row_number(),
             token_id=command.token_id,
             user=command.user,
             secret_sha256=command.secret_sha256,
@@ -115,7 +114,7 @@ def add_acls(tables: SecurityTables, command: s.AddAcls) -> CatalogReply:
     if len(tables.acls) + len(rules) > ACLS_MAX:
         return _full(f"a cluster can have {ACLS_MAX} ACL entries")
     for rule in rules:
-        tables.put(StoredAcl(number=_next_number(tables), rule=rule))
+        tables.put(StoredAcl(number=tables.take_row_number(), rule=rule))
     return Done()
 
 
@@ -141,14 +140,10 @@ def change_quota(tables: SecurityTables, command: s.ChangeQuota) -> CatalogReply
     elif old is not None:
         tables.put(quota)
     elif len(tables.quotas) < QUOTAS_MAX:
-        tables.put(replace(quota, number=_next_number(tables)))
+        tables.put(replace(quota, number=tables.take_row_number()))
     else:
         return _full(f"a cluster can have {QUOTAS_MAX} quotas")
     return Done()
-
-
-def _next_number(tables: SecurityTables) -> int:
-    return tables.take_number("next_row", of=SecurityCounters)
 
 
 def _no_user(name: str) -> CatalogRefused:

@@ -40,6 +40,10 @@ class SecurityTables(TopicTables):
         self._acls_by_principal = acls.grouped(lambda row: row.rule.principal)
         self._quotas_by_storage = quotas.grouped(lambda row: row.stored_bytes_max > 0)
 
+    def take_row_number(self) -> int:
+        """Allocates the number of a new user, token, ACL entry or quota."""
+        return self.take_number("next_row", of=SecurityCounters)
+
     def tokens_of(self, user: str) -> list[StoredToken]:
         return _by_number(self._tokens_by_user.get(user, {}))
 

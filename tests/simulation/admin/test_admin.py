@@ -307,13 +307,13 @@ def test_a_node_does_other_work_while_it_looks_at_many_topics(
         turns = list[int]()
         for name in "abcd":
             await create(cluster, 1, name)
-        known = MetadataService._known
+        known = MetadataService._describe
 
         def looked(service: MetadataService, topic: Topic) -> pb.TopicMetadata:
             turns.append(asyncio.get_running_loop().hops)  # type: ignore[attr-defined]
             return known(service, topic)
 
-        monkeypatch.setattr(MetadataService, "_known", looked)
+        monkeypatch.setattr(MetadataService, "_describe", looked)
         request = pb.GetMetadataRequest(topics=[*"abcd"] * 250)
         metadata = await ask(cluster, 2, methods.GET_METADATA, request)
         assert [row.name for row in metadata.topics] == [f"default/{n}" for n in "abcd"] * 250

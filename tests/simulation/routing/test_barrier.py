@@ -40,7 +40,7 @@ async def test_a_cut_off_node_delays_one_bind_and_catches_up_before_it_routes(cl
     waiting = asyncio.create_task(publishers[far].resolve("amq.direct", ("second",), list))
     await asyncio.sleep(5)
     cluster.network.heal()
-    assert (await waiting).names == ["q"]
+    assert [queue.name for queue in (await waiting).destinations] == ["q"]
 
 
 @simulated

@@ -179,7 +179,7 @@ async def test_costly_keys_get_their_own_turn_and_too_many_are_refused(cluster):
     await caller.bind("amq.topic", "a", "#.a." * 60 + "#")
     publisher = await api_of(cluster, 1).routing.open_publisher(ANYONE)
     await publisher.resolve("amq.topic", ("",), list)
-    assert publisher.route("amq.topic", ("a.b",), list).names == []
+    assert not publisher.route("amq.topic", ("a.b",), list).destinations
     assert publisher.route("amq.topic", (stem,), list) is None
     publisher.close()
     assert await caller.reached("amq.topic", stem, value=b"1") == ["a"]

@@ -43,6 +43,7 @@ class FakeFiles:
         self.scattered: dict[int, int] = {}
         self.tables = 0
         self.is_broken = False
+        self.attempts = 0
 
     def stored_bytes(self) -> int:
         return self.held - self.packed + sum(self.garbage.values())
@@ -59,6 +60,7 @@ class FakeFiles:
     async def compact_range(
         self, begin: bytes, end: bytes, *, rewritten_bytes_max: int | None = None
     ) -> None:
+        self.attempts += 1
         if self.is_broken:
             raise StorageError("a bad block")
         for group_id, garbage in self.garbage.items():
@@ -163,7 +165,7 @@ async def test_a_compaction_that_fails_is_not_repeated_without_end() -> None:
     files.is_broken = True
     reclaimer = Reclaimer(files, logs=lambda: logs, options=OPTIONS)
     await exhaust(reclaimer)
-    assert reclaimer.compactions == 1
+    assert files.attempts == 1
 
 
 async def test_what_failed_is_tried_again_when_there_is_more_room() -> None:
