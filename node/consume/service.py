@@ -184,10 +184,18 @@ class ConsumeService:
     async def resolve_receipts(self, request: pb.AckRequest, call: Call) -> None:
         """Fills in the topic and subscription of a request that names them only by receipts."""
         receipt = next((one.receipts[0] for one in request.settlements if one.receipts), "")
-        if receipt and not any(field.number <= 4 for field, _ in request.ListFields()):
-            topic, subscription = await self._subscription_of(receipt, Deadline.of(call))
-            request.topic, request.subscription = topic.name, subscription.name
-            request.subscription_id = subscription.subscription_id
+        if not receipt or any(field.number <= 4 for field, _ in request.ListFields()):
+            return
+        subscription_id = subscription_of(receipt, "settlements.receipts")
+        catalog = self._router.catalog
+        if catalog.subscription_by_id(subscription_id) is None:
+            await self._access.current(Deadline.of(call))
+        found = catalog.subscription_by_id(subscription_id)
+        if found is None or (topic := catalog.topic(found.topic)) is None:
+            text = "the subscription that these receipts are of was deleted"
+            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
+        request.topic, request.subscription = topic.name, found.name
+        request.subscription_id = subscription_id
 
     async def ack(self, request: pb.AckRequest, call: Call) -> pb.AckResponse:
         deadline = Deadline.of(call)
@@ -222,20 +230,6 @@ class ConsumeService:
         return topic, await self._access.known_subscription(
             topic, request.subscription, wanted, deadline
         )
-
-    async def _subscription_of(
-        self, receipt: str, deadline: Deadline
-    ) -> tuple[Topic, Subscription]:
-        subscription_id = subscription_of(receipt, "settlements.receipts")
-        catalog = self._router.catalog
-        if catalog.subscription_by_id(subscription_id) is None:
-            await self._access.current(deadline)
-        found = catalog.subscription_by_id(subscription_id)
-        topic = catalog.topic(found.topic) if found is not None else None
-        if found is None or topic is None:
-            text = "the subscription that these receipts are of was deleted"
-            raise RequestRefused("SUBSCRIPTION_NOT_FOUND", text)
-        return topic, found
 
     def _session_request(
         self, opened: pb.OpenSession, topic: Topic, subscription: Subscription

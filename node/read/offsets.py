@@ -138,15 +138,12 @@ class Offsets:
                 if found is not None:
                     return min(found, end)
             offset = end if search.resume_offset is None else search.resume_offset
-            self._note_searched(key, min(offset, end))
+            self._searched.pop(key, None)  # The oldest entry is evicted first.
+            self._searched[key] = min(offset, end)
+            if len(self._searched) > _SEARCHES_MAX:
+                del self._searched[next(iter(self._searched))]
             await asyncio.sleep(0)  # The search has scanned up to 1,000 rows.
         return end
-
-    def _note_searched(self, key: tuple[int, int], offset: int) -> None:
-        self._searched.pop(key, None)
-        self._searched[key] = offset
-        if len(self._searched) > _SEARCHES_MAX:
-            del self._searched[next(iter(self._searched))]
 
 
 def check_queries(queries: Sequence[admin.OffsetQuery], by: int) -> None:

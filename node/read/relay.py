@@ -100,7 +100,9 @@ class RelaySource:
                 case "end_of_partition" if (
                     reason_of(response.end_of_partition.error) == "NOT_LEADER"
                 ):
-                    await self._refused(response.end_of_partition.partition)
+                    if lost := self._cursors.pop(response.end_of_partition.partition, None):
+                        await self._until_empty()
+                        self._on_lost([lost])
                 case "delivery" | "end_of_partition" | "record_skipped" | "status":
                     self._received(response, getattr(response, event).partition)
                 case "heartbeat":
@@ -119,12 +121,6 @@ class RelaySource:
         self._buffer.append((response, size))
         self._share.hold(size)
         self._ready(self)
-
-    async def _refused(self, partition: int) -> None:
-        cursor = self._cursors.pop(partition, None)
-        if cursor is not None:
-            await self._until_empty()
-            self._on_lost([cursor])
 
     async def _until_taken(self) -> None:
         self._taken.clear()

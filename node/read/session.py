@@ -168,16 +168,11 @@ class ReadSession:
             cursor.next_offset = cursor.known_end = wanted.start.offset
             if not self._is_forwarded and not self._is_start_applied(cursor):
                 self._unchecked[cursor.partition] = None
-        if not self._is_forwarded and (
-            not self._request.follow
-            or start in ("latest", "time_ms")
-            or cursor.partition in self._unchecked
-        ):
-            self._tasks.start(
-                self._resolve_bounds(cursor, wanted), name=f"begin {cursor.partition}"
-            )
-        else:
+        is_start_known = not (start in ("latest", "time_ms") or cursor.partition in self._unchecked)
+        if self._is_forwarded or (is_start_known and self._request.follow):
             self._unplaced.append(cursor)
+        else:
+            self._tasks.start(self._resolve(cursor, wanted), name=f"begin {cursor.partition}")
 
     async def _with_added(self, wanted: Sequence[pb.ReadPartition]) -> list[pb.ReadPartition]:
         """A node with an old catalog would end the Read without the added partitions."""
@@ -208,7 +203,7 @@ class ReadSession:
         local = self._router.local(cursor.group_id)
         return local is not None and local.store.machine.next_offset >= cursor.next_offset
 
-    async def _resolve_bounds(self, cursor: Cursor, wanted: pb.ReadPartition) -> None:
+    async def _resolve(self, cursor: Cursor, wanted: pb.ReadPartition) -> None:
         queries = [
             admin.OffsetQuery(partition=wanted.partition, start=wanted.start),
             admin.OffsetQuery(partition=wanted.partition),
@@ -275,8 +270,7 @@ class ReadSession:
         for cursor in cursors:
             if cursor.has_ended or (self._held and self._held.hold(self._topic, cursor)):
                 continue
-            local = self._serving_replica(cursor)
-            if local is not None:
+            if (local := self._serving_replica(cursor)) is not None:
                 self._read_locally(cursor, local)
             elif self._is_forwarded:
                 text = f"no replica on node {self._router.node_id}"

@@ -46,9 +46,7 @@ logger = logging.getLogger(__name__)
 
 PENDING_BYTES_MAX = 32 << 20
 _RECORD_OVERHEAD_BYTES = 512
-_MEMORY_ATTEMPTS_MAX = (
-    12  # They take about a minute, which outlasts an election or a backup's hold.
-)
+_MEMORY_ATTEMPTS_MAX = 12  # They take about a minute, longer than an election or a backup's hold.
 _BATCH_US = 300  # to send and store a batch, without its records
 # The queue is full, or can never store the record. An operator can remove any other obstacle.
 _FINAL = frozenset({"QUOTA", "RECORD_TOO_LARGE", "BATCH_TOO_LARGE", "MALFORMED_BATCH"})

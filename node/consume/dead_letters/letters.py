@@ -26,9 +26,8 @@ BATCH_BYTES, BATCH_RECORDS = 256 << 10, 1_000
 _RETRY_S, _RETRY_S_MAX = 0.1, 10.0
 _GATE_RETRY_S = 0.01
 
-PREFIX = LETTER_PREFIX
 RETURN_PREFIX = "back from "  # of the topic id in the origin of redriven copies
-_FIRST = PREFIX + "reason"  # the first header that a dead letter gets
+_FIRST = LETTER_PREFIX + "reason"  # the first header that a dead letter gets
 _HEADER_BYTES = 256 << 10  # allowed above the largest record
 _DEATHS_MAX = 4  # A record's headers describe this many of its deaths.
 
@@ -54,7 +53,7 @@ def encoded(headers: Sequence[tuple[str, str | int]]) -> bytes:
     fields may come in any order, so it can be appended to an encoded record."""
     record = records_pb2.Record()
     for name, value in headers:
-        header = record.headers.add(name=PREFIX + name)
+        header = record.headers.add(name=LETTER_PREFIX + name)
         if isinstance(value, str):
             header.value, header.type = value.encode(), records_pb2.HEADER_TYPE_STRING
         else:
@@ -73,10 +72,10 @@ def letter_of(record: records_pb2.Record) -> Letter | None:
         return None
     return Letter(
         headers[_FIRST].decode(),
-        headers[PREFIX + "topic"].decode(),
-        int.from_bytes(headers[PREFIX + "partition"], "big"),
-        headers[PREFIX + "subscription"].decode(),
-        int.from_bytes(headers.get(PREFIX + "last-at-ms", b""), "big"),
+        headers[LETTER_PREFIX + "topic"].decode(),
+        int.from_bytes(headers[LETTER_PREFIX + "partition"], "big"),
+        headers[LETTER_PREFIX + "subscription"].decode(),
+        int.from_bytes(headers.get(LETTER_PREFIX + "last-at-ms", b""), "big"),
     )
 
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from node.consume.dead_letters.letters import PREFIX, RETURN_PREFIX
+from node.consume.dead_letters.letters import RETURN_PREFIX
 from node.metadata.topics.model import Topic
 from node.partition.commands import ADDRESSED, Append
-from node.records.deaths import deaths_of, reason_of
+from node.records.deaths import LETTER_PREFIX, deaths_of, reason_of
 from node.replica import codec
 from node.replica.local import LocalReplica
 from node.replica.store import row_columns, row_features
@@ -36,9 +36,9 @@ def details_of(
     values: dict[str, bytes] = {}
     history: list[bytes] = []
     for header in record.headers:
-        if not header.name.startswith(PREFIX):
+        if not header.name.startswith(LETTER_PREFIX):
             continue
-        name = header.name.removeprefix(PREFIX)
+        name = header.name.removeprefix(LETTER_PREFIX)
         if name == "reason":  # A record that was given up again has a further set of headers.
             values, history = {}, []
         if name == "history":

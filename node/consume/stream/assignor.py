@@ -93,14 +93,11 @@ class ConsumerGroup:
     def _adopt_owned(self, newcomer: SharingConsumer) -> None:
         """Assigns a new member what it owns, unless another member also claims to own it."""
         for partition in sorted(newcomer.owned):
-            holder = self._holder(partition)
+            holder = next((one for one in self.members.values() if partition in one.share), None)
             if holder is None or partition not in holder.owned:
                 if holder is not None:
                     del holder.share[partition]
                 newcomer.share[partition] = None
-
-    def _holder(self, partition: int) -> SharingConsumer | None:
-        return next((m for m in self.members.values() if partition in m.share), None)
 
     def _rebalance(self) -> None:
         held: dict[int, None] = {}

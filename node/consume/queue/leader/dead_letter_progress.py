@@ -31,8 +31,8 @@ class DeadLetterProgress:
         if self._queue.settled.floor >= below_offset:
             return False
         scheduler = self._scheduler
-        is_removing = scheduler.plan.removes_records or scheduler.backlog.expiry.has_expired_rows
-        return bool(self._queue.dead_letters) or (is_removing and self._settings().gives_up_expired)
+        is_removing = scheduler.plan.removes_records or scheduler.backlog.expiry.expired_rows
+        return bool(self._queue.dead_letters or (is_removing and self._settings().gives_up_expired))
 
     async def record_moved(self, below: int) -> None:
         """Records that the dead letters with lower numbers are stored, or have no destination."""

@@ -170,9 +170,13 @@ class QueueSessions:
             for number in (*holders, *closing)
             if number in queue.sessions
         ]
-        for consumer in self._consumers.opening:
-            consumer.is_opening = True
-        turn.opened = tuple(_opening(consumer) for consumer in self._consumers.opening)
+        if opening := self._consumers.opening:
+            for consumer in opening:
+                consumer.is_opening = True
+            turn.opened = tuple(
+                SessionOpening(one.session_id, one.session_timeout_ms, one.consumer_name)
+                for one in (consumer.session for consumer in opening)
+            )
         if closing:
             turn.closed = tuple(n for number, end in closing.items() for n in (number, end.value))
             turn.is_only_partition = is_only_partition(self._store)
@@ -251,8 +255,3 @@ class QueueSessions:
                 batch_bytes = self._scheduler.sizes.estimate(stored, consumer.limits)
                 return lease.bits.bit_count() * batch_bytes // stored.record_count
         return 0
-
-
-def _opening(consumer: AttachedConsumer) -> SessionOpening:
-    session = consumer.session
-    return SessionOpening(session.session_id, session.session_timeout_ms, session.consumer_name)

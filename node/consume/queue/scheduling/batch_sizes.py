@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from node.consume.queue.scheduling.messages import ENVELOPE_BYTES, fits_whole, record_sizes
+from node.consume.queue.scheduling.messages import ENVELOPE_BYTES, record_sizes
 from node.read.request import ReceiveLimits
 from node.records.compression import COMPRESSED
 from node.records.ingest import parse
@@ -49,10 +49,6 @@ class BatchSizes:
         """Returns that size for accounting, or the stored size once too much has been read."""
         is_exhausted = self.read_bytes > LOOKED_BYTES_MAX
         return row_bytes(stored) if is_exhausted else self.whole(stored, limits)
-
-    def fits_whole(self, stored: RecordRow, limits: ReceiveLimits) -> bool:
-        """Returns whether the batch, and so any part of it, fits into one message."""
-        return fits_whole(self.whole(stored, limits), stored.record_count, limits)
 
     def fitting(self, stored: RecordRow, offset: int, count: int, limits: ReceiveLimits) -> int:
         """Returns how many records from `offset` on, at most `count`, fit into one message."""

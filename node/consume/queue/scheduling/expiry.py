@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from heapq import heapify, heappop, heappush
 
 from node.consume.queue.scheduling.budget import ROW_US, WorkBudget
@@ -53,29 +53,21 @@ class ExpiryPolicy:
         self._now_ms = 0
         self._timers: list[tuple[int, int]] = []  # heap of wall time and row
         self._timer_of: dict[int, int] = {}
-        self._expired: OrderedDict[int, None] = OrderedDict()  # until they have been dropped
+        self.expired_rows: OrderedDict[int, None] = OrderedDict()  # until they have been dropped
 
     @property
     def next_at_ms(self) -> int | None:
         while self._timers and self._timers[0][1] not in self._timer_of:
             heappop(self._timers)
         times = [at_ms for at_ms, _ in self._timers[:1]]
-        if self._expired:  # a new setting or machine version may allow dropping them
+        if self.expired_rows:  # a new setting or machine version may allow dropping them
             times.append(self._now_ms + _RETRY_MS)
         return min(times, default=None)
-
-    @property
-    def has_expired_rows(self) -> bool:
-        return bool(self._expired)
-
-    @property
-    def expired_rows(self) -> Collection[int]:
-        return self._expired
 
     def track(self, row_id: int, row: Waiting | None) -> None:
         if row is None:
             self._timer_of.pop(row_id, None)
-            self._expired.pop(row_id, None)
+            self.expired_rows.pop(row_id, None)
         elif row.history.expires_at_ms and row_id not in self._timer_of:
             if len(self._timers) > 2 * len(self._timer_of) + _STALE_MAX:
                 self._timers = [timer for timer in self._timers if timer[1] in self._timer_of]
@@ -94,13 +86,13 @@ class ExpiryPolicy:
             self._budget.spend(ROW_US)
             _, row_id = heappop(self._timers)
             if row_id in self._timer_of:
-                self._expired[row_id] = None
+                self.expired_rows[row_id] = None
                 self._invalidate(row_id)
 
     def rows_to_drop(self, records_max: int) -> list[int]:
         """Returns expired rows. Only the last one may exceed `records_max`."""
         rows, has_time = [], self._budget.time_slice()
-        for row_id in self._expired:
+        for row_id in self.expired_rows:
             if records_max <= 0 or not has_time():
                 break
             self._budget.spend(ROW_US)

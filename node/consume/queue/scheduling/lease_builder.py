@@ -5,6 +5,7 @@ from __future__ import annotations
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.batch_sizes import LOOKED_BYTES_MAX, BatchSizes
 from node.consume.queue.scheduling.consumers import ConsumerSelector
+from node.consume.queue.scheduling.messages import fits_whole
 from node.partition.offset_bits import first_bit, lowest, run_bits, runs
 from node.partition.queue_rows import Waiting, within
 from node.partition.queue_turn import Eviction, Selection
@@ -109,7 +110,7 @@ class LeaseBuilder:
         limits = consumer.limits
         batch_bytes = self._sizes.whole(stored, limits)
         count = self.records_max(consumer, batch_bytes, stored.record_count)
-        if self._sizes.fits_whole(stored, limits):
+        if fits_whole(batch_bytes, stored.record_count, limits):
             bits = lowest(bits, count)
         else:
             first, last = next(runs(base_offset, bits))

@@ -77,7 +77,7 @@ class ReadyBytes:
     def _sync_rows(self, backlog: BacklogIndex) -> bool:
         waiting: dict[int, Waiting] = self._queue.waiting
         has_time = self._reader.budget.time_slice()
-        if self._queue.delayed_records or backlog.expiry.has_expired_rows:
+        if self._queue.delayed_records or backlog.expiry.expired_rows:
             waiting = {row_id: row for row_id, row in waiting.items() if backlog.is_due(row)}
         for row_id in [row_id for row_id in self._rows if row_id not in waiting]:
             self.in_rows -= sum(self._rows.pop(row_id)[1])

@@ -102,7 +102,7 @@ class LeaseScheduler:
         if not (self._appends.is_caught_up and is_at_end):
             return False
         backlog = self.backlog
-        return not (backlog.has_work or backlog.expiry.has_expired_rows or self.isolation.is_active)
+        return not (backlog.has_work or backlog.expiry.expired_rows or self.isolation.is_active)
 
     @property
     def has_records(self) -> bool:
@@ -271,7 +271,7 @@ class LeaseScheduler:
     ) -> None:
         queue, backlog, plan = self._queue, self.backlog, self.plan
         end = self._store.machine.next_offset
-        if backlog.expiry.has_expired_rows:
+        if backlog.expiry.expired_rows:
             plan.dropped = tuple(backlog.expiry.rows_to_drop(self._droppable_records(settings)))
         # A single active consumer expects its predecessor's records before newer ones.
         if self._suspects.begin_turn(backlog, now_ms) or settings.single_active_consumer:

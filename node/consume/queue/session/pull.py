@@ -353,7 +353,9 @@ class PullService:
                         settle.extended_ranges.extend((entry, first, last - first + 1))
                     settle.extended.extend((lease_id, request.lease_ms))
         if settle.extended:
-            await _settle_now(leader, settle)
+            outcomes = leader.settle(settle)
+            leader.wake()
+            await outcomes
         return await self._look_here(local, request)
 
     async def _pull_here(
@@ -484,15 +486,11 @@ def sessions_of(session_id: str) -> str:
     return session_id.replace("%", "%25").replace("/", "%2F") + "/"
 
 
-async def _settle_now(leader: QueueLeader, request: own.SettleRequest) -> None:
-    outcomes = leader.settle(request)
-    leader.wake()
-    await outcomes
-
-
 async def _extend(leader: QueueLeader, lease_ids: Iterable[int], lease_ms: int) -> None:
     extended = [number for lease_id in lease_ids for number in (lease_id, lease_ms)]
-    await _settle_now(leader, own.SettleRequest(extended=extended))
+    outcomes = leader.settle(own.SettleRequest(extended=extended))
+    leader.wake()
+    await outcomes
 
 
 async def _undeliver(leader: QueueLeader, lease_ids: Collection[int]) -> None:

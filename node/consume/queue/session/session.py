@@ -94,13 +94,8 @@ class ConsumeSession:
             self._window, pool, consumer, partitions, announce=self._announce_spare_credit
         )
         arrived = () if is_new else opened.last_lease_ids
-        self._last_lease_ids = last_lease_ids = {last.partition: last.lease_id for last in arrived}
-        self._partitions = {
-            partition: ServedPartition(
-                partition, topic.group_ids[partition], last_lease_ids.get(partition, 0)
-            )
-            for partition in partitions
-        }
+        self._last_lease_ids = {last.partition: last.lease_id for last in arrived}
+        self._partitions = {partition: self._new_partition(partition) for partition in partitions}
         self._follows_growth = not opened.partitions
         self._is_all_paused = False  # which includes partitions that are added later
         self._links: dict[int, NodeLink] = {}  # by node id
@@ -378,10 +373,12 @@ class ConsumeSession:
             self._credit.add_partitions(added)
             self._credit.pause(added, self._is_all_paused)
             for partition in added:
-                lease_id = self._last_lease_ids.get(partition, 0)
-                served = ServedPartition(partition, topic.group_ids[partition], lease_id)
-                self._partitions[partition] = served
+                served = self._partitions[partition] = self._new_partition(partition)
                 self._place(served)
+
+    def _new_partition(self, partition: int) -> ServedPartition:
+        lease_id = self._last_lease_ids.get(partition, 0)
+        return ServedPartition(partition, self._topic.group_ids[partition], lease_id)
 
     def _place(self, served: ServedPartition) -> None:
         self._tasks.start(self._attach(served), name=f"attach {served.partition}")
