@@ -365,9 +365,11 @@ class Node:
 
 
 async def run(config: NodeConfig) -> int:
-    """Serve until a signal or a failure; the exit code. A second signal ends the process at once.
-    A node that finds its durable data damaged sets it aside and begins anew, as another incarnation
-    (rule R14). Raises StartupError."""
+    """Serves until a signal or a failure, and returns the exit code. Raises StartupError.
+
+    A second signal ends the process at once. A node that finds its data corrupt quarantines it and
+    restarts as a new incarnation, so that it never votes with less than it acknowledged.
+    """
     loop = asyncio.get_running_loop()
     signalled = asyncio.Event()
 
