@@ -11,6 +11,7 @@ from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of
+from tests.simulation.api.subscriber import subscribe as open_session
 
 KEYS = 24
 
@@ -106,7 +107,7 @@ async def consume(cluster, name, history, *, node_id=2, may_finish=lambda _parti
                     position = {"generation": delivery.generation, "position": delivery.next_offset}
                     subscriber.commit(pb.CommitPosition(**place, **position))
 
-    async with api_of(cluster, node_id).subscribe(request, ANYONE) as subscriber:
+    async with open_session(api_of(cluster, node_id), request, ANYONE) as subscriber:
         finishing = asyncio.ensure_future(finish(subscriber))
         try:
             async for event in subscriber:
