@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import heapq
 import random
 import threading
 from asyncio import events
 from collections import deque
 from collections.abc import Callable, Coroutine
-from contextvars import Context
+from contextvars import Context, copy_context
+from heapq import heappop, heappush
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -45,12 +45,27 @@ class TimeLimit(SimulationError):
     """Virtual time passed `until_s` before the main coroutine ended."""
 
 
-class _Timer(asyncio.TimerHandle):
-    """Lacks `when`, like the handle that uvloop returns for a delay below half a millisecond."""
+class _Handle:
+    """A scheduled callback. It replaces asyncio's handles, whose debugging support is costly."""
 
-    __slots__ = ()
+    __slots__ = ("args", "callback", "context")
+
+    def __init__(
+        self, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
+    ) -> None:
+        self.callback: Callable[..., object] | None = callback
+        self.args = args
+        self.context = copy_context() if context is None else context
+
+    def cancel(self) -> None:
+        """A cancelled timer stays in the heap until its time, and is skipped then."""
+        self.callback, self.args = None, ()
+
+    def cancelled(self) -> bool:
+        return self.callback is None
 
     def when(self) -> float:
+        """Fails, because uvloop's handle for a delay below half a millisecond lacks the method."""
         raise SimulationError("a timer's `when` is not always available on uvloop")
 
 
@@ -58,12 +73,15 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     """`time()` starts at 0.0 and is in virtual seconds. No IO and no executor: asking for them
     raises. `call_soon_threadsafe` works from the loop's own thread only."""
 
-    _ready: deque[asyncio.Handle]  # BaseEventLoop's
+    _ready: deque[_Handle]  # BaseEventLoop's
+
+    # Every new future asks for the debug flag. `bool()` returns False without a Python frame.
+    get_debug = bool
 
     def __init__(self) -> None:
         super().__init__()
         self._now = 0.0
-        self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
+        self._timers: list[tuple[float, int, _Handle]] = []
         self._timer_count = 0  # equal times run in the order they were asked for
         self._hops_here = 0
         self._hops_to_collection = _HOPS_PER_COLLECTION
@@ -87,40 +105,31 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
     def time(self) -> float:
         return self._now
 
-    def call_at(  # type: ignore[override]
-        self,
-        when: float,
-        callback: Callable[..., object],
-        *args: Any,
-        context: Context | None = None,
-    ) -> asyncio.TimerHandle:
-        timer = _Timer(when, callback, args, self, context)
+    def call_soon(self, callback, *args, context=None):
+        if self._closed:
+            raise RuntimeError("Event loop is closed")
+        handle = _Handle(callback, args, context)
+        self._ready.append(handle)
+        return handle
+
+    def call_at(self, when, callback, *args, context=None):
+        return self._set_timer(when, _Handle(callback, args, context))
+
+    def call_later(self, delay, callback, *args, context=None):
+        return self._set_timer(self._now + delay, _Handle(callback, args, context))
+
+    def _set_timer(self, when: float, timer: _Handle) -> _Handle:
         self._timer_count += 1
-        heapq.heappush(self._timers, (when, self._timer_count, timer))
-        timer._scheduled = True  # type: ignore[attr-defined]
+        heappush(self._timers, (when, self._timer_count, timer))
         return timer
 
-    def call_later(  # type: ignore[override]
-        self,
-        delay: float,
-        callback: Callable[..., object],
-        *args: Any,
-        context: Context | None = None,
-    ) -> asyncio.TimerHandle:
-        return self.call_at(self._now + delay, callback, *args, context=context)
-
-    def call_soon_threadsafe(  # type: ignore[override]
-        self, callback: Callable[..., object], *args: Any, context: Context | None = None
-    ) -> asyncio.Handle:
-        if self._thread_id not in (None, threading.get_ident()):  # type: ignore[attr-defined]
+    def call_soon_threadsafe(self, callback, *args, context=None):
+        if self._thread_id not in (None, threading.get_ident()):
             raise SimulationError("a thread reached into the simulation")
         return self.call_soon(callback, *args, context=context)
 
     def run_in_executor(self, *_: Any) -> Any:  # type: ignore[override]
         raise SimulationError("no threads in a simulation: await the simulated part instead")
-
-    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """A cancelled timer stays in the heap until its time; it is skipped then."""
 
     def _process_events(self, event_list: object) -> None:
         raise AssertionError("no selector, no events")
@@ -139,8 +148,15 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
         self._hops_to_collection -= count
         for _ in range(count):
             handle = ready.popleft()
-            if not handle._cancelled:
-                handle._run()
+            if (callback := handle.callback) is None:
+                continue
+            try:
+                handle.context.run(callback, *handle.args)
+            except (SystemExit, KeyboardInterrupt):
+                raise
+            except BaseException as error:
+                message = f"Exception in callback {callback!r}"
+                self.call_exception_handler({"message": message, "exception": error})
         if self._hops_here > _HOPS_AT_ONE_INSTANT_MAX:
             raise Livelock(f"{self._hops_here} callbacks at t={self._now}: {_names(self)}")
         if self._hops_to_collection <= 0:
@@ -150,8 +166,8 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
 
     def _jump(self) -> None:
         timers = self._timers
-        while timers and timers[0][2].cancelled():
-            heapq.heappop(timers)
+        while timers and timers[0][2].callback is None:
+            heappop(timers)
         if not timers:
             if self._stopping:  # type: ignore[attr-defined]
                 return
@@ -162,9 +178,8 @@ class VirtualTimeLoop(asyncio.BaseEventLoop):
             self._now = when
             self._hops_here = 0
         while timers and timers[0][0] <= self._now:
-            timer = heapq.heappop(timers)[2]
-            timer._scheduled = False  # type: ignore[attr-defined]
-            if not timer.cancelled():
+            timer = heappop(timers)[2]
+            if timer.callback is not None:
                 self._ready.append(timer)
 
     def _refuse_leaks(self) -> None:
@@ -207,7 +222,7 @@ class MillisecondLoop(VirtualTimeLoop):
         else:
             # Code that sets such a timer again and again ends only because real turns take time.
             when = min(self._now + _TURN_S, (self._now_ms() + 1) / 1000)
-        return super().call_at(when, callback, *args, context=context)
+        return self._set_timer(when, _Handle(callback, args, context))
 
     def _now_ms(self) -> int:
         return int(self._now * 1000 + 1e-4)

@@ -9,7 +9,7 @@ virtual-time loop, with every fault that a seed asks for.
 A stream behaves as TCP does: what meets a blocked way waits and arrives after the healing, unless
 the block outlasts `keepalive_ms`: then streams in both directions break (keepalive needs answers).
 `loss`, `duplicate` and `reorder` go beyond TCP, because Raft must stand them too.
-Every message passes through cluster/wire.py.
+Messages pass through cluster/wire.py, as packets.py describes.
 """
 
 from __future__ import annotations
@@ -28,11 +28,10 @@ from cluster.transport import QUEUE_BYTES_MAX
 from cluster.wire import (
     decode_catch_up_request,
     decode_chunk,
-    decode_stream_request,
     encode_catch_up_request,
     encode_chunk,
-    encode_envelopes,
 )
+from tests.simulation.packets import Packet, to_envelopes, to_packets
 
 T = TypeVar("T")
 
@@ -207,23 +206,27 @@ class _Stream:
         self.sender = sender
         self.recipient = recipient
         self.way = (sender.node_id, recipient.node_id)
-        self.ended = asyncio.get_running_loop().create_future()
+        self._loop = asyncio.get_running_loop()
+        self.ended = self._loop.create_future()
         self._network = network
         self._peer = sender.identity.peer
         self._last_at = 0.0  # when the latest envelope arrives
         self.bytes_in_flight = 0
-        self._held: list[bytes] = []  # arrived at a block
+        self._held: list[Packet] = []  # arrived at a block
         network.add_stream(self)
 
     @property
     def alive(self) -> bool:
         return not self.ended.done()
 
-    def send(self, encoded: bytes) -> None:
+    def send(self, packet: Packet) -> None:
         network, faults = self._network, self._network.faults
         sender = self.sender
-        if self.bytes_in_flight + len(encoded) > sender.queue_bytes_max:
+        if self.bytes_in_flight + packet[0] > sender.queue_bytes_max:
             self.end()  # the rule of cluster/transport.py: an overflow is a break
+            return
+        if not (faults.stream_break or faults.loss or faults.duplicate or faults.reorder):
+            self._launch(packet, in_order=True)
             return
         if network.chance(faults.stream_break):
             self.end()
@@ -232,14 +235,14 @@ class _Stream:
             return
         copies = 2 if network.chance(faults.duplicate) else 1
         for _ in range(copies):
-            self._launch(encoded, in_order=not network.chance(faults.reorder))
+            self._launch(packet, in_order=not network.chance(faults.reorder))
 
     def resume(self) -> None:
         """The block is gone: what waited is sent again."""
         held, self._held = self._held, []
-        for encoded in held:
-            self._land(len(encoded))
-            self._launch(encoded, in_order=True)
+        for packet in held:
+            self.bytes_in_flight -= packet[0]
+            self._launch(packet, in_order=True)
 
     def end(self) -> None:
         if not self.ended.done():
@@ -248,29 +251,25 @@ class _Stream:
             self._network.drop_stream(self)
             self.recipient.stream_ended(self)
 
-    def _launch(self, encoded: bytes, *, in_order: bool) -> None:
-        loop = asyncio.get_running_loop()
-        at = loop.time() + self._network.delay_s(len(encoded))
+    def _launch(self, packet: Packet, *, in_order: bool) -> None:
+        at = self._loop.time() + self._network.delay_s(packet[0])
         if in_order:
             at = self._last_at = max(at, self._last_at)
         else:
             at += self._network.delay_s() * 3
-        self.bytes_in_flight += len(encoded)
-        loop.call_at(at, self._arrive, encoded)
+        self.bytes_in_flight += packet[0]
+        self._loop.call_at(at, self._arrive, packet)
 
-    def _arrive(self, encoded: bytes) -> None:
+    def _arrive(self, packet: Packet) -> None:
         if not self.alive or self.recipient.closed:
             return
         if self._held or self._network.is_blocked(*self.way):
-            self._held.append(encoded)
+            self._held.append(packet)
             return
-        self._land(len(encoded))
-        for envelope in decode_stream_request(encoded):
+        self.bytes_in_flight -= packet[0]
+        for envelope in to_envelopes(packet):
             self._network.delivered += 1
             self.recipient.receiver.receive(self._peer, envelope)
-
-    def _land(self, size: int) -> None:
-        self.bytes_in_flight -= size
 
 
 class SimTransport:
@@ -315,9 +314,9 @@ class SimTransport:
     def send(self, node_id: int, envelope: Envelope) -> None:
         stream = self._outgoing.get(node_id)
         if stream is not None and stream.alive:
-            for parts in encode_envelopes(envelope):
+            for packet in to_packets(envelope):
                 if stream.alive:
-                    stream.send(b"".join(parts))
+                    stream.send(packet)
 
     def unsent_bytes(self, node_id: int) -> int:
         stream = self._outgoing.get(node_id)

@@ -99,7 +99,7 @@ class Cluster:
         self.network: list[Any] = []
         self.cuts: dict[tuple[int, int], bool] = {}
         self.proposed = 0
-        self.trace: list[str] = []
+        self.trace: list[object] = []  # Formatted only on failure.
         self.invariants = Invariants(code, self.replicas, self.options, founding)
         for replica_id in founders:
             self._create(replica_id, [(0, founding)])
@@ -154,8 +154,8 @@ class Cluster:
                 self.network.append(message)
         del self.network[: max(0, len(self.network) - NETWORK_MAX)]
 
-    def _note(self, text: str) -> None:
-        self.trace.append(text)
+    def _note(self, event: object) -> None:
+        self.trace.append(event)
 
     # --- what may happen -------------------------------------------------------------------------
 
@@ -179,7 +179,7 @@ class Cluster:
         replica = self.replicas.get(message.to)
         if replica is None or not replica.is_up:
             return
-        self._note(f"{message}")
+        self._note(message)
         replica.core.step(message)
         self.touched(replica)
 

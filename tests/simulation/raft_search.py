@@ -30,7 +30,7 @@ def run(code: RaftCode, seed: int, *, steps: int = STEPS) -> Cluster:
     except Exception as error:
         raise AssertionError(
             f"seed {seed}: {type(error).__name__}: {error}\n  "
-            + "\n  ".join(cluster.trace[-TRACE:])
+            + "\n  ".join(map(str, cluster.trace[-TRACE:]))
         ) from error
     return cluster
 
