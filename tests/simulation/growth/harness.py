@@ -105,7 +105,7 @@ async def consume(cluster, name, history, *, node_id=2, may_finish=lambda _parti
                     subscriber.settle([pb.Settlement(**place, lease_id=delivery.lease_id, ack={})])
                 else:
                     position = {"generation": delivery.generation, "position": delivery.next_offset}
-                    subscriber.commit(pb.CommitPosition(**place, **position))
+                    subscriber.send(commit=pb.CommitPosition(**place, **position))
 
     async with open_session(api_of(cluster, node_id), request, ANYONE) as subscriber:
         finishing = asyncio.ensure_future(finish(subscriber))
