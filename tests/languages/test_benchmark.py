@@ -9,6 +9,7 @@ from tests.languages.quick_start import succeeds
 from tests.tidy.source import ROOT
 
 
+@pytest.mark.exhaustive
 @pytest.mark.language("go")
 async def test_the_benchmark_reports_ratios_to_python():
     command = [

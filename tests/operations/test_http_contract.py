@@ -76,7 +76,10 @@ async def populate(http):
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize(
+    "part",
+    [pytest.param(part, marks=() if part == "data" else pytest.mark.exhaustive) for part in PARTS],
+)
 async def test_generated_requests_get_documented_responses(tmp_path, part):
     paths, must_succeed = PARTS[part]
     for _, method in unary_methods():
