@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
+
+from hypothesis import settings
 
 from node.cli.context_file import CONTEXT_VARIABLE, FILE_VARIABLE
 from node.local_node import PORT_SHARE_VARIABLE
@@ -12,8 +15,18 @@ from quorumq.servers import SERVERS_VARIABLE
 
 pytest_plugins = ["tests.node_exceptions"]
 
+# Property tests draw new examples in every run, and many more in `make test-all`.
+settings.register_profile(
+    "quorumq", max_examples=500 if os.environ.get("EXHAUSTIVE") else 30, deadline=None
+)
+settings.load_profile("quorumq")
+
 
 def pytest_configure() -> None:
+    # With the default of 700 allocations, collecting the tests spends much of its time in the
+    # garbage collector.
+    gc.set_threshold(50_000, 5, 20)
+
     # Container images often disable the bytecode cache. The tests start hundreds of nodes and
     # commands, each of which would then compile the whole project again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -29,3 +42,10 @@ def pytest_configure() -> None:
         count = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
         # The replacement of a crashed worker gets a number beyond the count.
         os.environ[PORT_SHARE_VARIABLE] = f"{int(worker.removeprefix('gw')) % count}/{count}"
+
+
+def pytest_collection_finish() -> None:
+    """Exempts the modules and test items from garbage collection, since they live to the end."""
+    gc.freeze()
+    # Freeing a simulated cluster is cheapest right after its test, while it is in the CPU's cache.
+    gc.set_threshold(2_000, 10, 50)

@@ -124,12 +124,19 @@ def cut(synced: bytes, written: bytes, random: Random) -> bytes:
 
 def changed(before: bytes, after: bytes) -> tuple[int, int]:
     """Begin and end of what was written into a log meanwhile; both its length if nothing was."""
-    both, end = min(len(before), len(after)), len(after)
-    begin = next((at for at in range(both) if before[at] != after[at]), both)
+    begin, end = _common_prefix(before, after), len(after)
     if len(before) == end:
-        while end > begin and before[end - 1] == after[end - 1]:
-            end -= 1
+        end -= _common_prefix(before[begin:][::-1], after[begin:][::-1])
     return begin, end
+
+
+def _common_prefix(one: bytes, other: bytes) -> int:
+    """Returns its length. Logs have megabytes, so equal blocks are skipped first."""
+    both, at = min(len(one), len(other)), 0
+    for step in (4096, 1):
+        while at + step <= both and one[at : at + step] == other[at : at + step]:
+            at += step
+    return at
 
 
 def writes_over_old_logs(folder: Path) -> bool:

@@ -439,6 +439,7 @@ def test_a_stream_that_nobody_serves(run: Run) -> None:
     run(scenario)
 
 
+@pytest.mark.longer
 @all_backends
 def test_a_slow_reader_holds_the_handler_back(run: Run) -> None:
     sent = 0
@@ -461,6 +462,7 @@ def test_a_slow_reader_holds_the_handler_back(run: Run) -> None:
     run(scenario)
 
 
+@pytest.mark.longer
 @all_backends
 def test_a_thousand_streams_at_a_time_and_one_that_nobody_reads(run: Run) -> None:
     sent = 0

@@ -200,6 +200,7 @@ def rows_up_to(number: int) -> dict[bytes, bytes]:
     return {b"%06d" % n: value_of_row(n) for n in range(1, number + 1)}
 
 
+@pytest.mark.longer
 async def test_a_log_written_over_an_old_one_keeps_all_that_was_synced(folder: Folder) -> None:
     """What a power cut leaves of the batches after the last sync: their bytes up to anywhere, or
     all but a page in their middle; and elsewhere what the old log had there."""
@@ -232,6 +233,7 @@ async def test_a_log_written_over_an_old_one_keeps_all_that_was_synced(folder: F
     assert 0 < found[-1] < 20
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("place", [0.0, 0.5, 1.0])
 async def test_R14_a_flipped_bit_in_a_log_written_over_an_old_one_is_noticed(
     folder: Folder, place: float

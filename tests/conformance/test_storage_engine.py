@@ -12,6 +12,7 @@ import pytest
 
 from cluster.interfaces import StorageError
 from tests.conformance.storage_backends import BACKENDS, Backend, put, stored
+from tests.tiers import tiered
 
 
 @pytest.fixture(params=BACKENDS, ids=lambda backend: backend.name)
@@ -45,7 +46,7 @@ def test_delete_range_has_an_open_end_and_spares_what_is_put_after_it(backend: B
     assert engine.get(b"\x05") == b"new"
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", tiered(range(5)))
 def test_scans_agree_with_a_sorted_list(backend: Backend, seed: int) -> None:
     random, engine = Random(seed), backend.engine
     model: dict[bytes, bytes] = {}
@@ -168,7 +169,7 @@ async def test_one_sync_at_a_time(backend: Backend) -> None:
     await backend.engine.sync()  # nothing to do, and allowed again
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", tiered(range(20), quick=3, longer=5))
 async def test_what_a_crash_leaves_is_a_prefix_that_holds_what_was_synced(
     backend: Backend, seed: int
 ) -> None:

@@ -186,4 +186,4 @@ class LogAgainstModel(RuleBasedStateMachine):
 
 
 TestLogAgainstModel = LogAgainstModel.TestCase
-TestLogAgainstModel.settings = settings(max_examples=100, stateful_step_count=40, deadline=None)
+TestLogAgainstModel.settings = settings(stateful_step_count=40)

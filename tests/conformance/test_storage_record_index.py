@@ -13,6 +13,7 @@ from cluster.interfaces import CorruptRow
 from node.storage import keys
 from node.storage.record_index import RecordIndex, RecordRow
 from tests.conformance.storage_backends import BACKENDS, Backend
+from tests.tiers import tiered
 
 GROUP = 7
 
@@ -69,7 +70,7 @@ def test_find_gives_the_row_of_an_offset_or_the_next_one(backend: Backend) -> No
         ]
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", tiered(range(5)))
 def test_find_by_time_agrees_with_a_search_in_a_list(backend: Backend, seed: int) -> None:
     random = Random(seed)
     index = RecordIndex(backend.engine, GROUP)

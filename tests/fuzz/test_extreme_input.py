@@ -6,10 +6,13 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from tests.fuzz.extreme_input import cases
 from tests.tidy.source import ROOT
 
 
+@pytest.mark.longer
 def test_each_case_gets_a_short_error_that_names_the_cause() -> None:
     command = [sys.executable, "-m", "tests.fuzz.extreme_input"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)

@@ -1,6 +1,7 @@
 """The source tree as the tidy tests see it: files, modules, parsed code and imports."""
 
 import ast
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
@@ -27,9 +28,23 @@ class Source:
     module: str
     text: str
 
-    @cached_property
+    @property
     def tree(self) -> ast.Module:
+        """Parses the file anew, which costs less than keeping the trees of all files."""
         return ast.parse(self.text, self.path)
+
+    def statements(self) -> Iterator[ast.AST]:
+        """Yields the statements at any depth. Skipping the expressions saves most of a walk."""
+        found: list[ast.AST] = [self.tree]
+        for item in found:
+            yield item
+            for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+                found += getattr(item, block, ())
+
+    def nodes_if_it_mentions(self, pattern: str) -> Iterator[ast.AST]:
+        """Yields all nodes, unless a search of the text shows that none can be of interest."""
+        if re.search(pattern, self.text):
+            yield from ast.walk(self.tree)
 
     @property
     def package(self) -> str:
@@ -44,7 +59,7 @@ class Source:
         in functions too. `from a import b` counts as `a.b`: whether b is a module or a name, the
         prefix decides."""
         found = []
-        for item in ast.walk(self.tree):
+        for item in self.statements():
             if isinstance(item, ast.Import):
                 found += [(item.lineno, alias.name) for alias in item.names]
             elif isinstance(item, ast.ImportFrom):

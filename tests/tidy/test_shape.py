@@ -21,7 +21,7 @@ ORDER_KEEPING = ("list", "tuple", "enumerate", "reversed", "iter", "zip", "map",
 
 
 def long_functions(source: Source) -> Iterator[str]:
-    for item in ast.walk(source.tree):
+    for item in source.statements():
         if isinstance(item, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (item.end_lineno or item.lineno) - item.lineno + 1
             if lines > FUNCTION_LINES_MAX:
@@ -35,7 +35,7 @@ def vague_names(source: Source) -> Iterator[str]:
 
 
 def bare_excepts(source: Source) -> Iterator[str]:
-    for item in ast.walk(source.tree):
+    for item in source.nodes_if_it_mentions(r"except\s*:"):
         if isinstance(item, ast.ExceptHandler) and item.type is None:
             yield f"{source.path}:{item.lineno}: bare except"
 
@@ -43,7 +43,7 @@ def bare_excepts(source: Source) -> Iterator[str]:
 def ownerless_tasks(source: Source) -> Iterator[str]:
     if source.path in TASK_OWNERS:
         return
-    for item in ast.walk(source.tree):
+    for item in source.nodes_if_it_mentions("create_task|ensure_future"):
         if isinstance(item, ast.Call) and _starts_task(item.func):
             yield f"{source.path}:{item.lineno}: a task without an owner"
         if isinstance(item, ast.ImportFrom) and item.module == "asyncio":
@@ -89,6 +89,8 @@ def _is_set(value: ast.expr) -> bool:
 
 
 def unfinished(source: Source) -> Iterator[str]:
+    if not UNFINISHED.search(source.text):
+        return  # Tokenizing is slow, and is needed only to tell comments from strings.
     for token in tokenize.generate_tokens(io.StringIO(source.text).readline):
         if token.type == tokenize.COMMENT and UNFINISHED.search(token.string):
             yield f"{source.path}:{token.start[0]}: {token.string}"
@@ -118,7 +120,7 @@ def test_nobody_waits_by_wait_for() -> None:
 
 
 def uses_of_wait_for(source: Source) -> Iterator[str]:
-    for item in ast.walk(source.tree):
+    for item in source.nodes_if_it_mentions("wait_for"):
         if isinstance(item, ast.Attribute) and item.attr == "wait_for":
             yield f"{source.path}:{item.lineno}"
 

@@ -68,6 +68,7 @@ def test_only_defects_are_found_in_a_log(log):
     assert "later" not in found
 
 
+@pytest.mark.longer
 def test_the_test_that_causes_an_exception_fails(tmp_path):
     (tmp_path / "test_it.py").write_text(FAILING_TESTS)
     options = ["-q", "-p", "tests.node_exceptions", "--rootdir", tmp_path, tmp_path]

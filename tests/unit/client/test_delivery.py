@@ -42,6 +42,7 @@ def test_a_lost_answer_is_asked_for_again_and_nothing_is_stored_twice(run: Run) 
     run(scenario)
 
 
+@pytest.mark.longer
 @both_backends
 def test_order_is_kept_through_changes_of_leader(run: Run) -> None:
     async def scenario(harness: Harness) -> None:

@@ -60,6 +60,7 @@ async def test_a_long_log_is_opened_in_steps(node: Node) -> None:
     assert await turns_during(open_it()) > 20
 
 
+@pytest.mark.longer
 async def test_what_a_broken_catch_up_left_is_not_read_again(node: Node) -> None:
     """It may be most of a partition, and all other replicas of the node are opened after it."""
     staging = RaftLog(node.engine, GROUP + 1, TailBudget())
@@ -116,6 +117,7 @@ async def test_a_catch_up_is_read_in_slices(node: Node) -> None:
     assert sum(len(chunk.entries) for chunk in served) == ENTRIES
 
 
+@pytest.mark.longer
 async def test_a_catch_up_has_no_entries_beyond_its_checkpoint(node: Node) -> None:
     """The receiver would delete them, and be sent them again as ordinary appends."""
     node.checkpoint()
@@ -165,6 +167,7 @@ def fetch(group: Group, arrived: Arrived, tasks: TaskGroup, installed: asyncio.E
     ).fetch(group)
 
 
+@pytest.mark.longer
 async def test_a_catch_up_whose_chunks_are_all_there_is_stored_one_in_a_turn(
     node: Node, tmp_path: Path
 ) -> None:

@@ -163,6 +163,7 @@ async def test_who_sends_more_than_the_window_loses_the_connection() -> None:
         assert services.frames.lost
 
 
+@pytest.mark.longer
 async def test_streams_are_bounded_and_room_is_given_back() -> None:
     async def reading(_request: pb.ReadRequest, _call: Any) -> AsyncIterator[pb.ReadResponse]:
         yield pb.ReadResponse(heartbeat=pb.Heartbeat(sent_at_ms=1))

@@ -7,7 +7,7 @@ from collections import Counter
 from random import Random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.controller import commands as c
@@ -445,7 +445,6 @@ def test_leaders_leave_draining_nodes_and_even_out() -> None:
     assert abs(counts[1] - counts[2]) <= 1
 
 
-@settings(max_examples=40, deadline=None)
 @given(st.integers(0, 2**32 - 1))
 def test_whatever_happens_the_plan_comes_to_an_end_and_the_cluster_to_rest(seed: int) -> None:
     """Nodes join, die, return wiped, are drained and removed; topics come and go. With everybody up

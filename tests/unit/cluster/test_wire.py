@@ -6,7 +6,7 @@ import struct
 import zlib
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.interfaces import (
@@ -105,7 +105,6 @@ def test_every_kind_of_message_is_covered() -> None:
 
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_each_kind_survives_alone_and_in_company(kind: type[Message]) -> None:
-    @settings(max_examples=60, deadline=None)
     @given(MESSAGES[kind], MESSAGES[kind], numbers)
     def check(one: Message, two: Message, group_id: int) -> None:
         alone = Envelope(None, [(group_id, one)])
@@ -116,7 +115,6 @@ def test_each_kind_survives_alone_and_in_company(kind: type[Message]) -> None:
     check()
 
 
-@settings(deadline=None)
 @given(envelopes)
 def test_an_envelope_survives_and_each_group_keeps_its_order(envelope: Envelope) -> None:
     (decoded,) = decode_stream_request(encode_envelope(envelope))
@@ -127,7 +125,6 @@ def test_an_envelope_survives_and_each_group_keeps_its_order(envelope: Envelope)
         assert [message for group, message in decoded.messages if group == group_id] == sent
 
 
-@settings(deadline=None, max_examples=50)
 @given(st.lists(envelopes, max_size=5))
 def test_joined_envelopes_are_one_request(many: list[Envelope]) -> None:
     decoded = decode_stream_request(b"".join(map(encode_envelope, many)))
@@ -144,7 +141,6 @@ def test_heartbeats_of_all_groups_travel_as_columns() -> None:
     assert len(wire.heartbeats.group_ids) == 300
 
 
-@settings(deadline=None)
 @given(envelopes, st.data())
 def test_a_bent_request_is_refused_or_reads_whole(envelope: Envelope, data: st.DataObject) -> None:
     encoded = bytearray(encode_envelope(envelope))
@@ -275,7 +271,6 @@ chunks = st.one_of(
 )
 
 
-@settings(deadline=None)
 @given(chunks)
 def test_a_catch_up_chunk_survives(chunk: CatchUpChunk) -> None:
     decoded = decode_chunk(encode_chunk(chunk))

@@ -11,6 +11,7 @@ from cluster import features
 from node.consume.queue.scheduling import batch_reader, budget, classification, delay
 from node.partition.commands import SetMachineVersion
 from quorumq.v1.records_pb2 import Header, Record
+from tests.tiers import tiered
 from tests.unit.consume.scheduler_harness import ScheduledQueue
 
 
@@ -102,7 +103,7 @@ class SchedulerModel:
         return found
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", tiered(range(12), quick=2, longer=4))
 async def test_exactly_the_deliverable_records_are_leased(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from node.consume.stream.assignor import EARLY_MS, ConsumerGroup, SharingConsumer
@@ -91,7 +91,6 @@ EVENTS = st.lists(
 
 
 @given(st.integers(1, 9), EVENTS)
-@settings(max_examples=200, deadline=None)
 def test_every_partition_has_one_and_shares_differ_by_one(
     partitions: int, events: list[tuple[str, str]]
 ) -> None:

@@ -13,6 +13,7 @@ from node.consume.queue.session.credit import CreditAllocator
 from node.consume.queue.session.demand import DemandPool
 from node.consume.queue.session.window import CreditWindow
 from node.v1 import consume_pb2 as pb
+from tests.tiers import tiered
 
 
 class Leader:
@@ -116,8 +117,11 @@ def drain(seed: int, records: int, size: int) -> None:
 
 @pytest.mark.parametrize("size", [100, 1_000_000])
 @pytest.mark.parametrize("records", [1, 2, 7, 100])
-def test_all_partitions_get_their_turn_within_the_window(records: int, size: int) -> None:
-    for seed in range(40):
+@pytest.mark.parametrize("first_seed", tiered(range(0, 40, 5), longer=1))
+def test_all_partitions_get_their_turn_within_the_window(
+    records: int, size: int, first_seed: int
+) -> None:
+    for seed in range(first_seed, first_seed + 5):
         drain(seed, records, size)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from random import Random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.controller import commands as c
@@ -293,7 +293,6 @@ def check_sound(catalog: TopicCatalog, replica_nodes: dict[int, tuple[int, int, 
     assert total == catalog.partition_count
 
 
-@settings(max_examples=100, deadline=None)
 @given(SEEDS, LENGTHS, st.integers(1, 20))
 def test_replicas_agree_and_checkpoint_plus_replay_is_the_state(
     seed: int, length: int, checkpoint_every: int
@@ -359,7 +358,6 @@ def test_a_checkpoint_that_can_not_be_read_to_its_end_changes_nothing() -> None:
     assert (machine.applied_index, whole(machine)) == (49, before)
 
 
-@settings(max_examples=60, deadline=None)
 @given(SEEDS, LENGTHS)
 def test_the_change_feed_names_every_row_that_changed(seed: int, length: int) -> None:
     """A node that looks only at what the feed names sees everything that a full scan sees."""

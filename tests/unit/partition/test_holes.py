@@ -28,11 +28,12 @@ from node.partition.queue_turn import (
     Sorting,
 )
 from node.partition.retention import BatchPlace
+from tests.tiers import tiered
 
 NOW = Stamp(1, 1)
 
 
-@pytest.mark.parametrize("seed", range(50))
+@pytest.mark.parametrize("seed", tiered(range(50), quick=10))
 def test_holes_are_what_a_set_of_offsets_says(seed: int) -> None:
     random = Random(seed)
     holes, gone = Holes(), set[int]()

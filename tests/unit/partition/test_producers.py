@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from node.partition.commands import (
     DAY_MS,
     PRODUCER_IDLE_MS_MIN,
@@ -238,6 +240,7 @@ def test_an_expired_producer_may_be_opened_again() -> None:
     assert appended(partition.produce(0, epoch=2)).base_offset == 3
 
 
+@pytest.mark.longer
 def test_producers_are_bounded_and_the_bound_is_named() -> None:
     partition = Partition()
     for producer_id in range(1, PRODUCERS_MAX + 1):

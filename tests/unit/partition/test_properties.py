@@ -3,7 +3,7 @@ byte-identical, and a checkpoint with a replay reproduces the state."""
 
 from __future__ import annotations
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from node.partition.commands import Append, Appended, Command, CommandRefused, RecordsAppended
@@ -44,7 +44,6 @@ def whole_state(machine: PartitionMachine) -> dict[bytes, bytes]:
 
 
 @given(HISTORIES)
-@settings(max_examples=300, deadline=None)
 def test_the_machine_answers_as_the_model_does(history: list[Command]) -> None:
     machine, model = PartitionMachine(), PartitionModel()
     for index, command in enumerate(history, 1):
@@ -66,7 +65,6 @@ def test_the_machine_answers_as_the_model_does(history: list[Command]) -> None:
 
 
 @given(HISTORIES)
-@settings(max_examples=200, deadline=None)
 def test_offsets_are_dense_and_append_times_never_fall(history: list[Command]) -> None:
     machine = PartitionMachine()
     next_offset = append_time_ms = stored_bytes = 0
@@ -87,7 +85,6 @@ def test_offsets_are_dense_and_append_times_never_fall(history: list[Command]) -
 
 
 @given(HISTORIES, st.data())
-@settings(max_examples=300, deadline=None)
 def test_checkpoint_and_replay_give_the_state(history: list[Command], data: st.DataObject) -> None:
     """One replica lives through; the other takes checkpoints, crashes, restores and replays what
     came after its last one. At the end and in every answer they are equal, byte for byte."""
@@ -110,7 +107,6 @@ def test_checkpoint_and_replay_give_the_state(history: list[Command], data: st.D
 
 
 @given(st.lists(COMMANDS, max_size=30))
-@settings(max_examples=200, deadline=None)
 def test_commands_mean_the_same_after_the_codec(history: list[Command]) -> None:
     direct, stored = PartitionMachine(), PartitionMachine()
     for index, command in enumerate(history, 1):

@@ -44,6 +44,7 @@ from node.partition.queue_turn import (
     Sorting,
 )
 from node.replica import codec
+from tests.tiers import tiered
 from tests.unit.partition.test_properties import Checkpoint, whole_state
 from tests.unit.queue_model import QueueModel, seen
 
@@ -352,7 +353,9 @@ def random_hole(random: Random, p: Partition) -> Hole:
     return Hole(first, max(first, end), 10, 1, 1)
 
 
-@pytest.mark.parametrize("seeds", [range(at, at + 200) for at in range(0, 600, 200)])
+@pytest.mark.parametrize(
+    "seeds", tiered([range(at, at + 100) for at in range(0, 600, 100)], longer=2)
+)
 def test_the_queue_knows_of_each_record_what_the_model_does(seeds: range) -> None:
     """Also after a checkpoint and a replay, and with every command through the codec."""
     for seed in seeds:
@@ -362,7 +365,7 @@ def test_the_queue_knows_of_each_record_what_the_model_does(seeds: range) -> Non
             raise AssertionError(f"seed {seed}: {error}") from error
 
 
-@settings(max_examples=150, deadline=None, derandomize=True)
+@settings(derandomize=True)
 @given(st.randoms(use_true_random=False))
 def test_every_record_has_one_state_whatever_commands_come(random: Random) -> None:
     """The same with choices that prefer the ends of ranges, and shrink to a short failure."""

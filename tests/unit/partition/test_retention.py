@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from node.partition.retention import BatchPlace, first_offset_by_bytes, first_offset_by_time
@@ -37,7 +37,6 @@ class Rows:
 
 
 @given(SIZES, st.data())
-@settings(max_examples=500, deadline=None)
 def test_by_bytes(sizes: list[tuple[int, int, int]], data: st.DataObject) -> None:
     rows = Rows(sizes)
     first_offset = data.draw(st.integers(0, rows.next_offset))
@@ -55,7 +54,6 @@ def test_by_bytes(sizes: list[tuple[int, int, int]], data: st.DataObject) -> Non
 
 
 @given(SIZES, st.data())
-@settings(max_examples=500, deadline=None)
 def test_by_time(sizes: list[tuple[int, int, int]], data: st.DataObject) -> None:
     rows = Rows(sizes)
     first_offset = data.draw(st.integers(0, rows.next_offset))

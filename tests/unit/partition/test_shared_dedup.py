@@ -19,6 +19,7 @@ from node.partition.commands import (
 )
 from node.partition.machine import PartitionMachine
 from node.replica import codec
+from tests.tiers import tiered
 
 
 def apply(machine, command):
@@ -42,7 +43,7 @@ def restarted(machine):
 
 
 @pytest.mark.parametrize("overflow", DedupOverflow)
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", tiered(range(4)))
 def test_each_record_gets_the_answer_of_a_command_of_its_own(overflow, seed):
     random, shared, single = Random(seed), PartitionMachine(10), PartitionMachine(9)
     settings = Settings(1, random.choice([30, 1_500]), overflow, dedup_window_ms=2_000)

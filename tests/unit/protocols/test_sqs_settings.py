@@ -66,6 +66,7 @@ def test_all_listeners_share_the_clients_descriptors(open_files):
     assert both.connections_max - http > 1_000 or open_files < 4_096
 
 
+@pytest.mark.longer
 def test_a_running_node_has_not_imported_a_disabled_protocol(tmp_path):
     code = """if True:
         import asyncio, sys

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 import zstandard
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from node.partition.commands import Append, Reason
@@ -404,7 +404,6 @@ def test_every_reason_is_in_the_public_table() -> None:
 
 
 @given(st.binary(max_size=200))
-@settings(max_examples=500, deadline=None)
 def test_any_bytes_are_taken_or_refused_by_type(data: bytes) -> None:
     try:
         taken, _ = ingest(data, LIMITS, has_producer=True)
@@ -433,7 +432,6 @@ RECORDS = st.builds(
 
 
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.booleans())
-@settings(max_examples=500, deadline=None)
 def test_the_merged_view_sees_what_a_look_at_each_record_sees(
     records: list[Record], is_compressed: bool
 ) -> None:

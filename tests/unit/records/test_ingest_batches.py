@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import zstandard
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from node.partition.append_runs import run_places
@@ -78,7 +78,6 @@ def test_records_without_key_go_together_to_the_drawn_partition() -> None:
     st.booleans(),
     st.booleans(),
 )
-@settings(max_examples=200, deadline=None)
 def test_a_split_loses_nothing_and_keeps_the_order(
     keys: list[bytes | None], is_compressed: bool, has_hashes: bool
 ) -> None:
@@ -184,7 +183,6 @@ def test_a_cut_of_a_batch_with_holes_keeps_their_distances() -> None:
 
 
 @given(st.lists(st.integers(0, 400), min_size=1, max_size=20), st.data())
-@settings(max_examples=300, deadline=None)
 def test_pieces_fit_and_are_everything(sizes: list[int], data: st.DataObject) -> None:
     records = [Record(value=bytes((place,)) * size) for place, size in enumerate(sizes)]
     last = data.draw(st.integers(0, len(sizes) - 1))

@@ -4,7 +4,7 @@ unnoticed (house §4.4, bug class 37)."""
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster import features
@@ -131,7 +131,6 @@ GOLDEN: list[tuple[Command, str]] = [
 
 
 @given(COMMANDS)
-@settings(max_examples=500, deadline=None)
 def test_what_is_written_is_read_again(command: Command) -> None:
     data = codec.encode(command)
     assert codec.decode(data) == command
@@ -196,7 +195,6 @@ def with_fields(data: bytes, more: pb.Command) -> bytes:
 
 
 @given(st.binary(max_size=80))
-@settings(max_examples=500, deadline=None)
 def test_bytes_of_another_kind_are_refused_by_type(data: bytes) -> None:
     """Whatever they are: a typed error, or a command that is written the same way again."""
     for damaged in (data, b"\x0d" + len(data).to_bytes(4, "little") + data):
@@ -208,7 +206,6 @@ def test_bytes_of_another_kind_are_refused_by_type(data: bytes) -> None:
 
 
 @given(COMMANDS, st.data())
-@settings(max_examples=200, deadline=None)
 def test_a_command_cut_short_is_never_another_command(
     command: Command, data: st.DataObject
 ) -> None:

@@ -11,6 +11,7 @@ from node.replica.collector import LOOK_S, spare_replicas
 
 async def test_what_came_with_many_replicas_is_spared() -> None:
     thresholds, opened = gc.get_threshold(), 0
+    gc.unfreeze()  # tests/conftest.py has frozen the collected tests.
     try:
         async with TaskGroup("test") as tasks:
             tasks.start(spare_replicas(lambda: opened), name="collector")

@@ -12,6 +12,7 @@ from node.partition import consumed, delayed_batches, holes
 from node.partition.commands import Append, OpenQueue, SeekQueue
 from node.records.ingest import FEATURES
 from node.v1.command_pb2 import Columns
+from tests.tiers import tiered
 from tests.unit.replica.test_partition_store import Node
 
 RETENTION_MS = 1_000
@@ -42,7 +43,7 @@ def retained(node: Node, retention_ms: int = RETENTION_MS, retention_bytes: int 
     return {offset for offset, _ in node.bodies(0)}
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", tiered(range(3)))
 def test_exactly_the_batches_within_retention_of_their_due_time_stay(
     node: Node, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,7 +6,7 @@ import contextlib
 
 import pytest
 from google.protobuf.message import DecodeError
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from node.rpc import produce_request as received_produce
@@ -35,7 +35,6 @@ def same(received: ReceivedProduce, request: wire.ProduceRequest) -> bool:
 
 
 @given(REQUESTS, NUMBERS)
-@settings(max_examples=200, deadline=None)
 def test_a_large_request_is_what_the_library_says(
     request: wire.ProduceRequest, leader_term: int
 ) -> None:
@@ -47,7 +46,6 @@ def test_a_large_request_is_what_the_library_says(
 
 
 @given(st.binary(max_size=60), st.integers(0, 40))
-@settings(max_examples=500, deadline=None)
 def test_whatever_comes_is_taken_or_refused_by_type(bent: bytes, at: int) -> None:
     data = bytearray(wire.ProduceRequest(topic="t", batch=bytes(40_000)).SerializeToString())
     data[at : at + len(bent)] = bent

@@ -16,6 +16,7 @@ from node.storage import keys
 from node.storage.engine import EngineSettings, RocksEngine
 from node.storage.raft_log import RaftLog
 from node.storage.reclaim import Reclaimer, ReclaimOptions
+from tests.tiers import tiered
 
 MIB = 1 << 20
 GIB = 1 << 30
@@ -241,7 +242,7 @@ def append(engine: RocksEngine, log: RaftLog, count: int, *, size: int) -> None:
     engine.write(batch)
 
 
-@pytest.mark.parametrize("size", [1 << 10, 16 << 10])
+@pytest.mark.parametrize("size", tiered([16 << 10, 1 << 10], longer=1))
 async def test_trimmed_and_deleted_logs_leave_the_disk(engine: RocksEngine, size: int) -> None:
     trimmed, deleted, other = (RaftLog(engine, group_id) for group_id in (1, 2, 3))
     logs = [trimmed, deleted, other]
@@ -290,6 +291,7 @@ def blob_bytes_written(folder: Path) -> int:
     return sum(event["total_blob_bytes"] for event in events)
 
 
+@pytest.mark.longer
 async def test_what_lives_is_not_written_again_while_there_is_little_garbage(
     engine: RocksEngine, tmp_path: Path
 ) -> None:

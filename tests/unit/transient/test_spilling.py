@@ -100,6 +100,7 @@ def test_spilling_changes_nothing_that_clients_see(config, monkeypatch):
         assert in_memory == mixed == on_disk
 
 
+@pytest.mark.longer
 @hosted
 async def test_tiny_messages_take_no_memory_once_they_are_written(host):
     without_memory(host)
