@@ -1,11 +1,14 @@
-"""What delivers records to consumers: the broker in memory and a whole simulated cluster."""
+"""What delivers records to consumers: the broker in memory, and one or three simulated nodes."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from random import Random
 from typing import Protocol
+
+import pytest
 
 import quorumq
 from quorumq.testing import MemoryBroker
@@ -68,9 +71,9 @@ def in_memory(scenario: DeliveryScenario) -> None:
     run_simulation(main, seed=1, until_s=600)
 
 
-def in_cluster(scenario: DeliveryScenario) -> None:
+def in_cluster(scenario: DeliveryScenario, *, nodes: int = 3) -> None:
     async def main(random: Random) -> None:
-        cluster = SimCluster(random, nodes=3)
+        cluster = SimCluster(random, nodes=nodes)
         await cluster.start()
         await scenario(ClusterBackend(cluster))
         await cluster.close()
@@ -78,4 +81,12 @@ def in_cluster(scenario: DeliveryScenario) -> None:
     run_simulation(main, seed=1, until_s=600)
 
 
-BACKENDS = {"memory": in_memory, "cluster": in_cluster}
+BACKENDS = {"memory": in_memory, "node": partial(in_cluster, nodes=1), "cluster": in_cluster}
+
+
+def as_parameters(runners: Mapping[str, object]) -> list[object]:
+    """Takes runners by backend name. Three nodes cost the most, and are left to CI."""
+    return [
+        pytest.param(runner, id=name, marks=[pytest.mark.longer] if name == "cluster" else [])
+        for name, runner in runners.items()
+    ]

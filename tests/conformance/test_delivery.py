@@ -11,6 +11,7 @@ import pytest
 import quorumq
 from quorumq import errors, methods
 from quorumq.v1 import messaging_pb2 as pb
+from tests.conformance.delivery_backends import as_parameters
 from tests.conformance.queue_work import QUEUE, RUNS, TOPIC, Run, Work, nothing_comes
 
 SETTLED = pb.SETTLEMENT_OUTCOME_SETTLED
@@ -20,7 +21,7 @@ NOT_FOUND = pb.SETTLEMENT_OUTCOME_NOT_FOUND
 LATE_S = 2  # how much later than it is due a record may come
 JITTER = 0.8  # of the delay that a broker chooses
 
-pytestmark = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
+pytestmark = pytest.mark.parametrize("run", as_parameters(RUNS))
 
 
 def test_several_consumers_share_the_work_and_each_record_is_done_once(run: Run) -> None:

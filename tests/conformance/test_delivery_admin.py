@@ -9,7 +9,7 @@ import pytest
 from quorumq import errors
 from quorumq.offsets import Time
 from quorumq.v1 import messaging_pb2 as pb
-from tests.conformance.delivery_backends import BACKENDS, DeliveryBackend
+from tests.conformance.delivery_backends import BACKENDS, DeliveryBackend, as_parameters
 from tests.conformance.queue_work import QUEUE, RUNS, TOPIC, Run, Work, nothing_comes
 from tests.conformance.stream_readers import (
     PARTITIONS,
@@ -24,8 +24,8 @@ from tests.conformance.stream_readers import (
 from tests.conformance.stream_readers import TOPIC as EVENTS
 from tests.conformance.test_delivery_streams import Run as StreamRun
 
-queues = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
-streams = pytest.mark.parametrize("run", BACKENDS.values(), ids=BACKENDS)
+queues = pytest.mark.parametrize("run", as_parameters(RUNS))
+streams = pytest.mark.parametrize("run", as_parameters(BACKENDS))
 
 
 @queues

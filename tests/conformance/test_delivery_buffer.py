@@ -7,9 +7,10 @@ import asyncio
 import pytest
 
 from quorumq import ConsumedRecord, RecordOptions
+from tests.conformance.delivery_backends import as_parameters
 from tests.conformance.queue_work import DEAD, QUEUE, RUNS, TOPIC, Run, Work, nothing_comes
 
-pytestmark = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
+pytestmark = pytest.mark.parametrize("run", as_parameters(RUNS))
 
 
 @pytest.mark.parametrize(("fast", "concurrency"), [(0, 1), (0, 8), (500, 1)])

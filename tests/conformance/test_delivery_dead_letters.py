@@ -8,11 +8,12 @@ from datetime import UTC, datetime
 import pytest
 
 from quorumq.records import HeaderValue
+from tests.conformance.delivery_backends import as_parameters
 from tests.conformance.queue_work import DEAD, QUEUE, RUNS, TOPIC, Run, Work, nothing_comes
 
 LETTER = "quorumq-dead-letter-"
 
-pytestmark = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
+pytestmark = pytest.mark.parametrize("run", as_parameters(RUNS))
 
 
 def test_what_fails_too_often_becomes_a_dead_letter(run: Run) -> None:

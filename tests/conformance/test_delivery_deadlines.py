@@ -9,9 +9,10 @@ import pytest
 import quorumq
 from node.cli.lag import summed
 from quorumq.v1 import messaging_pb2 as pb
+from tests.conformance.delivery_backends import as_parameters
 from tests.conformance.queue_work import QUEUE, RUNS, TOPIC, Run, Work
 
-pytestmark = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
+pytestmark = pytest.mark.parametrize("run", as_parameters(RUNS))
 
 SETTLED, LOST = pb.SETTLEMENT_OUTCOME_SETTLED, pb.SETTLEMENT_OUTCOME_LEASE_LOST
 

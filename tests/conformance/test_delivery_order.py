@@ -9,9 +9,10 @@ import pytest
 import quorumq
 from quorumq.consumer import Consumer
 from quorumq.records import RecordOptions
+from tests.conformance.delivery_backends import as_parameters
 from tests.conformance.queue_work import DEAD, QUEUE, RUNS, TOPIC, Run, Work, nothing_comes
 
-pytestmark = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
+pytestmark = pytest.mark.parametrize("run", as_parameters(RUNS))
 
 
 async def produce(work: Work, *records: tuple[bytes, RecordOptions]) -> None:

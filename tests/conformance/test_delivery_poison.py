@@ -9,9 +9,10 @@ import pytest
 
 from quorumq import methods
 from quorumq.v1 import messaging_pb2 as pb
+from tests.conformance.delivery_backends import as_parameters
 from tests.conformance.queue_work import DEAD, QUEUE, RUNS, TOPIC, Run, Work
 
-pytestmark = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
+pytestmark = pytest.mark.parametrize("run", as_parameters(RUNS))
 
 POISON = 0, 2  # partition and offset
 

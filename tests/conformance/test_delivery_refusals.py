@@ -9,9 +9,10 @@ import pytest
 from quorumq import RecordOptions, errors
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import records_pb2
+from tests.conformance.delivery_backends import as_parameters
 from tests.conformance.queue_work import QUEUE, RUNS, TOPIC, Run, Work
 
-pytestmark = pytest.mark.parametrize("run", RUNS.values(), ids=RUNS)
+pytestmark = pytest.mark.parametrize("run", as_parameters(RUNS))
 
 
 def test_names_that_none_can_have(run: Run) -> None:

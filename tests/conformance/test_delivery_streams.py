@@ -12,7 +12,12 @@ import quorumq
 from quorumq import errors, methods
 from quorumq.v1 import errors_pb2
 from quorumq.v1 import messaging_pb2 as pb
-from tests.conformance.delivery_backends import BACKENDS, DeliveryBackend, DeliveryScenario
+from tests.conformance.delivery_backends import (
+    BACKENDS,
+    DeliveryBackend,
+    DeliveryScenario,
+    as_parameters,
+)
 from tests.conformance.stream_readers import (
     PARTITIONS,
     STREAM,
@@ -27,9 +32,10 @@ from tests.conformance.stream_readers import (
 
 Run = Callable[[DeliveryScenario], None]
 
-pytestmark = pytest.mark.parametrize("run", BACKENDS.values(), ids=BACKENDS)
+pytestmark = pytest.mark.parametrize("run", as_parameters(BACKENDS))
 
 
+@pytest.mark.longer
 def test_partitions_are_handed_over_without_a_gap_or_a_repeat(run: Run) -> None:
     async def scenario(backend: DeliveryBackend) -> None:
         async with await backend.connect() as client:

@@ -32,7 +32,9 @@ def play(
     async def whole(random: Random) -> None:
         cluster = SimCluster(random, nodes=nodes)
         await cluster.start()
-        await cluster.create_topic("default/t", partitions=partitions, replication_factor=copies)
+        await cluster.create_topic(
+            "default/t", partitions=partitions, replication_factor=min(copies, nodes)
+        )
         await scenario(cluster)
         await cluster.close()
 

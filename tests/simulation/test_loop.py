@@ -62,6 +62,7 @@ def test_the_same_seed_gives_the_same_trace() -> None:
     assert run_simulation(busy, 8) != first
 
 
+@pytest.mark.longer
 def test_the_trace_does_not_depend_on_the_process() -> None:
     """Hash seeds and addresses differ between processes; the trace must not."""
     program = (

@@ -1,4 +1,4 @@
-"""The simulated scenarios of `make test`, with many more seeds."""
+"""The simulated scenarios of `make test` and CI, with many more seeds."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.simulation.consume import (
 from tests.simulation.produce import test_producing
 from tests.simulation.replication import test_cluster, test_membership, test_operators_random
 
-pytestmark = [pytest.mark.simulated, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.simulated, pytest.mark.exhaustive, pytest.mark.timeout(900)]
 
 COUNT = int(os.environ.get("QUORUMQ_STRESS_SEEDS", "3"))
 FIRST = 1000 * int(os.environ.get("QUORUMQ_STRESS_SEED", "1"))

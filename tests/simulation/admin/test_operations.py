@@ -393,6 +393,7 @@ class WithoutDeadline:
         return ""
 
 
+@pytest.mark.longer
 def test_operations_that_are_not_there_and_waits_that_end() -> None:
     async def scenario(cluster: SimCluster) -> None:
         async def why(**fields: object) -> str:

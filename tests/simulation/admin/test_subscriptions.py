@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from quorumq import methods
@@ -245,6 +246,7 @@ def test_a_deleted_subscription_leaves_nothing_behind() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_subscription_is_deleted_though_the_controllers_answers_get_lost() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create(cluster, 1, "t")

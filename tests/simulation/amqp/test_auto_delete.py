@@ -7,6 +7,7 @@ import pytest
 from node.protocols.amqp import methods as m
 from tests.simulation.amqp.client import closes
 from tests.simulation.amqp.harness import simulate
+from tests.tiers import tiered
 
 
 def is_gone(cluster):
@@ -29,7 +30,7 @@ async def subscribe(channel, **flags):
     return tag
 
 
-@pytest.mark.parametrize("exclusive", [False, True])
+@pytest.mark.parametrize("exclusive", tiered([False, True], longer=1))
 def test_the_queue_and_its_exchanges_are_gone_when_the_departure_is_confirmed(exclusive):
     async def scenario(cluster):
         departures = (
@@ -45,7 +46,7 @@ def test_the_queue_and_its_exchanges_are_gone_when_the_departure_is_confirmed(ex
     simulate(scenario)
 
 
-@pytest.mark.parametrize("exclusive", [False, True])
+@pytest.mark.parametrize("exclusive", tiered([False, True], longer=1))
 def test_a_client_starts_again_on_any_node_after_its_socket_broke(exclusive):
     async def scenario(cluster):
         for node_id in (1, 1, 2, 2, 3, 3, 1, 3, 2, 1):
@@ -121,4 +122,4 @@ def test_a_declaration_without_a_consumer_keeps_the_queue_only_briefly():
         channel.client.drop()
         await cluster.until(lambda: is_gone(cluster), "the deletion", within_s=4)
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)

@@ -45,6 +45,7 @@ def test_a_publisher_is_blocked_until_there_is_space_and_loses_nothing(has_confi
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_a_message_that_has_waited_a_minute_is_refused_and_not_stored():
     async def scenario(cluster):
         channel, plain = await confirming(cluster), await cluster.channel()

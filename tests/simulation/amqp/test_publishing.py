@@ -68,7 +68,7 @@ def test_returns_precede_confirms_and_a_full_queue_refuses_only_its_own_messages
         unconfirmed.publish("full", b"dropped")
         assert await unconfirmed.count("full") == 1
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
 def test_an_error_or_a_lost_socket_keeps_the_messages_before_it():
@@ -113,6 +113,7 @@ def test_a_failover_neither_loses_nor_repeats_nor_reorders_messages(seed):
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_nothing_is_confirmed_without_a_quorum():
     async def scenario(cluster):
         await (await cluster.channel()).declare("jobs", durable=True)
@@ -173,7 +174,7 @@ def test_a_transaction_takes_effect_at_its_commit(monkeypatch):
         await third.call(m.TxCommit())
         assert await third.count("output") == 2
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
 def test_a_publisher_above_its_quota_is_blocked_and_loses_nothing(tmp_path):
@@ -198,7 +199,7 @@ def test_a_publisher_above_its_quota_is_blocked_and_loses_nothing(tmp_path):
             await channel.failure()
 
     security = SecurityOptions(mode=AuthMode.REQUIRED, root_token_file=tmp_path / "root.token")
-    simulate(scenario, security=security)
+    simulate(scenario, security=security, nodes=1)
 
 
 def test_messages_that_are_costly_to_route_keep_their_order_and_have_a_limit(monkeypatch):

@@ -55,7 +55,7 @@ def test_a_native_publisher_hears_of_a_refusal_only_if_nothing_is_stored(config,
             assert f"REASON_{reason}" in str(result.error)
         assert await (await cluster.channel()).count("own") == 1
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
 def test_a_channel_stays_open_in_every_mode():

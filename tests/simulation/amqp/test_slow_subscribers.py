@@ -67,6 +67,7 @@ def test_at_its_bound_a_subscriber_misses_messages_and_the_others_do_not():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_many_blocked_publishers_stay_connected(at_quota):
     async def scenario(cluster, lift):
         channels = [await confirming(cluster, vhost="shop") for _ in range(40)]

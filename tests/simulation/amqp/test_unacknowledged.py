@@ -40,6 +40,7 @@ def test_a_consumer_without_a_prefetch_count_gets_more_than_a_native_window():
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @BOTH_KINDS
 @pytest.mark.usefixtures("small_limits")
 def test_at_the_limit_a_slow_consumer_continues_and_a_stuck_one_gets_an_error(exclusive):
@@ -78,6 +79,7 @@ def test_a_limit_at_the_leader_is_reported_too(monkeypatch):
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @pytest.mark.usefixtures("small_limits")
 def test_a_consumer_may_hold_all_that_it_has_asked_for():
     async def scenario(cluster):
@@ -134,7 +136,7 @@ def test_the_next_single_active_consumer_begins_with_the_returned_message():
             active.ack(1)  # The message for which this makes room is on its way during the close.
             await active.close()
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
 def test_a_large_delivery_limit_and_a_needless_unbind_are_accepted():

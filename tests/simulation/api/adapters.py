@@ -9,11 +9,11 @@ from tests.simulation.loop import run_simulation
 ANYONE = RequestContext()
 
 
-def simulate(scenario, *, seed=1, prepare=lambda cluster: None):
-    """Runs `scenario(cluster)` on three nodes, which `prepare(cluster)` may configure first."""
+def simulate(scenario, *, seed=1, nodes=3, prepare=lambda cluster: None):
+    """Runs `scenario(cluster)` on a cluster, which `prepare(cluster)` may configure first."""
 
     async def main(random):
-        cluster = SimCluster(random, nodes=3)
+        cluster = SimCluster(random, nodes=nodes)
         prepare(cluster)
         await cluster.start()
         await scenario(cluster)
@@ -22,8 +22,11 @@ def simulate(scenario, *, seed=1, prepare=lambda cluster: None):
     run_simulation(main, seed=seed, until_s=3_600)
 
 
-def simulated(scenario):
-    return lambda: simulate(scenario)
+def simulated(scenario=None, *, nodes=3):
+    """Turns `scenario(cluster)` into a test. One node is several times faster than three."""
+    if scenario is None:
+        return lambda scenario: simulated(scenario, nodes=nodes)
+    return lambda: simulate(scenario, nodes=nodes)
 
 
 def api_of(cluster, node_id=1):

@@ -133,7 +133,7 @@ async def test_an_object_is_deleted_with_its_topic_or_subscription(cluster):
     assert (reply.reason, names()) == ("STALE", "d")
 
 
-@simulated
+@simulated(nodes=1)
 async def test_protocol_data_survives_splitting_compression_dead_letters_and_redrive(cluster):
     api = api_of(cluster)
     await api.admin.create_topic(admin.CreateTopicRequest(name="dead"), ANYONE)

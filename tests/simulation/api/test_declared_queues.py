@@ -78,7 +78,7 @@ async def test_a_declaration_is_repeatable_and_reports_the_setting_that_differs(
     assert first.queues[0].HasField("ready_messages")
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_policy_applies_without_being_declared_again(cluster):
     queue = await declared(cluster, policy={"length_max": 3})
     await queue.publish(*numbers(5))
@@ -144,7 +144,7 @@ async def auto_delete_through_a_failover(cluster):
     assert not cluster.nodes[queue.via].broker.catalog.topics()
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_queue_expires_only_when_it_is_unused(cluster):
     queue = await declared(cluster, idle_expiry_ms=2_000)
     for use in (queue.get, lambda: queue.info(renew=True), queue.get):
@@ -184,7 +184,7 @@ async def test_exclusive_use_holds_across_sessions_and_leaders(cluster):
     assert not await queue.exists()
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_session_without_consumers_is_not_the_single_active_one(cluster):
     queue = await declared(cluster, single_active_consumer=True)
     shared = SharedSession(queue, "shared")

@@ -7,6 +7,7 @@ from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, stored
 from tests.simulation.api.declared import declared
 from tests.simulation.api.test_queue_limits import REJECT
+from tests.tiers import tiered
 
 pytestmark = [
     pytest.mark.parametrize("overflow", [{}, REJECT], ids=["drop", "reject"]),
@@ -24,7 +25,7 @@ def keyed(keys, values):
     return [Record(key=k.encode(), value=v.encode()) for k, v in zip(keys, values, strict=True)]
 
 
-@pytest.mark.parametrize("is_leader_new", [False, True])
+@pytest.mark.parametrize("is_leader_new", tiered([False, True], longer=1))
 def test_compacted_messages_take_no_room(limit, overflow, is_leader_new):
     async def scenario(cluster):
         queue = await on_topic(cluster, {"compaction": True}, **{limit: 5}, **overflow)
@@ -60,4 +61,4 @@ def test_each_partition_has_the_limit(limit, overflow):
             logs.setdefault(partition, []).append(record.value)
         assert sorted(await queue.values()) == sorted(v for log in logs.values() for v in log[-2:])
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)

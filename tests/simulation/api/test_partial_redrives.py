@@ -32,4 +32,4 @@ def test_redriven_letters_leave_the_counts(held):
         await asyncio.sleep(6)
         assert await counted(cluster) == 0
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)

@@ -121,7 +121,7 @@ async def test_a_record_that_only_the_leader_refuses_fails_no_other(cluster):
     assert await values(api_of(cluster, leader)) == [b"first", b"a", b"b"]
 
 
-@simulated
+@simulated(nodes=1)
 async def test_keys_go_to_the_partitions_that_produce_chooses(cluster):
     topic = await create(cluster, partitions=5)
     api = api_of(cluster)
@@ -245,7 +245,7 @@ async def test_a_deleted_topic_refuses_and_its_successor_starts_anew(cluster):
     assert (await send(api, b"new")).offset == 0
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_cancelled_caller_takes_back_what_is_unsent_and_disturbs_nobody(cluster):
     await create(cluster)
     api = api_of(cluster)

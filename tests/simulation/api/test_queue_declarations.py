@@ -115,7 +115,7 @@ def test_racing_declarations_changes_and_deletions_leave_whole_queues(seed):
     simulate(scenario, seed=seed)
 
 
-@simulated
+@simulated(nodes=1)
 async def test_an_existing_topic_keeps_its_settings_and_survives(cluster):
     api = api_of(cluster)
     request = admin.CreateTopicRequest(name="events", config={"partitions": 3})
@@ -163,7 +163,7 @@ async def test_the_topic_of_a_queue_stays_for_its_other_subscriptions(cluster):
     assert await resources(api) == {"default/q": ["audit"]}
 
 
-@simulated
+@simulated(nodes=1)
 async def test_names_are_escaped_and_kept_within_their_namespace(cluster):
     api, shop = api_of(cluster), RequestContext(namespace="shop")
     names = sorted(["_private", "celery@host", "default/a", "ü" * 255])

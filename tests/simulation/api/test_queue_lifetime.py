@@ -32,7 +32,7 @@ async def test_a_consumer_counts_while_its_session_is_being_opened(cluster):
     assert (await queue.info()).consumers == 2
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_seek_does_not_delete_an_auto_delete_queue(cluster):
     queue = await declared(cluster, auto_delete=True)
     await queue.publish(b"job")
@@ -121,7 +121,7 @@ async def test_a_queue_with_a_lifetime_keeps_its_one_partition(cluster):
         await queue.declare(policy={"idle_expiry_ms": 60_000})
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_dead_letter_of_a_topic_can_pass_through_an_exchange(cluster):
     dead, parked = (
         await declared(cluster, "dead"),

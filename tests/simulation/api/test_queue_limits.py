@@ -27,7 +27,7 @@ def deaths(record):
     ]
 
 
-@simulated
+@simulated(nodes=1)
 async def test_priority_is_strict_and_a_requeued_message_keeps_its_place(cluster):
     records = [
         Record(value=b"%d" % n, priority=n % 4 * 70, ttl_ms=n % 3 * 60_000, protocol_data=b"x")
@@ -47,7 +47,7 @@ async def test_priority_is_strict_and_a_requeued_message_keeps_its_place(cluster
     assert await plain.drain() == records
 
 
-@simulated
+@simulated(nodes=1)
 async def test_the_shorter_ttl_wins_and_zero_needs_a_ready_consumer(cluster):
     queue = await declared(cluster, message_ttl_ms=1_000)
     await queue.publish(Record(value=b"a", ttl_ms=60_000), Record(value=b"b", ttl_ms=300), b"c")
@@ -134,7 +134,7 @@ def test_a_full_queue_loses_no_stored_message_when_its_leader_dies(seed):
     simulate(scenario, seed=seed)
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_retry_loop_counts_its_deaths_and_a_cycle_without_rejection_ends(cluster):
     api = api_of(cluster)
     exchange = routing.DeclareExchangeRequest(name="x", config={"type": "EXCHANGE_TYPE_FANOUT"})
@@ -163,7 +163,7 @@ async def test_a_retry_loop_counts_its_deaths_and_a_cycle_without_rejection_ends
     assert await work.values() == await wait.values() == []
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_deletion_lets_the_dead_letters_leave_first(cluster):
     dead, queue = await declared(cluster, "dead"), await declared(cluster, **into("dead"))
     await queue.publish(*numbers(3))
@@ -213,7 +213,7 @@ def test_random_use_agrees_with_a_list(overflow):
     simulate(scenario)
 
 
-@simulated
+@simulated(nodes=1)
 async def test_dead_letters_without_a_route_are_discarded(cluster):
     for name, config in (("a", {}), ("b", {"dead_letter_exchange": "none"}), ("c", into("none"))):
         queue = await declared(cluster, name, **config)

@@ -52,7 +52,7 @@ def test_messages_that_are_not_ready_take_no_room(overflow):
                 config = {**limit, **overflow, **into("dead"), "priority_max": priority_max}
                 await check(await declared(cluster, f"{name}{priority_max}", **config), dead)
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
 @pytest.mark.parametrize("overflow", [{}, REJECT], ids=["drop", "reject"])
@@ -77,7 +77,7 @@ def test_messages_count_from_when_they_are_due_also_under_a_new_leader(overflow)
     simulate(scenario)
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_due_retry_is_ready(cluster):
     queue = await declared(cluster, length_max=1, **REJECT)
     await queue.publish(b"job")
@@ -91,7 +91,7 @@ async def test_a_due_retry_is_ready(cluster):
     assert (partition.backlog_records, partition.delayed_records) == (1, 0)
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_consumer_with_room_gets_due_messages_before_the_limit_applies(
     cluster,
 ):

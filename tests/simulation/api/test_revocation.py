@@ -217,6 +217,7 @@ async def test_users_rights_and_quotas_survive_checkpoints_and_a_lost_disk(s):
         await s.api.security.who_am_i(WHO, users[1]())
 
 
+@pytest.mark.longer
 @secured
 async def test_expired_tokens_make_room_for_new_ones(s):
     await s.user("user")

@@ -51,7 +51,7 @@ def keyed(count):
     return [Record(key=b"k%d" % n, value=b"%d" % n) for n in range(count)]
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_fanout_stores_one_entry_in_each_queue(cluster):
     teams = [await declared(cluster, f"team-{n}") for n in range(4)]
     await bind(cluster, "amq.fanout", *(team.name for team in teams))
@@ -66,7 +66,7 @@ async def test_a_fanout_stores_one_entry_in_each_queue(cluster):
         assert await team.values() == numbers(500)
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_letter_follows_a_binding_that_changes_while_it_waits(cluster):
     stuck, other = await declared(cluster, "stuck"), await declared(cluster, "other")
     await bind(cluster, "amq.direct", "stuck", key="a")
@@ -84,7 +84,7 @@ async def test_a_letter_follows_a_binding_that_changes_while_it_waits(cluster):
     assert await stuck.values() == [b"a", b"a"]
 
 
-@simulated
+@simulated(nodes=1)
 async def test_partitions_that_are_added_between_two_attempts_get_no_repeat(cluster):
     await create(cluster, "wide", partitions=2)
     stuck = await declared(cluster, "stuck")
@@ -137,7 +137,7 @@ def test_letters_in_transit_during_an_upgrade_arrive_once():
     simulate(scenario, prepare=prepare)
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_full_queue_takes_the_letters_that_fit(cluster):
     small = await declared(cluster, "small", length_bytes_max=4, **REJECT)
     source = await declared(cluster, **into("small"))
@@ -160,10 +160,10 @@ def test_the_settings_of_a_destination_refuse_no_letter(config):
         records = await stored(api_of(cluster), "dead")
         assert [record.value for record in records.values()] == [b"no key", b"0", b"0"]
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_letter_does_not_circulate_between_queues_that_share_a_topic(cluster):
     source, api = await declared(cluster, message_ttl_ms=100, **into("twin")), api_of(cluster)
     await api.queues.declare("twin", QueueSpec(topic="q", subscription="twin"), ANYONE)
@@ -176,7 +176,7 @@ async def test_a_letter_does_not_circulate_between_queues_that_share_a_topic(clu
     assert received == ["", "twin"]
 
 
-@simulated
+@simulated(nodes=1)
 async def test_letters_from_memory_wait_for_their_destination(cluster):
     dead, overflow = await declared(cluster, "dead"), "QUEUE_OVERFLOW_REJECT_PUBLISH_DLX"
     source = await declared(cluster, length_max=0, overflow=overflow, **into("dead"))

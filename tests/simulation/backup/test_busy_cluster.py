@@ -14,6 +14,7 @@ from node.v1 import backup_pb2 as pb
 from quorumq.errors import QuorumqError
 from tests.integration.backups import produce
 from tests.simulation.backup.harness import drain, is_capture, is_release, once, play
+from tests.tiers import tiered
 
 JOBS = [b"job %d" % number for number in range(6)]
 
@@ -95,6 +96,7 @@ def test_a_cycle_that_older_nodes_cannot_pause_fails_the_backup(monkeypatch):
     play(scenario, version=features.ROUTED_LETTERS - 1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("step", ["capture", "copy"])
 def test_a_retry_cycle_is_restored_although_leaders_fail_in_the_last_round(step):
     async def scenario(scene):
@@ -127,7 +129,7 @@ def test_a_retry_cycle_is_restored_although_leaders_fail_in_the_last_round(step)
     play(scenario, nodes=3)
 
 
-@pytest.mark.parametrize("open_max", [cut.OPEN_CAPTURES_MAX, 3])
+@pytest.mark.parametrize("open_max", tiered([cut.OPEN_CAPTURES_MAX, 3], longer=1))
 def test_every_queue_of_a_busy_fan_out_gets_every_message(monkeypatch, open_max):
     monkeypatch.setattr(cut, "OPEN_CAPTURES_MAX", open_max)
     names = [f"q{number}" for number in range(17)]

@@ -179,6 +179,7 @@ def test_changes_of_the_catalog_during_a_backup_are_restored_or_reported():
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_backup_ends_while_queues_come_and_go():
     async def scenario(scene):
         routing = scene.client.routing

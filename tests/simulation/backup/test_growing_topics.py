@@ -10,6 +10,7 @@ from node.growth.subscriptions import AddedSubscriptions
 from node.v1 import backup_pb2 as pb
 from node.v1 import growth_pb2
 from tests.simulation.backup.harness import drain, is_capture, is_release, once, play
+from tests.tiers import tiered
 
 KEYS = 12
 
@@ -69,7 +70,7 @@ def test_a_topic_that_grows_is_restored_with_the_order_of_its_keys(step):
     play(scenario)
 
 
-@pytest.mark.parametrize("first_step", range(0, 48, 6))
+@pytest.mark.parametrize("first_step", tiered(range(0, 48, 6), quick=2, longer=6))
 def test_a_topic_may_grow_twice_at_any_step_and_the_next_backup_continues(first_step):
     async def scenario(scene):
         orders, steps, sizes = Orders(scene.client), count(), [4, 2]

@@ -47,7 +47,7 @@ def test_lines_are_published_in_order_until_a_queue_refuses_one():
             with pytest.raises(errors.QuotaReached):
                 await client.routing.publish("", b"", routing_key="few")
 
-    in_cluster(scenario)
+    in_cluster(scenario, nodes=1)
 
 
 def test_a_publish_with_a_dedup_id_survives_a_broken_connection():
@@ -62,4 +62,4 @@ def test_a_publish_with_a_dedup_id_survives_a_broken_connection():
                 await asyncio.sleep(3)
             assert (await routing.get_queue("jobs")).ready_messages == 6
 
-    in_cluster(scenario)
+    in_cluster(scenario, nodes=1)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from collections import Counter
 
+import pytest
+
 from node.cli.output import Output
 from node.cli.rabbitmq import applying
 from node.cli.rabbitmq.definitions import DefinitionsFile
@@ -86,7 +88,7 @@ def test_applications_declare_the_imported_topology_unchanged(capsys):
             (entry,) = await client.security.list_acls("ada")
             assert entry.topic == "default/orders"
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
 def test_a_refused_item_leaves_out_only_what_depends_on_it(capsys):
@@ -110,9 +112,10 @@ def test_a_refused_item_leaves_out_only_what_depends_on_it(capsys):
             assert "x-match" in problems["files -> rest (bad)"]
             assert len(await client.routing.list_bindings()) == 253
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_a_dry_run_finds_conflicts_and_the_limit_on_queues(capsys):
     async def scenario(cluster):
         async with await ClusterBackend(cluster).connect() as client:
@@ -124,4 +127,4 @@ def test_a_dry_run_finds_conflicts_and_the_limit_on_queues(capsys):
                 "10000": "Each queue needs a topic, and a cluster has at most 10,000.",
             }
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)

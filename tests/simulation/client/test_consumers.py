@@ -164,7 +164,7 @@ def test_who_waits_for_an_outcome_hears_that_the_consumer_has_ended(is_deleted: 
             assert not lost.value.outcome_known
             await consumer.close()
 
-    in_cluster(scenario)
+    in_cluster(scenario, nodes=1)
 
 
 def test_who_stops_while_no_node_answers_does_not_wait_for_one() -> None:
@@ -189,6 +189,7 @@ def test_who_stops_while_no_node_answers_does_not_wait_for_one() -> None:
     in_cluster(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("config", "options"),
     [({"leased_records_max": 1}, {}), ({"ordered_by_key": True}, {}), ({}, {"window_bytes": 1})],

@@ -68,6 +68,7 @@ def test_who_is_served_by_a_node_without_peers_goes_on_through_another_one(kind:
     run_simulation(main, seed=1, until_s=900)
 
 
+@pytest.mark.longer
 def test_a_partition_without_leader_holds_up_the_others_once_at_most() -> None:
     async def main(random: Random) -> None:
         cluster = SimCluster(random, nodes=5)

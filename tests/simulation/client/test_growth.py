@@ -128,6 +128,7 @@ def test_producers_and_readers_follow_while_nodes_fail(seed: int) -> None:
     play(scenario, seed)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", ["queue", "stream"])
 def test_an_open_consumer_gets_each_key_in_order(kind: str) -> None:
     async def scenario(client, admin, _backend, _random) -> None:

@@ -13,6 +13,7 @@ from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", [0, 14])
 def test_consumers_come_and_go_while_nodes_die(seed: int) -> None:
     """Whoever left in order is waited for by nobody, whatever broke meanwhile."""
@@ -44,6 +45,7 @@ def test_consumers_come_and_go_while_nodes_die(seed: int) -> None:
     run_simulation(main, seed=seed, until_s=600)
 
 
+@pytest.mark.longer
 def test_who_was_silent_for_too_long_is_told_what_it_lost() -> None:
     """Others have it by then."""
 

@@ -139,12 +139,16 @@ class CompactedTopic:
 
 
 def play(
-    scenario: Callable[[CompactedTopic], Awaitable[None]], *, seed: int = 1, **config: int
+    scenario: Callable[[CompactedTopic], Awaitable[None]],
+    *,
+    seed: int = 1,
+    nodes: int = 3,
+    **config: int,
 ) -> None:
     """Checkpoints are frequent, so that the replicas soon rewrite their logs."""
 
     async def whole(random: Random) -> None:
-        cluster = SimCluster(random)
+        cluster = SimCluster(random, nodes=nodes)
         cluster.options = BrokerOptions(
             raft=cluster.options.raft,
             host=HostOptions(checkpoint_entries_max=40, tail_bytes_max=4_096, trimmed_bytes_max=0),

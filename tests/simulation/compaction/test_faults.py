@@ -31,9 +31,7 @@ def compaction_state(local) -> tuple:
     return machine.compacted.bits(0, machine.next_offset), machine.compacted.above(0)
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.longer) for seed in range(2, 8))]
-)
+@pytest.mark.parametrize("seed", range(8))
 def test_replicas_agree_after_crashes_and_catch_ups(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -87,9 +85,8 @@ async def work_off(topic: CompactedTopic, acked: set[int]) -> None:
             await asyncio.sleep(0.1)
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.longer) for seed in range(1, 4))]
-)
+@pytest.mark.longer
+@pytest.mark.parametrize("seed", range(4))
 def test_a_queue_receives_every_record_while_nodes_crash(seed: int) -> None:
     async def scenario(topic: CompactedTopic) -> None:
         cluster, acked = topic.cluster, set[int]()

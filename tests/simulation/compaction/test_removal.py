@@ -55,7 +55,7 @@ def test_compaction_can_be_switched_on_and_off() -> None:
         await topic.write_keys("aa")
         await topic.stays([0, 1, 3, 4, 5], 2)
 
-    play(scenario, compaction=False)
+    play(scenario, compaction=False, nodes=1)
 
 
 def test_records_stay_for_the_lag() -> None:
@@ -64,7 +64,7 @@ def test_records_stay_for_the_lag() -> None:
         await topic.stays([0, 1, 2], 9)
         await topic.becomes([1, 2])
 
-    play(scenario, compaction_lag_ms=10_000)
+    play(scenario, compaction_lag_ms=10_000, nodes=1)
 
 
 def test_a_tombstone_outlasts_the_older_records_by_its_retention() -> None:
@@ -83,7 +83,7 @@ def test_a_tombstone_outlasts_the_older_records_by_its_retention() -> None:
         await topic.stays([3, 4, 5], 4)
         await topic.becomes([3, 5])
 
-    play(scenario, tombstone_retention_ms=5_000)
+    play(scenario, tombstone_retention_ms=5_000, nodes=1)
 
 
 def test_a_final_tombstone_goes_once_another_record_follows() -> None:
@@ -93,7 +93,7 @@ def test_a_final_tombstone_goes_once_another_record_follows() -> None:
         await topic.write_keys("b")
         await topic.becomes([2])
 
-    play(scenario, tombstone_retention_ms=0)
+    play(scenario, tombstone_retention_ms=0, nodes=1)
 
 
 def test_records_wait_for_a_queue_that_was_moved_back() -> None:
@@ -121,7 +121,7 @@ def test_records_wait_for_a_queue_that_was_moved_back() -> None:
         await seek(4)
         await topic.becomes([1, 3])
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_more_keys_than_the_map_holds_take_several_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -131,7 +131,7 @@ def test_more_keys_than_the_map_holds_take_several_rounds(monkeypatch: pytest.Mo
         await topic.becomes(topic.latest(tombstones=False))
 
     monkeypatch.setattr(compaction_pass, "KEYS_MAX", 7)
-    play(scenario, compaction=False, tombstone_retention_ms=1_000)
+    play(scenario, compaction=False, tombstone_retention_ms=1_000, nodes=1)
 
 
 def test_retention_by_size_counts_only_the_survivors() -> None:
@@ -144,7 +144,7 @@ def test_retention_by_size_counts_only_the_survivors() -> None:
             await topic.write(Record(key=key, value=bytes(400_000)))
         await topic.becomes([9, 10])
 
-    play(scenario, retention_bytes=1 << 20)
+    play(scenario, retention_bytes=1 << 20, nodes=1)
 
 
 def test_retention_by_age_moves_the_start_only_past_expired_batches() -> None:
@@ -156,7 +156,7 @@ def test_retention_by_age_moves_the_start_only_past_expired_batches() -> None:
         await topic.write_keys("b")
         await topic.becomes([3])
 
-    play(scenario, retention_ms=6_000)
+    play(scenario, retention_ms=6_000, nodes=1)
 
 
 def test_consumed_batches_become_holes_between_compacted_ones() -> None:
@@ -174,4 +174,4 @@ def test_consumed_batches_become_holes_between_compacted_ones() -> None:
             await consumer.ack(consumer.received[0])
             await topic.becomes([])
 
-    play(scenario, retention_consumed=True)
+    play(scenario, retention_consumed=True, nodes=1)

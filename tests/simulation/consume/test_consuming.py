@@ -40,7 +40,7 @@ def test_a_record_is_delivered_acknowledged_and_gone() -> None:
                 await consumer.close()
                 assert consumer.error is None
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_a_window_is_never_exceeded_and_always_filled() -> None:
@@ -60,7 +60,7 @@ def test_a_window_is_never_exceeded_and_always_filled() -> None:
                 assert await consumer.ack(consumer.received[-1]) == [SETTLED]
         assert [consumer.offsets(partition) for partition in range(3)] == [list(range(7))] * 3
 
-    play(scenario, partitions=3)
+    play(scenario, partitions=3, nodes=1)
 
 
 @pytest.mark.parametrize("partitions", [1, 3])
@@ -81,7 +81,7 @@ def test_each_record_that_is_done_makes_room_for_the_next(partitions: int) -> No
                     within_s=0.1,
                 )
 
-    play(scenario, partitions=partitions)
+    play(scenario, partitions=partitions, nodes=1)
 
 
 def test_consumers_share_what_there_is() -> None:
@@ -122,7 +122,7 @@ def test_a_single_active_consumer_is_followed_by_the_next() -> None:
                 await consumer.ack()
                 await consumer.close()
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 @pytest.mark.parametrize("wants_less", [False, True])
@@ -151,6 +151,7 @@ def test_who_closes_while_its_session_is_opened_leaves_none_behind(
     play(scenario)
 
 
+@pytest.mark.longer
 def test_what_is_settled_just_before_the_close_counts() -> None:
     """Through any node: the leader is told of both by different ways."""
 
@@ -380,7 +381,7 @@ def test_a_failed_record_comes_back_later_and_a_released_one_at_once() -> None:
                 assert at_least_s <= loop.time() - begun_at <= at_most_s, action
                 assert consumer.received[-1].ranges[0].failed_attempts == failures
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 @pytest.mark.parametrize("together", [True, False])
@@ -409,7 +410,7 @@ def test_what_is_said_of_a_whole_delivery_is_about_the_rest_of_it(together: bool
             await asyncio.sleep(2.0)
             assert consumer.offsets() == [0, 1, 2, 1]
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 @pytest.mark.parametrize("node_id", [1, 2, 3])

@@ -88,7 +88,7 @@ def test_a_record_too_large_for_whoever_pulls_is_remembered_once() -> None:
         assert len(backlog.ready) + len(backlog.oversized) <= 3
         assert len((await pull(cluster, "large")).deliveries) == 1
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_small_batches_share_a_row_and_a_record_too_large_holds_up_no_other() -> None:
@@ -205,6 +205,7 @@ def test_a_queue_full_of_retries_gives_no_others_and_keeps_quiet(
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_queue_that_waits_for_a_damaged_record_lets_its_node_rest() -> None:
     """No other replica has it, and the queue has to know its key."""
 
@@ -257,7 +258,7 @@ def test_a_lease_that_is_extended_again_and_again_is_watched_once() -> None:
             assert len(consumer.received) == 1
             await consumer.until(2)
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_whoever_pulls_and_dies_leaves_nothing_behind() -> None:
@@ -277,7 +278,7 @@ def test_whoever_pulls_and_dies_leaves_nothing_behind() -> None:
         await cluster.until(lambda: not leader.queue.sessions, "its end")
         assert not leader.sessions.closings.timeouts
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_nothing_asked_of_a_leader_that_was_replaced_waits_for_ever() -> None:
@@ -304,7 +305,7 @@ def test_a_command_takes_only_so_many_settlements() -> None:
         assert [len(answer) for answer in outcomes] == [10_000] * 3
         assert group.last_index - last_index == 3
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_a_consumer_that_asks_and_never_reads_is_heard_no_further() -> None:
@@ -393,7 +394,7 @@ def test_a_consumer_without_zstd_gets_no_more_than_it_takes(is_waiting: bool) ->
                 await asyncio.sleep(0.1)
             assert consumer.offsets() == list(range(4_000))
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_a_leader_that_hears_of_a_new_subscription_late_is_waited_for() -> None:

@@ -43,7 +43,7 @@ def test_a_key_waits_for_its_record_before_and_no_other_key_does() -> None:
             await consumer.until(8)
             assert consumer.offsets()[6:] == [1, 4]
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_whether_keys_are_in_order_is_fixed_at_creation() -> None:
@@ -54,7 +54,7 @@ def test_whether_keys_are_in_order_is_fixed_at_creation() -> None:
         error = await refused(cluster, 1, methods.ALTER_SUBSCRIPTION, request)
         assert error.reason == "BAD_CONFIG"
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_a_record_with_a_delay_takes_its_place_when_it_is_due() -> None:
@@ -70,7 +70,7 @@ def test_a_record_with_a_delay_takes_its_place_when_it_is_due() -> None:
                 await consumer.until(count)
             assert values(consumer) == [b"1", b"0", b"2", b"3"]
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_a_record_that_no_consumer_takes_holds_up_its_key_alone() -> None:
@@ -129,7 +129,7 @@ def test_a_record_that_nobody_takes_holds_up_its_key_until_it_expires() -> None:
         ) as consumer:
             await cluster.until(lambda: consumer.offsets() == [1], "next record", within_s=10)
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_a_key_with_many_records_holds_up_others_only_beyond_the_bound(
@@ -151,7 +151,7 @@ def test_a_key_with_many_records_holds_up_others_only_beyond_the_bound(
                 await consumer.ack(consumer.received[number])
             assert sorted(consumer.offsets()) == list(range(84))
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 class _Worker:
@@ -198,6 +198,7 @@ class _Worker:
             self.acknowledged.append(offset)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(2))
 def test_keys_stay_in_order_whatever_happens(seed: int) -> None:
     """Also when leaders crash."""

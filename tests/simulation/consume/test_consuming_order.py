@@ -71,7 +71,7 @@ def test_a_delayed_record_comes_when_it_is_due_and_holds_up_no_other() -> None:
                 late_ms = cluster.clock.wall_ms() - wall_ms - due_ms
                 assert 0 <= late_ms <= 1_000, f"{value!r} came {late_ms} ms late"
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_a_delay_goes_on_when_the_leader_changes() -> None:
@@ -109,7 +109,7 @@ def test_higher_priorities_come_first_and_lower_ones_come_too() -> None:
         assert order[60:].count(b"2") == 0
         assert set(order[:20]) != {b"1"}
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_the_oldest_record_is_overtaken_seven_times_at_most() -> None:
@@ -127,7 +127,7 @@ def test_the_oldest_record_is_overtaken_seven_times_at_most() -> None:
                 await consumer.ack(consumer.received[number])
         assert b"low" in values(consumer)[42 : 42 + 8]
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 @pytest.mark.parametrize("changes_leader", [False, True])
@@ -168,7 +168,7 @@ def test_records_with_delays_of_all_lengths_hold_up_no_other() -> None:
         assert queue.delayed_records == 6_000
         assert queue.row_count < 500
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 @pytest.mark.longer
@@ -222,7 +222,7 @@ def test_what_has_expired_is_not_delivered() -> None:
         assert local is not None
         assert [queue.settled.floor for queue in local.store.machine.queues] == [3]
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_a_subscription_gets_the_subjects_that_it_wants() -> None:

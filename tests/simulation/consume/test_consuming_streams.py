@@ -120,7 +120,7 @@ def test_the_window_counts_what_is_not_committed() -> None:
             await consumer.say(set_window=pb.SetWindow(window_records=1))
             await consumer.until(12)
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_a_paused_partition_waits_and_the_others_go_on() -> None:
@@ -142,6 +142,7 @@ def test_a_paused_partition_waits_and_the_others_go_on() -> None:
     play(scenario, partitions=2)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_a_planned_hand_over_repeats_nothing(seed: int) -> None:
     """Consumers come and go while records are written; each commits what it processed."""
@@ -209,6 +210,7 @@ def test_who_does_not_finish_in_time_loses_the_partition_and_its_late_commit() -
     play(scenario, partitions=2)
 
 
+@pytest.mark.longer
 def test_a_dead_consumers_partitions_move_when_its_session_timeout_is_over() -> None:
     async def scenario(cluster: SimCluster) -> None:
         loop = asyncio.get_running_loop()
@@ -233,6 +235,7 @@ def test_a_dead_consumers_partitions_move_when_its_session_timeout_is_over() -> 
     play(scenario, partitions=4)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_a_killed_leader_moves_no_partition_and_repeats_nothing(seed: int) -> None:
     """Also the leader of partition 0, which says who should have what."""
@@ -268,6 +271,7 @@ def test_a_killed_leader_moves_no_partition_and_repeats_nothing(seed: int) -> No
     play(scenario, seed=seed, partitions=3)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_who_comes_back_through_another_node_keeps_its_partitions(seed: int) -> None:
     """Its node died. What it had processed still counts, for its generation is the same."""

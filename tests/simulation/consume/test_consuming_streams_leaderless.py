@@ -44,6 +44,7 @@ def test_a_partition_that_stores_no_commits_leaves_room_for_the_others() -> None
     play(scenario, partitions=2, copies=2)
 
 
+@pytest.mark.longer
 def test_commits_to_a_partition_without_a_leader_hold_up_no_others() -> None:
     """More than may be unanswered: all of them are refused when one is."""
 
@@ -119,6 +120,7 @@ def test_a_hand_over_without_grace_waits_quietly_for_a_leader() -> None:
     play(scenario, partitions=2, copies=2)
 
 
+@pytest.mark.longer
 def test_who_closes_gives_the_other_partitions_back_at_once() -> None:
     """Though the position in one can not be committed."""
 
@@ -149,6 +151,7 @@ def test_who_closes_gives_the_other_partitions_back_at_once() -> None:
     play(scenario, partitions=4, copies=2)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(("outage_s", "position"), [(14.0, 6), (50.0, 0)])
 def test_the_last_commit_of_who_closes_waits_for_a_leader_as_long_as_the_session_lasts(
     outage_s: float, position: int
@@ -195,6 +198,7 @@ async def come_back(
     return StreamConsumer(cluster, 2, window_records=0, **opened)
 
 
+@pytest.mark.longer
 def test_who_comes_back_takes_what_is_free_though_a_partition_has_no_leader() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_stream(cluster)
@@ -207,6 +211,7 @@ def test_who_comes_back_takes_what_is_free_though_a_partition_has_no_leader() ->
     play(scenario, partitions=4, copies=2)
 
 
+@pytest.mark.longer
 def test_who_gets_a_partition_back_late_finishes_what_had_arrived_of_it() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_stream(cluster)
@@ -227,6 +232,7 @@ def test_who_gets_a_partition_back_late_finishes_what_had_arrived_of_it() -> Non
     play(scenario, partitions=4, copies=2)
 
 
+@pytest.mark.longer
 def test_who_changed_its_node_in_an_outage_closes_without_a_repeat() -> None:
     """That node could not learn yet that the partition is the consumer's."""
 
@@ -249,6 +255,7 @@ def test_who_changed_its_node_in_an_outage_closes_without_a_repeat() -> None:
     play(scenario, partitions=2, copies=2)
 
 
+@pytest.mark.longer
 def test_partitions_of_a_dead_member_move_while_partition_0_has_no_leader() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_stream(cluster)

@@ -10,6 +10,7 @@ from tests.simulation.cluster import SimCluster
 from tests.simulation.produce.test_produce_seams import lead
 from tests.simulation.reading_harness import batch_of, group_of, play, record, store
 from tests.simulation.stream_harness import StreamConsumer, create_stream
+from tests.tiers import tiered
 
 PARTITIONS = 4
 
@@ -31,7 +32,7 @@ async def deliver_everywhere(cluster: SimCluster, consumer: StreamConsumer) -> N
     await cluster.until(lambda: all(map(consumer.offsets, range(PARTITIONS))), "the records")
 
 
-@pytest.mark.parametrize(("node_id", "unreached"), [(1, 2), (2, 1), (4, 1)])
+@pytest.mark.parametrize(("node_id", "unreached"), tiered([(1, 2), (2, 1), (4, 1)], longer=2))
 def test_a_consumer_keeps_its_partitions_and_commits(node_id: int, unreached: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
         await prepare(cluster)
@@ -50,6 +51,7 @@ def test_a_consumer_keeps_its_partitions_and_commits(node_id: int, unreached: in
     play(scenario, nodes=4, partitions=PARTITIONS)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("cut_after_s", [0.1, 0.8])
 def test_partitions_are_handed_over_and_taken_back(cut_after_s: float) -> None:
     """The later cut loses a request to the coordinator. The first consumer never commits."""

@@ -121,6 +121,7 @@ def test_each_arrives_once_though_leaders_are_killed(seed: int) -> None:
     play(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_a_missing_or_full_topic_keeps_them_and_holds_up_nothing_else() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, failed_attempts_max=1, dead_letter_topic="dead")
@@ -322,6 +323,7 @@ def test_records_of_several_batches_that_expire_together_become_dead_letters() -
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_each_expired_record_arrives_once_though_leaders_are_killed(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:

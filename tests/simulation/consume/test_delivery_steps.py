@@ -16,6 +16,7 @@ from tests.simulation.consume.test_dead_letters import dead_letters, work_is_don
 from tests.simulation.consume.test_redriving import dead_group, leading, machine_of
 from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
 from tests.simulation.reading_harness import Writer, group_of, leading_node, play, store_values
+from tests.tiers import tiered
 
 HOUR_MS = 3_600_000
 
@@ -33,7 +34,7 @@ def queue_of(cluster: SimCluster) -> Queue:
     return queue
 
 
-@pytest.mark.parametrize("ordered_by_key", [False, True])
+@pytest.mark.parametrize("ordered_by_key", tiered([False, True], longer=1))
 @pytest.mark.parametrize("cause", ["append", "room", "release", "retry"])
 def test_a_lease_that_was_committed_and_not_sent_comes_from_the_next_leader(
     cause: str, ordered_by_key: bool
@@ -80,7 +81,7 @@ def test_a_lease_that_was_committed_and_not_sent_comes_from_the_next_leader(
     play(scenario)
 
 
-@pytest.mark.parametrize("victim", ["source", "target"])
+@pytest.mark.parametrize("victim", tiered(["source", "target"], longer=1))
 @pytest.mark.parametrize(
     "step", ["proposed", "given up", "letter proposed", "letter stored", "end proposed", "settled"]
 )

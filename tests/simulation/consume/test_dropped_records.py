@@ -56,6 +56,7 @@ def test_deleting_records_is_not_counted_as_retention() -> None:
     run(scenario)
 
 
+@pytest.mark.longer
 def test_delivery_pauses_until_dead_letters_can_be_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue, "DEAD_LETTERS_MAX", 10)
 

@@ -56,9 +56,10 @@ def test_a_subscription_goes_when_its_last_consumer_is_gone_for_long(kind: str) 
             "partitions that forgot it",
         )
 
-    play(scenario, partitions=2)
+    play(scenario, partitions=2, nodes=1)
 
 
+@pytest.mark.longer
 def test_who_pulls_in_vain_or_commits_uses_it() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, idle_expiry_ms=EXPIRY_MS)
@@ -77,6 +78,7 @@ def test_who_pulls_in_vain_or_commits_uses_it() -> None:
     play(scenario, partitions=2)
 
 
+@pytest.mark.longer
 def test_a_new_leader_gives_it_the_whole_time() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, idle_expiry_ms=EXPIRY_MS)
@@ -88,6 +90,7 @@ def test_a_new_leader_gives_it_the_whole_time() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_it_stays_while_a_partition_can_not_say_who_uses_it() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, idle_expiry_ms=EXPIRY_MS)

@@ -19,6 +19,7 @@ from tests.simulation.reading_harness import (
     store,
     transfer_leadership,
 )
+from tests.tiers import tiered
 
 
 async def store_jobs(cluster: SimCluster, count: int, partition: int = 0) -> None:
@@ -40,7 +41,10 @@ def settled_count(cluster: SimCluster, partitions: int) -> int:
 
 @pytest.mark.parametrize(
     ("partitions", "workers", "window", "attempts", "ordered_by_key"),
-    [(1, 1, 100, 2, False), (3, 1, 100, 1, False), (3, 3, 7, 2, True), (2, 2, 1, 1, False)],
+    tiered(
+        [(1, 1, 100, 2, False), (3, 1, 100, 1, False), (3, 3, 7, 2, True), (2, 2, 1, 1, False)],
+        longer=3,
+    ),
 )
 def test_only_the_job_that_kills_its_worker_is_given_up(
     partitions: int, workers: int, window: int, attempts: int, ordered_by_key: bool
@@ -132,4 +136,4 @@ def test_a_pull_receives_one_suspect_and_nothing_else() -> None:
         assert [(one.first, one.last) for one in ranges + await pulled("b")] == [(0, 0), (1, 1)]
         assert [(one.first, one.last) for one in await pulled("c")] == [(2, 4)]
 
-    play(scenario)
+    play(scenario, nodes=1)

@@ -30,4 +30,4 @@ def test_expired_records_of_a_blocked_key_hold_up_no_other_key(
             await consumer.until(3)
             assert consumer.offsets() == [0, 14, 13]
 
-    play(scenario)
+    play(scenario, nodes=1)

@@ -69,6 +69,7 @@ def test_only_unsettled_records_move_and_they_leave_the_queue() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_move_keeps_its_rate_and_survives_cancellation_and_failover() -> None:
     async def scenario(cluster: SimCluster) -> None:
         source, dead, other = await three_queues(cluster, 30)

@@ -136,6 +136,7 @@ def test_a_job_moves_the_credit_of_one_idle_worker(monkeypatch: pytest.MonkeyPat
     play(scenario, partitions=3)
 
 
+@pytest.mark.longer
 def test_urgent_records_overtake_other_partitions_without_starving_them() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_newest(cluster)

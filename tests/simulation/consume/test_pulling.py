@@ -85,6 +85,7 @@ def test_a_repeat_gives_the_same_leases_through_any_node() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_pull_waits_for_records_and_takes_them_from_any_partition() -> None:
     async def scenario(cluster: SimCluster) -> None:
         loop = asyncio.get_running_loop()
@@ -106,6 +107,7 @@ def test_a_pull_waits_for_records_and_takes_them_from_any_partition() -> None:
     play(scenario, partitions=3)
 
 
+@pytest.mark.longer
 def test_a_subscription_that_is_moved_fails_no_pull() -> None:
     """Its caller has opened no session, and can do nothing about one that ended."""
 
@@ -221,6 +223,7 @@ def test_what_is_not_settled_in_time_comes_again_and_a_killed_leader_changes_not
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("leader_dies", [False, True])
 def test_who_pulls_again_and_again_keeps_what_it_holds_until_it_is_silent(
     leader_dies: bool,
@@ -301,7 +304,7 @@ def test_sessions_whose_names_have_a_slash_are_not_mixed_up() -> None:
             found += offsets(again)
         assert found == offsets(silent)
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_a_session_timeout_takes_the_place_of_a_lease_time() -> None:
@@ -312,7 +315,7 @@ def test_a_session_timeout_takes_the_place_of_a_lease_time() -> None:
         with pytest.raises(InvalidRequest, match="lease_ms: does not go together"):
             await pull(cluster, "a", session_timeout_ms=5_000, lease_ms=5_000)
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_receipts_that_were_cut_or_are_of_another_subscription_settle_nothing() -> None:
@@ -350,7 +353,7 @@ def test_a_wait_that_the_deadline_cuts_short_blames_no_partition(timeout_s: floa
         answer = await ask(cluster, 1, methods.PULL, request, timeout_s=timeout_s)
         assert not answer.statuses
 
-    play(scenario, partitions=3)
+    play(scenario, partitions=3, nodes=1)
 
 
 def test_a_request_with_too_many_ranges_settles_nothing() -> None:

@@ -13,15 +13,12 @@ from node.consume.queue.session.window import CreditWindow
 from tests.simulation.queue_mix.liveness import Stalled
 from tests.simulation.queue_mix.mix import Mix, draw_mix
 from tests.simulation.queue_mix.run import run_mix
+from tests.tiers import tiered
 
 _SEEDS = range(int(os.environ.get("QUEUE_MIXES", "36")))
-_QUICK_SEEDS = 2
 
 
-@pytest.mark.parametrize(
-    "number",
-    [pytest.param(n, marks=pytest.mark.longer) if n >= _QUICK_SEEDS else n for n in _SEEDS],
-)
+@pytest.mark.parametrize("number", tiered(_SEEDS, longer=11))
 def test_a_random_mix_is_safe_and_live(number: int) -> None:
     run_mix(draw_mix(number), number)
 

@@ -166,6 +166,7 @@ def check(queue: Queue, keys: list[bytes | None] | None) -> None:
         assert len(leased) == len(set(leased)), "two records of a key are leased"
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_every_record_comes_to_its_end(seed: int) -> None:
     random = Random(seed)

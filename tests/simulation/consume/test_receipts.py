@@ -61,7 +61,7 @@ def test_each_record_has_its_own_deadline_which_may_be_now() -> None:
         with pytest.raises(InvalidRequest, match="lease_ms"):
             await queue.extend(second, 999)
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_a_late_ack_settles_only_records_that_were_delivered() -> None:
@@ -147,6 +147,7 @@ def test_a_purge_may_keep_sessions_and_counts_are_current() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_retention_and_the_dedup_window_go_by_time_alone() -> None:
     async def scenario(cluster: SimCluster) -> None:
         window = {"dedup_window_ms": 30_000, "dedup_window_count": 2, "dedup_overflow": 2}
@@ -209,6 +210,7 @@ def test_a_run_includes_the_newest_records_while_other_keys_are_busy() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_runs_keep_key_order_whatever_workers_and_leaders_do(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -257,9 +259,10 @@ def test_pulls_serve_a_small_tenant_behind_a_large_backlog() -> None:
         received = [offset for _ in range(22) for offset in offsets(await queue.receive())]
         assert {0, 1_000, 1_500, 1_501, 1_502} <= set(received)
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("partitions", [1, 2])
 def test_a_cancelled_pull_swallows_no_record(partitions: int) -> None:
     """The call is cancelled at each stage from the append to the answer, through each node."""
@@ -309,6 +312,7 @@ def test_concurrent_pulls_and_acks_share_log_entries() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_idle_long_polls_leave_the_leader_alone_but_miss_nothing() -> None:
     async def scenario(cluster: SimCluster) -> None:
         queue, received = await ReceiptQueue(cluster).create(), list[int]()

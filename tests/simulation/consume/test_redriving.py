@@ -7,6 +7,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.consume.dead_letters.letters import batch_of as batch_of_bytes
 from node.consume.dead_letters.letters import encoded
@@ -175,6 +177,7 @@ def test_a_stream_that_has_read_all_others_has_nothing_old_left() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_each_goes_once_though_leaders_are_killed_at_every_step() -> None:
     steps: list[Callable[[PartitionMachine, PartitionMachine, int], bool]] = [
         lambda dead, source, done: dead.redrives.departing is not None,
@@ -305,6 +308,7 @@ def test_filters_and_a_dry_run() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_it_keeps_its_rate_and_can_be_cancelled() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await give_up(cluster, 12)

@@ -17,6 +17,7 @@ from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.reading_harness import leading_node, play, store_values
+from tests.tiers import tiered
 
 PARTITIONS = 3
 NEVER_S = 1e6
@@ -45,7 +46,9 @@ async def holding(cluster: SimCluster, kind: str, **options: Any) -> AsyncIterat
 
 
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize("keeps_clients", [False, True], ids=["silent", "cut-off"])
+@pytest.mark.parametrize(
+    "keeps_clients", tiered([False, True], longer=1), ids=["silent", "cut-off"]
+)
 @pytest.mark.parametrize(
     ("kind", "option", "time_ms"),
     [
@@ -71,6 +74,7 @@ def test_a_consumer_leaves_a_lost_node_before_it_loses_anything(
     play(scenario, seed=seed, partitions=PARTITIONS)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", ["queue", "stream"])
 def test_in_an_outage_nodes_are_left_seldom_and_after_it_at_once_again(kind: str) -> None:
     async def scenario(cluster: SimCluster) -> None:

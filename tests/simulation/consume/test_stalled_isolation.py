@@ -9,6 +9,7 @@ from tests.conformance.queue_work import DEAD, RUNS
 from tests.conformance.test_delivery_batches import lose_session
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(("partitions", "records", "window"), [(1, 5, None), (3, 30, 100)])
 def test_a_batch_fills_once_isolation_has_stalled(monkeypatch, partitions, records, window):
     monkeypatch.setattr(isolation, "STALL_MS_MAX", 8_000)
@@ -25,4 +26,4 @@ def test_a_batch_fills_once_isolation_has_stalled(monkeypatch, partitions, recor
         assert len({record.value for record in batch}) == records
         assert not any(record.failed_attempts for record in batch)
 
-    RUNS["cluster"](scenario)
+    RUNS["node"](scenario)

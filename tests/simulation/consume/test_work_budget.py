@@ -54,6 +54,6 @@ def test_filtered_queues_share_the_budget_and_match_each_subject_once(
                     await consumer.until(RECORDS // QUEUES, partition)
                     assert consumer.offsets(partition) == list(range(number, RECORDS, QUEUES))
 
-    play(scenario, partitions=2)
+    play(scenario, partitions=2, nodes=1)
     assert 500 <= max(spent_us) < 1_000
     assert len(matched) == 2 * RECORDS

@@ -132,6 +132,7 @@ def test_groups_wait_until_every_node_is_upgraded():
     simulate(scenario, prepare=lambda cluster: setattr(cluster.nodes[3], "machine_version_max", 7))
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_no_acknowledged_commit_is_lost_under_crashes_and_partitions(seed):
     async def disturb(cluster):

@@ -48,7 +48,7 @@ async def test_lag_and_members_appear_in_the_subscription_of_each_topic(cluster)
         await members[1].heartbeat()
 
 
-@simulated
+@simulated(nodes=1)
 async def test_native_consumers_and_members_take_turns_on_the_same_positions(cluster):
     api, member = api_of(cluster), SimulatedMember(cluster)
     await filled_topic(cluster, partitions=1)
@@ -93,7 +93,7 @@ async def test_a_queue_of_the_groups_name_is_left_alone(cluster):
     assert await subscriptions(cluster) == [(TOPIC, "billing")]
 
 
-@simulated
+@simulated(nodes=1)
 async def test_offsets_follow_added_partitions_and_end_with_their_topic(cluster):
     api, member = api_of(cluster).admin, SimulatedMember(cluster, "ü/" * 300)
     await filled_topic(cluster, partitions=1)
@@ -112,7 +112,7 @@ async def test_offsets_follow_added_partitions_and_end_with_their_topic(cluster)
     assert await member.committed((TOPIC, 0)) == {}
 
 
-@simulated
+@simulated(nodes=1)
 async def test_offsets_do_not_expire_while_members_come_and_go_without_committing(cluster):
     await filled_topic(cluster, partitions=1)
     config = {"kind": admin.SUBSCRIPTION_KIND_STREAM, "idle_expiry_ms": 12_000}
@@ -161,4 +161,4 @@ def test_an_abandoned_group_is_deleted_unless_it_has_offsets(monkeypatch):
         assert (await members[1].describe()).state is GroupState.EMPTY
         assert list(members[0].api._coordinator.term()._groups) == ["live"]
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)

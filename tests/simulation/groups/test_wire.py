@@ -117,7 +117,7 @@ def test_offsets_are_deleted_only_where_no_member_subscribes():
         assert await delete_offsets(client, "orders") == [0]
         assert (await client.call(everything, 7)).topics == []
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
 def test_a_busy_coordinator_answers_members_with_codes_that_they_expect():

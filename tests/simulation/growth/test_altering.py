@@ -129,6 +129,7 @@ async def test_one_request_can_also_change_the_replication_factor(cluster):
     assert [len(catalog.group(n).observed.voters) for n in topic_of(cluster).group_ids] == [3] * 4
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_node_that_missed_a_growth_does_not_leave_out_partitions(cluster):
     await create(cluster)

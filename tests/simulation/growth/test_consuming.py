@@ -25,6 +25,7 @@ from tests.simulation.growth.harness import (
 )
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("kind", "config"), [("STREAM", {}), ("QUEUE", {"ordered_by_key": True})], ids=str
 )
@@ -64,6 +65,7 @@ def test_an_ordered_subscription_finishes_older_partitions_first_also_after_a_se
     simulate(scenario)
 
 
+@pytest.mark.longer
 @simulated
 async def test_an_unordered_queue_does_not_wait(cluster):
     await create(cluster)
@@ -110,7 +112,7 @@ async def test_subscriptions_from_latest_begin_at_the_first_record_of_added_part
     await cancel(*consumers)
 
 
-@simulated
+@simulated(nodes=1)
 async def test_dead_letters_keep_their_partition_when_their_topic_grows(cluster):
     await create(cluster, 1)
     await grow(cluster, 2)
@@ -169,7 +171,7 @@ async def test_a_read_does_not_wait_for_deleted_records_on_other_nodes(cluster):
         (await asyncio.wait_for(reading, 2)).assert_rounds([1])
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_reader_of_named_partitions_is_told_of_each_growth(cluster):
     await create(cluster, 1)
     await produce(cluster, round_of(0))

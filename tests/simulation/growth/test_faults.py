@@ -88,6 +88,7 @@ def run_with_faults(seed):
     run_simulation(main, seed=seed, until_s=600)
 
 
+@pytest.mark.longer
 def test_each_key_keeps_its_order():
     run_with_faults(1)
 

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.api.records import encode_batch
 from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
@@ -104,6 +106,7 @@ async def test_a_pipelined_stream_without_partitions_keeps_the_order_of_keys(clu
     assert cluster.nodes[2].services.inflight_bytes == 0
 
 
+@pytest.mark.longer
 @simulated
 async def test_the_publisher_keeps_the_order_of_keys_through_any_node(cluster):
     await create(cluster)

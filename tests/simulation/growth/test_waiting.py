@@ -69,7 +69,7 @@ def test_a_seek_by_time_into_a_compacted_partition_waits_and_the_trace_says_so(k
     simulate(scenario)
 
 
-@simulated
+@simulated(nodes=1)
 async def test_pulls_that_do_not_wait_drain_an_ordered_queue(cluster):
     await create(cluster, 1)
     await subscribe(cluster, "s", "QUEUE", ordered_by_key=True)
@@ -83,7 +83,7 @@ async def test_pulls_that_do_not_wait_drain_an_ordered_queue(cluster):
         await settle(cluster, delivery, ack={})
 
 
-@simulated
+@simulated(nodes=1)
 async def test_a_trace_reports_no_wait_that_has_ended(cluster):
     await create(cluster, 1)
     await subscribe(cluster, "s", "QUEUE", ordered_by_key=True)
@@ -97,6 +97,7 @@ async def test_a_trace_reports_no_wait_that_has_ended(cluster):
     assert await waits(cluster, 1, 0) == "No consumer is connected or pulling."
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_stream_does_not_wait_for_redriven_dead_letters(cluster):
     api = api_of(cluster)

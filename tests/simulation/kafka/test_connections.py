@@ -214,6 +214,7 @@ async def test_bad_input_closes_its_connection_after_the_earlier_responses(clust
     assert counted.errors == {"INVALID_REQUEST": len(BAD_INPUT) - 1, "CONNECTION_CLOSED": 1}
 
 
+@pytest.mark.longer
 def test_every_version_of_every_api_parses_and_no_prefix_of_it_does():
     def filled(kind, version):
         values = {}

@@ -130,7 +130,7 @@ def test_size_limits():
         (large,) = await fetch(client, 5, partition_bytes=50 << 20)
         assert 3_000_000 < len(large.records) <= RESPONSE_BYTES_MAX
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
 def test_a_repeated_or_unknown_partition_does_not_delay_the_others():
@@ -179,7 +179,7 @@ def test_offsets_by_time_ignore_deleted_records():
         found = [await offset_at(client, timestamp) for timestamp in (-1, -2, -3, 0, 31, 51)]
         assert found == [(6, -1), (1, -1), (4, 50), (1, 10), (4, 50), (-1, -1)]
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
 def test_a_consumer_passes_the_gaps_of_a_compacted_topic():
@@ -200,4 +200,4 @@ def test_a_consumer_passes_the_gaps_of_a_compacted_topic():
                 offset = max(ends, default=offset)
             assert (seen, offset) == ([5, 8, 9], 10)
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)

@@ -34,6 +34,7 @@ def real_leaders(cluster, name):
     ]
 
 
+@pytest.mark.longer
 def test_the_first_answer_after_a_crash_names_live_leaders():
     async def scenario(cluster):
         await cluster.connect(1).create_topic("orders", 6)

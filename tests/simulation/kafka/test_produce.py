@@ -73,7 +73,7 @@ def test_a_gap_is_reported_only_behind_a_batch_that_will_not_be_retried():
         results = await asyncio.gather(*(produce(client, batch) for batch in batches))
         assert results == [0, "MESSAGE_TOO_LARGE", "OUT_OF_ORDER_SEQUENCE_NUMBER"]
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
 def test_a_producer_continues_in_a_topic_that_was_created_again():
@@ -86,7 +86,7 @@ def test_a_producer_continues_in_a_topic_that_was_created_again():
         await client.create_topic(TOPIC)
         assert await asyncio.gather(*(produce(client, numbered(n)) for n in (1, 2))) == [0, 1]
 
-    simulate(scenario)
+    simulate(scenario, nodes=1)
 
 
 def test_refusals():
@@ -122,6 +122,7 @@ async def disturb(cluster):
             cluster.network.heal()
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_no_false_gap_and_no_duplicate_under_faults(seed):
     count = 150

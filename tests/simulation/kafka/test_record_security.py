@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from kafka.protocol.producer import ProduceRequest
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
@@ -75,6 +76,7 @@ def test_quotas_slow_both_directions_without_errors(tmp_path):
     run_secured(scenario, tmp_path)
 
 
+@pytest.mark.longer
 def test_each_batch_is_charged_once_even_if_it_is_refused(tmp_path):
     async def scenario(setup, user):
         client, loop = await user("alice", "produce"), asyncio.get_running_loop()

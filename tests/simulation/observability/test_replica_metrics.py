@@ -34,6 +34,7 @@ async def by_subscription(cluster: SimCluster, metric: str) -> dict[str, float]:
     return found
 
 
+@pytest.mark.longer
 def test_partitions_without_a_leader_are_counted_on_big_nodes_too() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)
@@ -52,6 +53,7 @@ def test_partitions_without_a_leader_are_counted_on_big_nodes_too() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_a_record_that_nobody_settles_grows_old() -> None:
     """Its consumer hangs: it is there, and has what it was given."""
 

@@ -127,6 +127,7 @@ async def with_node_away(random: Random, **host: int) -> tuple[SimCluster, dict[
     return cluster, writers
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_r19_many_groups_do_not_flood_a_node_that_was_away(seed: int) -> None:
     """What they have for it together is far more than may be on the way at a time."""
@@ -148,6 +149,7 @@ def test_r19_many_groups_do_not_flood_a_node_that_was_away(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_r19_what_many_groups_have_for_a_disk_is_written_in_several_batches() -> None:
     """All on the node waits while a batch is written."""
 
@@ -170,6 +172,7 @@ def is_level(cluster: SimCluster, group_id: int) -> bool:
     return len(replicas) == 3 and len({local.group.applied_index for local in replicas}) == 1
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("lacks", ["speed", "room"])
 def test_r19_a_catch_up_waits_for_the_disk_of_its_reader(lacks: str) -> None:
     async def scenario(random: Random) -> None:

@@ -176,6 +176,7 @@ def mixed(*names: str) -> records_pb2.RecordBatch:
     )
 
 
+@pytest.mark.longer
 def test_a_request_that_is_throttled_midway_is_not_overtaken() -> None:
     async def scenario(cluster: SimCluster) -> None:
         stream = Stream.through(leading(cluster))

@@ -9,6 +9,8 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
+import pytest
+
 from cluster.raft.errors import RaftRefused
 from cluster.raft.state import RaftOptions
 from node.produce.service import ProduceLimits
@@ -33,6 +35,7 @@ from tests.simulation.produce.test_produce_order import (
 from tests.simulation.produce.test_producing import batch, play, produce, stored
 
 
+@pytest.mark.longer
 def test_a_partition_without_quorum_holds_up_no_other_one() -> None:
     """Its leader keeps what it was given, and that is as much as it takes; so streams wait there
     until deadlines make room, and no longer."""
@@ -95,7 +98,7 @@ def test_a_node_that_stops_under_load_leaves_nobody_in_doubt() -> None:
                     await asyncio.sleep(0.02)
 
         callers = [asyncio.ensure_future(call_again_and_again()) for _ in range(30)]
-        await asyncio.sleep(0.5)
+        await cluster.until(lambda: told["stored"] > 2 * len(callers), "a steady load")
         await stopping.services.stop(grace_s=5.0)
         enough.set()
         await asyncio.gather(*callers)
@@ -207,6 +210,7 @@ def without_reading_answers(
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_a_client_that_reads_no_answers_is_read_no_further() -> None:
     """Else its node would keep an answer for everything that it goes on sending."""
 
@@ -217,6 +221,7 @@ def test_a_client_that_reads_no_answers_is_read_no_further() -> None:
     without_reading_answers(ProduceLimits(connection_requests_max=16), request, check)
 
 
+@pytest.mark.longer
 def test_answers_count_by_what_they_take_and_not_by_the_size_of_their_requests() -> None:
     """A batch without partition is answered record by record: 50 empty ones take 100 bytes there,
     and 4 KB back."""

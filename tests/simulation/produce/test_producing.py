@@ -171,6 +171,7 @@ async def check_all_once_in_order(
     assert len(values) == count * len(writers)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(6))
 def test_streams_through_any_node_keep_order_while_nodes_crash(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -191,6 +192,7 @@ def test_streams_through_any_node_keep_order_while_nodes_crash(seed: int) -> Non
     play(scenario, seed=seed)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_streams_through_any_node_keep_order_over_a_bad_network(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:

@@ -143,6 +143,7 @@ def test_a_named_producer_goes_on_and_fences_its_older_process() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_only_producers_without_a_name_are_forgotten() -> None:
     """Whoever opens a name again goes by what is stored, and would store all of it once more."""
 
@@ -267,6 +268,7 @@ def test_a_full_disk_is_named() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_R19_storage_under_pressure_holds_and_then_throttles() -> None:
     async def scenario(cluster: SimCluster) -> None:
         for node in cluster.nodes.values():

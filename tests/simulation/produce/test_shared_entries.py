@@ -55,6 +55,7 @@ def test_repeats_are_skipped_within_one_entry(version, compressed):
     play_at(scenario, version)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(("version", "count"), list(zip(VERSIONS, [1_100, 15_000], strict=True)))
 def test_a_batch_has_no_limit_on_ids(version, count):
     async def scenario(cluster):
@@ -104,6 +105,7 @@ def test_a_full_window_refuses_only_new_ids():
     play(scenario)
 
 
+@pytest.mark.longer
 def test_compaction_rewrites_an_entry_with_skipped_records():
     async def scenario(topic):
         records = [

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from node.metadata.topics import commands as t
 from node.metadata.topics.model import SubscriptionKind
 from quorumq import methods
@@ -114,6 +116,7 @@ def test_a_generation_is_checked_when_it_is_given() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_positions_outlive_their_leaders() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await subscribe(cluster)
@@ -133,6 +136,7 @@ def test_positions_outlive_their_leaders() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_many_partitions_without_a_leader_hold_up_none_of_the_others() -> None:
     """More than are asked at a time."""
 

@@ -44,6 +44,7 @@ NUMBERS = [b"%d" % number for number in range(30)]
 # --- whole clusters ------------------------------------------------------------------------------
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_readers_through_every_node_lose_and_repeat_nothing_while_leaders_crash(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -65,6 +66,7 @@ def test_readers_through_every_node_lose_and_repeat_nothing_while_leaders_crash(
     play(scenario, seed=seed, partitions=2)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(6))
 def test_whatever_goes_away_readers_and_relays_find_another_way(seed: int) -> None:
     """Nodes crash, stop in order or are cut off from their peers; each lacks some partition."""
@@ -98,6 +100,7 @@ async def go_away_and_come_back(cluster: SimCluster, node_id: int) -> None:
     node.start()
 
 
+@pytest.mark.longer
 def test_one_stream_survives_every_change_of_leader() -> None:
     """Of a node that has a replica, and of one that has none and relays."""
 
@@ -208,7 +211,7 @@ def test_until_an_offset_that_is_not_there_yet() -> None:
         assert ends(responses) == {0: 10}
         assert ends(await read(cluster, 1, partitions=[at(0, offset=3, until_offset=3)])) == {0: 3}
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_latest_is_what_comes_afterwards() -> None:
@@ -311,7 +314,7 @@ def test_limits_of_bytes() -> None:
             assert len(deliveries(responses)) == count
             assert ends(responses) == ({0: 10} if count == 10 else {})
 
-    play(scenario)
+    play(scenario, nodes=1)
 
 
 def test_large_batches_are_split_and_a_record_that_cannot_fit_is_told_and_skipped() -> None:

@@ -45,6 +45,7 @@ async def received(stream: ResponseStream[Response]) -> int:
     return count
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("node_id", [1, RELAY])
 def test_readers_that_take_nothing_hold_no_more_than_the_budget(node_id: int) -> None:
     async def scenario(random: Random) -> None:
@@ -64,6 +65,7 @@ def test_readers_that_take_nothing_hold_no_more_than_the_budget(node_id: int) ->
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("node_id", [1, RELAY])
 def test_who_reads_has_its_turn_among_those_that_do_not(node_id: int) -> None:
     async def scenario(random: Random) -> None:

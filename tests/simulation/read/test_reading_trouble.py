@@ -37,6 +37,7 @@ from tests.simulation.reading_harness import (
 )
 
 
+@pytest.mark.longer
 def test_a_silent_stream_has_a_heartbeat_every_15_s() -> None:
     async def scenario(cluster: SimCluster) -> None:
         loop = asyncio.get_running_loop()
@@ -132,6 +133,7 @@ def test_a_topic_that_is_deleted_ends_its_readers(again: bool) -> None:
     play(scenario, nodes=4, partitions=2)
 
 
+@pytest.mark.longer
 def test_a_record_damaged_everywhere_ends_its_partition_behind_all_that_is_good() -> None:
     async def scenario(cluster: SimCluster) -> None:
         writer = Writer(cluster, 0)
@@ -209,6 +211,7 @@ def test_many_partitions_without_a_leader_hold_up_none_of_the_others() -> None:
     play(scenario, partitions=200, copies=1)
 
 
+@pytest.mark.longer
 def test_a_replica_that_waits_for_a_checkpoint_is_left() -> None:
     """It was away for long, and its disk takes nothing."""
 
@@ -271,6 +274,7 @@ def test_an_offset_found_to_be_beyond_the_end_later_ends_that_partition_only() -
     play(scenario, partitions=2)
 
 
+@pytest.mark.longer
 def test_a_reader_that_stands_still_holds_nothing_up_and_little_in_memory() -> None:
     async def scenario(cluster: SimCluster) -> None:
         slow = open_read(cluster, 2, follow=True)

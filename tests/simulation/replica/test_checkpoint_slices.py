@@ -7,6 +7,8 @@ from dataclasses import replace
 from itertools import pairwise
 from random import Random
 
+import pytest
+
 from cluster.checkpointer import CHECKPOINTS_AT_ONCE, SLICE_BYTES
 from cluster.group import Group
 from cluster.host_options import HostOptions
@@ -42,6 +44,7 @@ class MeasuringCluster(SimCluster):
         return MeasuringEngine()
 
 
+@pytest.mark.longer
 def test_no_batch_grows_with_the_state_of_a_partition() -> None:
     async def scenario(random: Random) -> None:
         cluster = MeasuringCluster(random, checkpoint_entries_max=POSITIONS // 100)
@@ -84,6 +87,7 @@ def test_no_batch_grows_with_the_state_of_a_partition() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_what_a_restart_applies_again_is_limited_for_all_groups_together() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)
@@ -110,6 +114,7 @@ def test_what_a_restart_applies_again_is_limited_for_all_groups_together() -> No
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_checkpoints_of_many_groups_are_begun_a_few_at_a_time() -> None:
     """Each partition has some entries from its beginning: thousands of them are too many."""
 

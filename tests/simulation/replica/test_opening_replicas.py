@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+import pytest
+
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from tests.simulation.cluster import SimCluster, SimNode
 from tests.simulation.loop import run_simulation
@@ -99,6 +101,7 @@ async def most_at_once(node: SimNode) -> int:
     return most
 
 
+@pytest.mark.longer
 def test_a_new_topic_has_leaders_as_soon_as_its_replicas_are_there() -> None:
     """Nobody waits for a poll, nor for an election timeout, whichever node has its replica last."""
 

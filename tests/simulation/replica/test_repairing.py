@@ -42,6 +42,7 @@ async def harmed(cluster: SimCluster, node: SimNode, harm: Harm) -> Writer:
     return writer
 
 
+@pytest.mark.longer
 @HARMS
 def test_a_reader_sees_nothing_of_a_damaged_entry(harm: Harm) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -55,6 +56,7 @@ def test_a_reader_sees_nothing_of_a_damaged_entry(harm: Harm) -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 @HARMS
 def test_a_record_asked_for_alone_is_repaired(harm: Harm) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -69,6 +71,7 @@ def test_a_record_asked_for_alone_is_repaired(harm: Harm) -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 @HARMS
 def test_a_replica_catches_up_from_one_that_is_damaged(harm: Harm) -> None:
     """Else the others could never be filled again as long as the damaged one leads."""
@@ -112,6 +115,7 @@ def is_whole(node: SimNode, writer: Writer) -> bool:
     return writer.stored[20] in stored[0].batch
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("by_key", [False, True])
 def test_what_is_damaged_everywhere_is_told_to_consumers_and_can_be_cancelled(by_key: bool) -> None:
     """By its offset, which the error names."""

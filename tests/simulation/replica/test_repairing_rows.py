@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from quorumq import methods
 from quorumq.v1 import admin_pb2
 from tests.simulation.admin_harness import ask
@@ -42,6 +44,7 @@ async def let_age(cluster: SimCluster) -> None:
     await ask(cluster, 1, methods.ALTER_TOPIC, request)
 
 
+@pytest.mark.longer
 def test_a_trim_to_a_damaged_row_is_applied_as_everywhere() -> None:
     async def scenario(cluster: SimCluster) -> None:
         group_id = group_of(cluster)
@@ -78,6 +81,7 @@ def test_retention_goes_on_over_a_damaged_row() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_retention_with_a_row_that_nobody_has_costs_no_node() -> None:
     async def scenario(cluster: SimCluster) -> None:
         node = leading_node(cluster)
@@ -108,6 +112,7 @@ def test_a_reader_sees_nothing_of_a_damaged_row() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_file_that_stays_damaged_costs_one_replica_and_no_reader() -> None:
     async def scenario(cluster: SimCluster) -> None:
         node = leading_node(cluster)

@@ -63,6 +63,7 @@ def log_bytes(cluster: SimCluster, group_id: int) -> list[int]:
     return [local.log.log_bytes for local in cluster.replicas(group_id)]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_an_idle_partition_keeps_nothing_of_what_was_trimmed(seed: int) -> None:
     async def scenario(cluster: SimCluster, group_id: int, writer: Writer) -> None:
@@ -102,6 +103,7 @@ def test_a_busy_partition_keeps_a_bounded_tail(seed: int) -> None:
     play(scenario, seed=seed)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_settlements_leave_the_log_though_a_record_before_them_stays(seed: int) -> None:
     """Of a log that one record holds up, only records are left, also after a restart."""
@@ -226,6 +228,7 @@ def test_records_stay_for_a_subscription_that_is_about_to_go_back(kind: str) -> 
     reading_harness.play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_a_record_that_is_never_acknowledged_keeps_its_batch_alone(seed: int) -> None:
     """On every replica, also on one that was away: some of what is gone by now it has, some not."""
@@ -282,6 +285,7 @@ def left(cluster: SimCluster, group_id: int) -> list[int]:
     return sorted({machine.count_records() for machine in machines})
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_a_replica_that_missed_more_than_the_tail_catches_up(seed: int) -> None:
     async def scenario(cluster: SimCluster, group_id: int, writer: Writer) -> None:

@@ -39,6 +39,7 @@ def test_a_record_of_a_quiet_partition_is_soon_at_all_replicas(seed: int) -> Non
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("pause_s", [0.0, 0.002])
 def test_a_busy_partition_announces_nothing(pause_s: float) -> None:
     """Nor while a producer has its answer and has not sent the next record yet."""

@@ -249,6 +249,7 @@ def test_a_group_between_two_leaders_gets_one_again() -> None:
     run_simulation(scenario, seed=217)
 
 
+@pytest.mark.longer
 def test_a_wiped_node_comes_back_as_new_and_is_given_all_again() -> None:
     """Rules R9, R10, R12 and bug class 16."""
 

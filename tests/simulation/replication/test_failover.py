@@ -14,6 +14,7 @@ from cluster.tasks import TaskGroup
 from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
 from tests.simulation.replication.test_cluster import Writer
+from tests.tiers import tiered
 
 PARTITIONS = 100
 
@@ -68,7 +69,7 @@ async def time_without_leader(cluster: SimCluster, *, vanish: bool, busy: bool) 
     return asyncio.get_running_loop().time() - begun
 
 
-@pytest.mark.parametrize("busy", [False, True])
+@pytest.mark.parametrize("busy", tiered([False, True], longer=1))
 @pytest.mark.parametrize("seed", range(3))
 def test_a_killed_node_is_replaced_at_once(seed: int, *, busy: bool) -> None:
     async def scenario(random: Random) -> None:
@@ -81,6 +82,7 @@ def test_a_killed_node_is_replaced_at_once(seed: int, *, busy: bool) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("busy", [False, True])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_node_that_falls_silent_is_replaced_after_an_election_timeout(
@@ -97,6 +99,7 @@ def test_a_node_that_falls_silent_is_replaced_after_an_election_timeout(
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_a_node_that_avoids_leadership_is_given_no_leadership() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)

@@ -7,6 +7,8 @@ from collections import Counter
 from dataclasses import replace
 from random import Random
 
+import pytest
+
 from cluster.controller.leader_balance import BalanceOptions, LeaderBalance
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.tasks import TaskGroup
@@ -27,6 +29,7 @@ def leaders(cluster: SimCluster) -> Counter[int]:
     )
 
 
+@pytest.mark.longer
 def test_a_topic_that_is_being_created_is_no_imbalance() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)
@@ -59,6 +62,7 @@ async def after_a_crash(random: Random, balance: BalanceOptions) -> SimCluster:
     return cluster
 
 
+@pytest.mark.longer
 def test_a_node_that_comes_back_soon_leads_what_it_led() -> None:
     async def scenario(random: Random) -> None:
         cluster = await after_a_crash(random, BalanceOptions(moves_max=10))
@@ -70,6 +74,7 @@ def test_a_node_that_comes_back_soon_leads_what_it_led() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_leaderships_are_looked_at_in_slices() -> None:
     """Of 20,000 partitions the whole plan takes a fifth of a second."""
 
@@ -96,6 +101,7 @@ def test_leaderships_are_looked_at_in_slices() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_a_leadership_that_went_home_by_itself_is_not_asked_for() -> None:
     """A controller that has just lost its place may have moved it, or the group elected anew. Each
     that was asked for in vain held up the others for a second."""

@@ -167,6 +167,7 @@ def test_a_drained_node_holds_nothing_and_may_be_removed(seed: int) -> None:
     play(scenario, seed=seed, nodes=4)
 
 
+@pytest.mark.longer
 @SEEDS
 def test_a_node_hears_that_it_was_removed(seed: int) -> None:
     """It may be the one that was asked for it, and owes the answer. (Found by seed 109 of the
@@ -187,6 +188,7 @@ def test_a_node_hears_that_it_was_removed(seed: int) -> None:
     play(scenario, seed=seed, nodes=4)
 
 
+@pytest.mark.longer
 @SEEDS
 def test_a_drain_goes_on_through_crashes_of_the_nodes_that_lead(seed: int) -> None:
     async def scenario(cluster: Members) -> None:
@@ -203,6 +205,7 @@ def test_a_drain_goes_on_through_crashes_of_the_nodes_that_lead(seed: int) -> No
     play(scenario, seed=seed, nodes=4)
 
 
+@pytest.mark.longer
 @SEEDS
 def test_a_wiped_node_comes_back_as_somebody_new_and_is_filled_again(seed: int) -> None:
     """Rule R12."""
@@ -216,6 +219,7 @@ def test_a_wiped_node_comes_back_as_somebody_new_and_is_filled_again(seed: int) 
     play(scenario, seed=seed)
 
 
+@pytest.mark.longer
 @SEEDS
 def test_a_dead_node_is_replaced_by_another(seed: int) -> None:
     async def scenario(cluster: Members) -> None:
@@ -230,6 +234,7 @@ def test_a_dead_node_is_replaced_by_another(seed: int) -> None:
     play(scenario, seed=seed)
 
 
+@pytest.mark.longer
 @SEEDS
 def test_a_node_joins_though_it_was_not_told_of_the_one_that_leads(seed: int) -> None:
     """Founders go, and those who join are still told of them only."""
@@ -248,6 +253,7 @@ def test_a_node_joins_though_it_was_not_told_of_the_one_that_leads(seed: int) ->
     play(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_a_node_that_moved_is_found_by_others_that_start_with_its_old_address() -> None:
     """Their settings have it. Their catalogs know better, but may as well be older."""
 
@@ -281,6 +287,7 @@ def test_a_node_that_moved_is_found_by_others_that_start_with_its_old_address() 
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("third", ["is lost later", "was lost before"])
 def test_two_nodes_that_moved_find_each_other_when_both_start_again(third: str) -> None:
     """Each has the old address of the other in its settings, and the new one in its catalog."""
@@ -352,6 +359,7 @@ def knows_itself(cluster: Members, node_id: int) -> bool:
     return broker is not None and broker.controller.catalog.member(node_id) is not None
 
 
+@pytest.mark.longer
 @SEEDS
 def test_leaders_come_home_after_a_rolling_restart(seed: int) -> None:
     async def scenario(cluster: Members) -> None:
@@ -389,6 +397,7 @@ def test_the_controller_keeps_an_odd_number_of_voters(nodes: int) -> None:
     play(scenario, seed=nodes, nodes=nodes, records=20)
 
 
+@pytest.mark.longer
 def test_after_a_power_cut_nothing_that_was_moved_away_comes_back() -> None:
     """The catalog replays the past on every node at once; replicas of the past must not wake up and
     elect a leader of their own (node/replica/local.py)."""

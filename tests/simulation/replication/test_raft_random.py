@@ -10,11 +10,14 @@ import pytest
 
 from tests.simulation.raft_replica import REAL
 from tests.simulation.raft_search import run
+from tests.tiers import tiered
 
 SEEDS = [range(first, first + 50) for first in range(0, 250, 50)]
 
 
-@pytest.mark.parametrize("seeds", SEEDS, ids=lambda seeds: f"{seeds.start}-{seeds.stop - 1}")
+@pytest.mark.parametrize(
+    "seeds", tiered(SEEDS, longer=4), ids=lambda seeds: f"{seeds.start}-{seeds.stop - 1}"
+)
 def test_random_schedules_keep_the_invariants(seeds: range) -> None:
     facts: Counter[str] = Counter()
     for seed in seeds:

@@ -80,6 +80,7 @@ def test_two_of_five_nodes_are_lost_and_with_them_the_majority_of_a_partition() 
     play(scenario, nodes=5)
 
 
+@pytest.mark.longer
 def test_a_recovered_partition_gets_its_replicas_back_though_the_lost_ones_had_more() -> None:
     """The one that is left was away while the others took records, and changed members."""
 
@@ -179,6 +180,7 @@ async def give_up(cluster: SimCluster, value: bytes) -> None:
         await consumer.close()
 
 
+@pytest.mark.longer
 def test_a_recovered_partition_loses_no_dead_letters() -> None:
     """Those that it gives up now get numbers that it gave to others before, and forgot."""
 
@@ -199,6 +201,7 @@ def test_a_recovered_partition_loses_no_dead_letters() -> None:
     play(scenario, nodes=5)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", ["queue", "stream"])
 def test_a_consumer_goes_on_with_a_recovered_partition(kind: str) -> None:
     """It remembers leases or a position that the partition forgot: new records are no repeats. What
@@ -238,6 +241,7 @@ def test_a_consumer_goes_on_with_a_recovered_partition(kind: str) -> None:
     play(scenario, nodes=5)
 
 
+@pytest.mark.longer
 def test_receipts_from_before_a_recovery_settle_nothing_new() -> None:
     """Their records are lost, and others are at the same offsets now."""
 

@@ -66,6 +66,7 @@ def test_r10_a_broken_catch_up_goes_on_until_it_is_done(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_r10_a_crash_during_a_catch_up_leaves_the_old_replica_or_the_new_one(seed: int) -> None:
     """Bug class 18: a crash in the middle of an installation, at either end."""
@@ -158,6 +159,7 @@ def catch_up_server(
     return local.group, server
 
 
+@pytest.mark.longer
 def test_r10_the_log_stays_for_each_catch_up_that_is_served() -> None:
     """One that ends takes nothing from another of the same group."""
 
@@ -231,6 +233,7 @@ class Forger(Sender):
             yield chunk
 
 
+@pytest.mark.longer
 def test_r10_a_sender_writes_nothing_but_rows_of_its_group() -> None:
     """Rows come with their keys: one of them could be another group's vote."""
 
@@ -274,6 +277,7 @@ class DamagedDisk(Sender):
             yield chunk
 
 
+@pytest.mark.longer
 def test_r10_a_damaged_checkpoint_is_written_anew_for_who_needs_it() -> None:
     """Its node has the state in memory."""
 
@@ -294,6 +298,7 @@ def test_r10_a_damaged_checkpoint_is_written_anew_for_who_needs_it() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_r10_a_damaged_row_of_a_catch_up_costs_another_fetch() -> None:
     """Nobody was promised it yet: neither the replica nor its node has lost anything."""
 
@@ -323,6 +328,7 @@ def knows_its_size(cluster: SimCluster, group_id: int) -> bool:
     return replica_of(cluster.nodes[3], group_id).log.log_bytes > 0.9 * stored_bytes
 
 
+@pytest.mark.longer
 def test_a_replica_that_caught_up_knows_how_much_it_stores() -> None:
     """It never had the entries without records that the others have deleted. The size of its log
     decides whether what is trimmed is worth a checkpoint, and what is garbage on the disk."""
@@ -352,6 +358,7 @@ def test_a_replica_that_caught_up_knows_how_much_it_stores() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_a_hole_takes_no_size_off_a_log_that_was_fetched_without_it() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)
@@ -392,6 +399,7 @@ class Dying(Sender):
             yield chunk
 
 
+@pytest.mark.longer
 def test_what_a_broken_catch_up_left_is_nothing_to_a_replica_that_goes_on_alone() -> None:
     """The others are lost for good, and with them the records that it had fetched a part of. It
     gives their offsets to others."""
@@ -424,6 +432,7 @@ def test_what_a_broken_catch_up_left_is_nothing_to_a_replica_that_goes_on_alone(
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_a_catch_up_begins_anew_when_a_recovery_looks_at_its_replica() -> None:
     """Another replica may be the one that goes on, and know nothing of what was fetched."""
 
@@ -447,6 +456,7 @@ def test_a_catch_up_begins_anew_when_a_recovery_looks_at_its_replica() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 @pytest.mark.logs_exception("UnknownFormat")
 def test_r10_a_checkpoint_that_this_code_can_not_read_stops_one_replica() -> None:
     async def scenario(random: Random) -> None:

@@ -102,6 +102,7 @@ def one_node(cluster: SimCluster, group_id: int, *, leads: bool) -> SimNode:
     )
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_r14_a_flipped_bit_in_the_synced_log_makes_a_node_start_anew_and_never_with_less(
     seed: int,
@@ -142,6 +143,7 @@ def test_r14_a_flipped_bit_in_the_synced_log_makes_a_node_start_anew_and_never_w
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_r14_an_older_copy_of_a_disk_is_noticed() -> None:
     """All in it fits together. But the leaders know what this node had acknowledged."""
 

@@ -45,6 +45,7 @@ def test_r12_a_cluster_is_founded_only_when_every_initial_node_has_answered(miss
     run_simulation(scenario, seed=missing)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("wiped", [1, 2])
 def test_r12_a_wiped_node_never_founds_a_second_cluster(wiped: int) -> None:
     """Bug class 16 (rabbitmq-server#15725), the founder itself included; and if the others can not
@@ -119,6 +120,7 @@ def test_r12_a_node_is_not_heard_as_a_replica_that_is_not_on_it() -> None:
     run_simulation(scenario, seed=5)
 
 
+@pytest.mark.longer
 def test_r12_an_emptied_node_is_added_as_a_new_incarnation() -> None:
     """Dissertation §11.2: a server that lost its disk may not come back under its identity."""
 
@@ -143,6 +145,7 @@ def test_r12_an_emptied_node_is_added_as_a_new_incarnation() -> None:
     run_simulation(scenario, seed=2)
 
 
+@pytest.mark.longer
 def test_an_empty_node_does_not_take_the_place_of_one_that_lives(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -175,6 +178,7 @@ def test_an_empty_node_does_not_take_the_place_of_one_that_lives(
     run_simulation(scenario, seed=3)
 
 
+@pytest.mark.longer
 def test_an_empty_node_waits_where_the_last_copy_would_be_lost(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

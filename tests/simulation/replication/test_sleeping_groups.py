@@ -6,6 +6,8 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+import pytest
+
 from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
 from tests.simulation.replication.test_cluster import Writer
@@ -29,6 +31,7 @@ async def asleep(random: Random) -> SimCluster:
     return cluster
 
 
+@pytest.mark.longer
 def test_groups_sleep_while_a_node_is_down_and_soon_after_it_is_back() -> None:
     async def scenario(random: Random) -> None:
         cluster = await asleep(random)
@@ -45,6 +48,7 @@ def test_groups_sleep_while_a_node_is_down_and_soon_after_it_is_back() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_a_node_that_stood_still_is_told_what_it_missed() -> None:
     """Its replicas sleep, and it saw no silence of the others: it does not ask."""
 

@@ -53,6 +53,7 @@ async def test_routing_continues_through_an_election(cluster):
         assert publishers[other].route("amq.direct", ("key",), list).is_routed
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(1, 4))
 def test_an_acknowledged_change_applies_on_every_node_under_faults(seed):
     async def scenario(cluster):

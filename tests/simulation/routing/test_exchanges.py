@@ -137,7 +137,7 @@ async def test_an_exclusive_queue_is_bound_by_its_owner_and_its_bindings_die_wit
     assert not catalog.bindings
 
 
-@simulated
+@simulated(nodes=1)
 async def test_listings_come_in_pages(cluster):
     caller = RoutingCaller(cluster)
     await RoutingCaller(cluster, namespace="b").exchange("x")
@@ -172,7 +172,7 @@ def test_nothing_is_routed_while_an_older_node_is_a_member():
     simulate(scenario, prepare=prepare)
 
 
-@simulated
+@simulated(nodes=1)
 async def test_costly_keys_get_their_own_turn_and_too_many_are_refused(cluster):
     caller, stem = RoutingCaller(cluster), "a." * 120
     await caller.queues("a")

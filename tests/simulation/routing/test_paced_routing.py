@@ -127,6 +127,7 @@ def test_many_bindings_are_deleted_in_parts(monkeypatch, end):
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch):
     monkeypatch.setattr(fan_out_window, "WINDOW_BATCHES", 3)
     monkeypatch.setattr(fan_out_window, "_NARROW_QUEUES_MAX", 4)

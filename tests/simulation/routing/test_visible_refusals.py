@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.cli.exchange_publish import LinePublisher
 from node.queues import refused_copies
 from quorumq.v1 import errors_pb2 as errors
@@ -24,7 +26,7 @@ async def described(caller, name):
     return (await caller.call("get_queue", pb.GetQueueRequest, name=name)).queue
 
 
-@simulated
+@simulated(nodes=1)
 async def test_each_result_separates_the_queues_that_stored_from_those_that_refused(cluster):
     caller = await with_picky_queue(cluster, SMALL)
     records = [Record(), Record(value=LARGE), Record()]
@@ -52,6 +54,7 @@ async def test_a_refusal_does_not_reveal_a_foreign_queue(setup):
     assert (result.refused_count, list(result.refusals)) == (1, [])
 
 
+@pytest.mark.longer
 def test_refusals_are_summed_over_the_nodes_that_answer_and_are_logged_rarely(caplog):
     async def scenario(cluster):
         caller = await with_picky_queue(cluster, SMALL | {"dedup_window_count": 0})
@@ -101,7 +104,7 @@ async def test_an_exclusive_queue_shows_its_refusals(cluster):
     assert (await described(RoutingCaller(cluster, 3), "full")).refused_messages == 1
 
 
-@simulated
+@simulated(nodes=1)
 async def test_delayed_messages_are_counted_until_they_are_due(cluster):
     caller = RoutingCaller(cluster)
     await caller.queues("later", length_max=1, overflow="QUEUE_OVERFLOW_REJECT_PUBLISH")
@@ -131,4 +134,4 @@ def test_the_command_counts_stored_and_refused_copies_apart():
             assert publisher.refused_by_queue == {"small": 1}
             assert publisher.reasons == {"RECORD_TOO_LARGE"}
 
-    in_cluster(scenario)
+    in_cluster(scenario, nodes=1)

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.consume.push.source import Disposition
 from node.queues.transient.forwarding import LINK_BYTES_MAX, ForwardingReceiver
 from node.records.deaths import deaths_of
@@ -85,6 +87,7 @@ async def test_messages_for_a_live_queue_out_of_reach_are_bounded_and_refused(cl
     assert queue.message_count == 1
 
 
+@pytest.mark.longer
 @simulated
 async def test_replies_reach_their_mailbox_without_a_catalog_write(cluster):
     await asyncio.sleep(3)

@@ -100,6 +100,7 @@ async def test_a_restart_frees_the_names_of_the_earlier_process(cluster):
     await cluster.until(lambda: not names_in_catalog(cluster), "a free name", within_s=1)
 
 
+@pytest.mark.longer
 @simulated
 async def test_only_the_node_that_was_cut_off_for_long_loses_its_queues(cluster):
     connections = {n: OwningConnection(cluster, n) for n in cluster.nodes}
