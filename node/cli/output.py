@@ -17,9 +17,6 @@ from typing import Any, Generic, TypeVar
 
 from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.message import Message
-from rich import box
-from rich.console import Console
-from rich.table import Table
 
 from quorumq.consumed import ConsumedRecord
 from quorumq.records import Header, Record
@@ -200,6 +197,11 @@ class ItemPrinter(Generic[T]):
 
 
 def table(rows: Iterable[Sequence[str]], headings: Sequence[str], *, title: str = "") -> None:
+    # Importing rich takes a tenth of a command's start-up time, and many commands print no table.
+    from rich import box
+    from rich.console import Console
+    from rich.table import Table
+
     out = Table(box=box.SIMPLE_HEAD, title=title or None, title_justify="left", pad_edge=False)
     rows = list(rows)
     for i, heading in enumerate(headings):
