@@ -1,4 +1,4 @@
-"""Clusters of real processes. The shared one is put back in order before each test that uses it.
+"""Clusters of real processes. A shared one is reset before each test that uses it.
 
 All tests here run in one event loop: grpc.aio's poller, one for the process, does not forget a loop
 that is closed.
@@ -32,16 +32,39 @@ async def shared_cluster() -> AsyncIterator[LocalCluster]:
         yield cluster
 
 
-@pytest_asyncio.fixture(loop_scope="session")
-async def cluster(shared_cluster: LocalCluster) -> LocalCluster:
-    """Three nodes, all of them up, and no topics, whatever the test before left."""
-    for node_id in shared_cluster.running:
-        shared_cluster.resume(node_id)
-    await shared_cluster.start()
-    async with await connect(shared_cluster.servers) as client:
+@pytest_asyncio.fixture(scope="session", loop_scope="session")
+async def shared_node() -> AsyncIterator[LocalCluster]:
+    async with LocalCluster(1) as cluster:
+        yield cluster
+
+
+async def _reset(cluster: LocalCluster) -> LocalCluster:
+    """Brings all nodes up and deletes all topics, whatever the previous test left."""
+    for node_id in cluster.running:
+        cluster.resume(node_id)
+    await cluster.start()
+    async with await connect(cluster.servers) as client:
         for topic in await client.admin.list_topics():
             await client.admin.delete_topic(topic.name)
-    return shared_cluster
+    return cluster
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def cluster(shared_cluster: LocalCluster) -> LocalCluster:
+    """Returns three running nodes without topics."""
+    return await _reset(shared_cluster)
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def single_node(shared_node: LocalCluster) -> LocalCluster:
+    """Returns one node without topics. A module that needs no more makes this its `cluster`."""
+    return await _reset(shared_node)
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def three_nodes(shared_cluster: LocalCluster) -> LocalCluster:
+    """Returns the usual `cluster` in a module that has replaced it."""
+    return await _reset(shared_cluster)
 
 
 @pytest_asyncio.fixture(loop_scope="session")
@@ -64,6 +87,6 @@ def pytest_runtest_makereport(item: pytest.Item, call: Any) -> Iterator[None]:
     if not report.failed or not isinstance(item, pytest.Function):
         return
     for name, value in item.funcargs.items():
-        if isinstance(value, LocalCluster) and name != "shared_cluster":
+        if isinstance(value, LocalCluster) and not name.startswith("shared_"):
             words = "\n".join(node.last_words() for node in value.nodes.values())
             report.sections.append((f"nodes of {name}", words))

@@ -19,8 +19,8 @@ PARTITIONS = 6
 WITHIN_S = 40.0  # no step of any test takes longer
 _BURST = 8
 _BATCH_BYTES = 128  # a burst is several batches: requests are pipelined, and repeated ones overlap
-_PAUSE_S = 0.05  # of a worker between bursts: nodes that start want their share of the processors
-PROGRESS = 10 * _BURST  # far more than a partition can have in flight: the last ones are new
+_PAUSE_S = 0.1  # of a worker between bursts, which leaves processor time for the nodes
+PROGRESS = 5 * _BURST  # more than a partition can have in flight, so the last records are new
 
 
 class Place(NamedTuple):

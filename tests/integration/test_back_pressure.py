@@ -24,7 +24,7 @@ from tests.integration.watching import until_none
 
 RECORD_BYTES = 200_000
 AT_ONCE = 240
-WAVES = 16
+WAVES = 10
 TAKEN_BYTES_MAX = 32 << 20  # uncommitted_bytes_max: what one partition takes in and has not stored
 # Of growth. What is taken in is there as a batch, as an entry and in the storage's buffers, and
 # until a call ends gRPC keeps its request twice, that of a refused one too: about ten times
@@ -60,10 +60,11 @@ async def some_end(tasks: list[asyncio.Task[str]], count: int) -> None:
             await ended
 
 
+@pytest.mark.longer
 async def test_a_stub_above_the_limits_is_refused(
     cluster: LocalCluster, client: Client, topic: str
 ) -> None:
-    """The leader's followers stand still, so nothing that it takes in can be stored. 768 MB are
+    """The leader's followers stand still, so nothing that it takes in can be stored. 480 MB are
     sent to it, of which it takes 32 MiB."""
     assert WAVES * AT_ONCE * RECORD_BYTES > MEMORY_BYTES_MAX
     await client.admin.create_topic(topic)

@@ -4,6 +4,7 @@ import asyncio
 import os
 
 import pytest
+import pytest_asyncio
 
 from node.api.names import escape
 from node.backup import manifest
@@ -28,6 +29,11 @@ from tests.integration.backups import (
 from tests.integration.sqs_calls import SqsCalls
 
 
+@pytest.fixture
+def cluster(single_node):
+    return single_node
+
+
 def numbered(count, size=1):
     return [b"%d" % number + os.urandom(size) for number in range(count)]
 
@@ -47,7 +53,14 @@ async def redrive(client):
         pass
 
 
-async def test_another_cluster_gets_every_kind_of_state(client, tmp_path):
+@pytest_asyncio.fixture(loop_scope="session")
+async def replicated(three_nodes):
+    async with connect(three_nodes.servers) as client:
+        yield client
+
+
+async def test_another_cluster_gets_every_kind_of_state(replicated, tmp_path):
+    client = replicated
     await client.admin.create_topic("jobs")
     await client.admin.create_topic("dead")
     await create_queue(client, dead_letter_topic="dead")

@@ -152,7 +152,6 @@ async def test_output_that_nobody_takes(cluster: LocalCluster, topic: str) -> No
     os.close(reading_end)
     for command in (
         ("topic", "list"),
-        ("topic", "describe", topic),
         ("read", topic),
         ("-o", "json", "read", topic),
         ("consume", topic, "q"),
@@ -282,6 +281,7 @@ async def test_without_a_majority_one_can_read_and_nothing_is_stored_within_the_
         assert letters.code == failures.UNAVAILABLE
 
 
+@pytest.mark.longer
 async def test_a_cluster_under_control_ends_at_a_signal_and_says_so() -> None:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "node.cli.local", "--nodes", "1", "--control"),

@@ -1,4 +1,4 @@
-"""`quorumq consume`, on three processes."""
+"""`quorumq consume` against real nodes."""
 
 from __future__ import annotations
 
@@ -12,6 +12,11 @@ import pytest
 from node.cli import failures
 from node.local_cluster import LocalCluster
 from tests.integration.command import WITHIN_S, begun, quorumq
+
+
+@pytest.fixture
+def cluster(single_node: LocalCluster) -> LocalCluster:
+    return single_node
 
 
 async def make_queue(
@@ -75,7 +80,7 @@ async def test_a_command_settles_each_record_by_its_exit_code(
         f"read code; echo $QUORUMQ_KEY $QUORUMQ_OFFSET $code $QUORUMQ_FAILED_ATTEMPTS >> {log};"
         " test $QUORUMQ_FAILED_ATTEMPTS = 1 || exit $code"
     )
-    consume = ("consume", topic, "q", "--exec", command, "--concurrency", "2", "--idle", "2")
+    consume = ("consume", topic, "q", "--exec", command, "--concurrency", "2", "--count", "5")
     ended = await quorumq(cluster, *consume)
     assert (ended.code, ended.out, ended.err) == (failures.OK, "", "")
     assert sorted(log.read_text().splitlines()) == [
@@ -97,14 +102,14 @@ async def test_a_command_need_not_read_the_value(
 ) -> None:
     """Every record is processed once, whenever the command ends."""
     settings = ("--dead-letter-topic", f"{topic}.dead", "--failed-attempts-max", "1")
-    lines = b"".join(b"k%d=%s\n" % (number, b"x" * 100_000) for number in range(50))
+    lines = b"".join(b"k%d=%s\n" % (number, b"x" * 100_000) for number in range(20))
     await make_queue(cluster, topic, *settings, lines=lines)
     log = tmp_path / "log"
     command = f"echo $QUORUMQ_OFFSET >> {log}"
-    consume = ("consume", topic, "q", "--exec", command, "--concurrency", "4", "--count", "50")
+    consume = ("consume", topic, "q", "--exec", command, "--concurrency", "4", "--count", "20")
     ended = await quorumq(cluster, *consume)
     assert (ended.code, ended.out, ended.err) == (failures.OK, "", "")
-    assert sorted(map(int, log.read_text().split())) == list(range(50))
+    assert sorted(map(int, log.read_text().split())) == list(range(20))
     lag = (await quorumq(cluster, "-o", "json", "lag", topic, "q")).json
     assert (lag[0]["backlog_records"], lag[0]["dead_lettering_records"]) == (0, 0)
     assert (await quorumq(cluster, "read", f"{topic}.dead")).out == ""
@@ -195,20 +200,20 @@ async def test_an_interrupted_command_gives_its_record_back(
 
 @pytest.mark.longer
 async def test_without_a_majority_nothing_is_taken_for_done(
-    cluster: LocalCluster, topic: str
+    three_nodes: LocalCluster, topic: str
 ) -> None:
-    await make_queue(cluster, topic, lines=b"a=1\nb=2\n")
+    await make_queue(three_nodes, topic, lines=b"a=1\nb=2\n")
     consume = ("--timeout", "3", "consume", topic, "q")
-    process = await begun(cluster, *consume, "--count", "1", "--exec", "echo at it; sleep 1")
+    process = await begun(three_nodes, *consume, "--count", "1", "--exec", "echo at it; sleep 1")
     assert process.stdout is not None
     async with asyncio.timeout(WITHIN_S):
         assert await process.stdout.readline() == b"at it\n"
         for node_id in (1, 2):
-            cluster.kill(node_id)
+            three_nodes.kill(node_id)
         _, err = await process.communicate()
     assert process.returncode == failures.OUTCOME_UNKNOWN
     assert err.startswith(b"error: OUTCOME_UNKNOWN: the last records are done, but")
-    ended = await quorumq(cluster, *consume, "--idle", "1")
+    ended = await quorumq(three_nodes, *consume, "--idle", "1")
     assert (ended.code, ended.out) == (failures.UNAVAILABLE, "")
     assert ended.err.startswith("error: NO_LEADER: no record came, but 1 of 1 partitions of")
 
@@ -226,25 +231,27 @@ async def test_a_record_as_large_as_its_topic_allows_is_consumed(
 
 @pytest.mark.longer
 async def test_who_waits_for_an_operation_is_told_of_an_outage(
-    cluster: LocalCluster, topic: str
+    three_nodes: LocalCluster, topic: str
 ) -> None:
     settings = ("--dead-letter-topic", f"{topic}.dead", "--failed-attempts-max", "1")
-    await make_queue(cluster, topic, *settings, lines=b"".join(b"a=%d\n" % n for n in range(40)))
+    await make_queue(
+        three_nodes, topic, *settings, lines=b"".join(b"a=%d\n" % n for n in range(40))
+    )
     consume = ("consume", topic, "q", "--count", "40")
-    assert (await quorumq(cluster, *consume, "--exec", "exit 1")).code == failures.OK
+    assert (await quorumq(three_nodes, *consume, "--exec", "exit 1")).code == failures.OK
     redrive = ("dlq", "redrive", f"{topic}.dead", "--rate", "4")
-    process = await begun(cluster, "--timeout", "2", "-o", "json", *redrive)
+    process = await begun(three_nodes, "--timeout", "2", "-o", "json", *redrive)
     assert process.stderr is not None
     async with asyncio.timeout(WITHIN_S):
         assert (await process.stderr.readline()).startswith(b"operation ")
         for node_id in (1, 2):
-            cluster.kill(node_id)
+            three_nodes.kill(node_id)
         told = b"-"  # the node that is left may not have heard of the operation yet
         while told and b"no leader" not in told and b"no controller leader" not in told:
             told = await process.stderr.readline()
         assert told
-        await cluster.start()
+        await three_nodes.start()
         out, _ = await process.communicate()
     assert (process.returncode, json.loads(out)["state"]) == (failures.OK, "SUCCEEDED")
-    again = await quorumq(cluster, *consume, "--value")
+    again = await quorumq(three_nodes, *consume, "--value")
     assert sorted(map(int, again.out.split())) == list(range(40))

@@ -216,7 +216,9 @@ async def test_streams_survive_a_token_refresh(tenant: Tenant, tmp_path: Path) -
 
 
 @pytest.mark.longer
-@both_channels
+@pytest.mark.parametrize(
+    "channel_kind", ["grpc", pytest.param("h2", marks=pytest.mark.exhaustive)], indirect=True
+)
 async def test_a_throttled_producer_waits_on_its_node(tenant: Tenant) -> None:
     name, value = tenant.name, bytes(100_000)
     await tenant.grant("produce")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Literal
 
 import pytest
@@ -40,6 +41,11 @@ ENDINGS = """
         send(producer, b"e")
         sys.exit(0)
 """
+
+
+@pytest.fixture
+def cluster(single_node: LocalCluster) -> LocalCluster:
+    return single_node
 
 
 async def test_exit_flushes(cluster: LocalCluster, client: Client, topic: str) -> None:
@@ -84,22 +90,22 @@ async def test_exit_sends_settlements(cluster: LocalCluster, client: Client, top
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize(
-    ("kind", "setting", "limit_s"),
-    [
-        ("queue", "session_timeout_ms", 5),
-        ("stream", "session_timeout_ms", 5),
-        ("queue", "lease_ms", 1),
-    ],
-)
-async def test_a_blocked_loop_is_reported(
+async def test_a_blocked_loop_is_reported(cluster: LocalCluster, client: Client) -> None:
+    await asyncio.gather(
+        block_the_loop(cluster, client, "queue", "session_timeout_ms", 5),
+        block_the_loop(cluster, client, "stream", "session_timeout_ms", 5),
+        block_the_loop(cluster, client, "queue", "lease_ms", 1),
+    )
+
+
+async def block_the_loop(
     cluster: LocalCluster,
     client: Client,
-    topic: str,
     kind: Literal["queue", "stream"],
     setting: str,
     limit_s: int,
 ) -> None:
+    topic = f"{kind}-{setting}"
     await client.admin.create_topic(topic)
     await client.admin.create_subscription(topic, "s", kind=kind)
     await client.send(topic, b"job")

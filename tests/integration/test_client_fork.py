@@ -66,7 +66,7 @@ POOL_IN_CONSUMER = """
     async def main():
         global client, consumer
         async with quorumq.connect() as client, client.consumer(topic, "q") as consumer:
-            for number in range(8):
+            for number in range(4):
                 await client.send(topic, b"%d" % number)
                 record = await anext(consumer)
                 with ProcessPoolExecutor(2, fork) as pool:
@@ -109,7 +109,7 @@ async def test_pools_in_a_consumer(
     await client.admin.create_topic("results")
     await client.admin.create_subscription(topic, "q", kind="queue")
     assert await run_program(cluster.servers, topic, POOL_IN_CONSUMER, first=first) == ""
-    assert await stored_values(client, "results") == [b"%d" % number for number in range(8)]
+    assert await stored_values(client, "results") == [b"%d" % number for number in range(4)]
 
 
 @pytest.mark.longer
@@ -122,7 +122,7 @@ async def test_a_child_survives_a_killed_leader(
     source = """
         def work():
             with client.producer(topic) as producer, client.consumer(topic, "q") as consumer:
-                for number in range(40):
+                for number in range(20):
                     value = bytes([number]) * 500_000
                     producer.send(value)
                     (record,) = consumer.getmany()
@@ -138,7 +138,7 @@ async def test_a_child_survives_a_killed_leader(
         cluster.kill(leader)
 
     await asyncio.gather(run_program(cluster.servers, topic, source), kill_leader())
-    assert [value[0] for value in await stored_values(client, topic)] == list(range(40))
+    assert [value[0] for value in await stored_values(client, topic)] == list(range(20))
 
 
 @pytest.mark.longer

@@ -61,14 +61,16 @@ async def test_idle_connections_on_every_port_leave_descriptors_for_storage(
 
 
 @pytest.mark.longer
-async def test_a_burst_below_calls_max_is_answered(cluster: LocalCluster) -> None:
-    async with grpc.aio.insecure_channel(cluster.nodes[1].client_endpoint) as channel:
+async def test_a_burst_below_calls_max_is_answered(single_node: LocalCluster) -> None:
+    """By default, gRPC queues at most 3,000 calls. The burst is no larger than it must be, because
+    gRPC also cancels calls that a slow node has not taken within 30 s."""
+    async with grpc.aio.insecure_channel(single_node.nodes[1].client_endpoint) as channel:
         call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(
             methods.GET_METADATA.path
         )
         await call(b"")
-        cluster.pause(1)  # so that the calls arrive together
-        calls = [call(b"", timeout=2 * WITHIN_S) for _ in range(5_000)]
+        single_node.pause(1)  # so that the calls arrive together
+        calls = [call(b"", timeout=2 * WITHIN_S) for _ in range(3_200)]
         await asyncio.sleep(0)
-        cluster.resume(1)
+        single_node.resume(1)
         assert {await each.code() for each in calls} == {grpc.StatusCode.OK}

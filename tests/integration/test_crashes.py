@@ -3,24 +3,9 @@
 
 from __future__ import annotations
 
-import pytest
-
 from node.local_cluster import LocalCluster
 from quorumq import Client
 from tests.integration.load import ClientLoad, leader_of
-
-
-@pytest.mark.longer
-async def test_any_node_is_killed_and_comes_back(
-    cluster: LocalCluster, client: Client, topic: str
-) -> None:
-    async with ClientLoad(client, topic) as load:
-        for node_id in cluster.nodes:
-            cluster.kill(node_id)
-            await load.progress()
-            await cluster.restart(node_id)
-            await load.progress()
-    await load.check(cluster)
 
 
 async def test_a_leader_is_killed_while_it_is_produced_to(

@@ -26,24 +26,26 @@ async def test_a_restore_loses_no_message_of_a_declared_queue(tmp_path):
         publish = channel.default_exchange.publish
         await publish(aio_pika.Message(b"low", priority=10), "ranked")
         await publish(aio_pika.Message(b"rejected", priority=200), "work")
-        await channel.set_qos(prefetch_count=1)
+        await channel.set_qos(prefetch_count=2)
         inbox = asyncio.Queue()
         await work.consume(inbox.put)
         await (await inbox.get()).reject()
         await publish(aio_pika.Message(b"held"), "work")
         await inbox.get()
-        await publish(aio_pika.Message(b"expired", priority=100, expiration=1), "work")
+        await publish(aio_pika.Message(b"expired", priority=100, expiration=2), "work")
+        # A leased message does not expire. One that moved during the backup could appear twice.
+        await inbox.get()
 
         async def has_moved():
             ranked = await channel.declare_queue("ranked", passive=True)
-            return ranked.declaration_result.message_count >= 2
+            return ranked.declaration_result.message_count == 2
 
         await eventually(has_moved)
         await create(client, tmp_path)
 
     async def delay_the_destination(request):
         if isinstance(request, EndRestoreRequest) and request.topic == "default/ranked":
-            await asyncio.sleep(1.5)  # Meanwhile, the message in `work` expires.
+            await asyncio.sleep(2)  # Meanwhile, the message in `work` expires.
 
     async with LocalCluster(1, amqp=True) as new, await connect(new.servers) as client:
         await restore(client, tmp_path, before=delay_the_destination)

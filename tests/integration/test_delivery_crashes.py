@@ -52,14 +52,14 @@ async def test_a_lease_that_did_not_leave_its_leader_comes_from_the_next_one(
 async def test_dead_letters_leave_once_and_come_back_once(
     cluster: LocalCluster, client: Client, topic: str
 ) -> None:
-    async with QueueLoad(client, topic).running() as load:
+    async with QueueLoad(client, topic, pause_s=0.05).running() as load:
         for node_id in cluster.nodes:
             cluster.kill(node_id)
-            await load.progress()
+            await load.progress(100)
             await cluster.restart(node_id)
     count = len(load.given_up)
     # So slowly that it lasts through the kills.
-    redrive = await client.admin.redrive(load.dead_letter_topic, records_per_s_max=count // 10)
+    redrive = await client.admin.redrive(load.dead_letter_topic, records_per_s_max=count // 6)
     back: list[int] = []
     async with client.consumer(topic, "queue", window_records=count) as consumer:
         for node_id in cluster.nodes:

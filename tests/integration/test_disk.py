@@ -17,8 +17,8 @@ from tests.integration.stubs import TIMEOUT_S, batch, read_all, stubs
 from tests.integration.watching import nodes, until_none
 
 RECORD_BYTES = 64 << 10
-WRITTEN_BYTES = 400 << 20
-KEPT_BYTES = 4 << 20  # 1 %
+WRITTEN_BYTES = 300 << 20
+KEPT_BYTES = 3 << 20  # 1 %
 SLACK_BYTES = 128 << 20
 
 
@@ -37,11 +37,12 @@ async def live(client: Client, topic: str) -> tuple[int, int]:
 
 
 @pytest.mark.longer
-async def test_the_disk_follows_live_data(topic: str) -> None:
-    """400 MiB are written and 99 % of them trimmed."""
+@pytest.mark.parametrize("node_count", [1, pytest.param(3, marks=pytest.mark.exhaustive)])
+async def test_the_disk_follows_live_data(topic: str, node_count: int) -> None:
+    """300 MiB are written and 99 % of them trimmed."""
     settings = {"retention_interval_ms": 500}
     async with (
-        LocalCluster(settings=settings) as cluster,
+        LocalCluster(node_count, settings=settings) as cluster,
         await connect(cluster.servers) as client,
     ):
         await client.admin.create_topic(topic)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
+import os
 from pathlib import Path
 
 import pytest
 
 from node.local_cluster import LocalCluster
+from tests.integration.forks import run_python
 from tests.tidy.source import ROOT
 
 PROGRAMS = sorted((ROOT / "clients/python/examples").glob("*.py"))
@@ -30,13 +30,12 @@ PRINTED = {
 TIMEOUT_S = 50
 
 
+@pytest.fixture
+def cluster(single_node: LocalCluster) -> LocalCluster:
+    return single_node
+
+
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.stem)
 async def test_an_example_does_what_it_says(cluster: LocalCluster, program: Path) -> None:
-    ran = subprocess.run(
-        [sys.executable, program, cluster.servers],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=TIMEOUT_S,
-    )
+    ran = await run_python([str(program), cluster.servers], os.environ, b"", timeout_s=TIMEOUT_S)
     assert (ran.stdout, ran.stderr, ran.returncode) == (PRINTED[program.stem], "", 0)

@@ -5,9 +5,8 @@ from __future__ import annotations
 import ast
 import os
 import re
+import shlex
 import subprocess
-import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ import pytest
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.client_harness.examples import run_example
+from tests.integration.forks import run_python
 
 ROOT = Path(__file__).resolve().parents[2]
 _ADDRESS = "localhost:9400"
@@ -26,33 +26,40 @@ _TOLD = re.compile(r"# (\d+)$")  # what a command is said to print
 _TIMEOUT_S = 60
 
 
-def output(cluster: LocalCluster, *command: str) -> str:
-    """Of a command that must succeed, with this environment's `quorumq`."""
-    environment = {
-        **os.environ,
-        "QUORUMQ_SERVERS": cluster.servers,
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-    }
-    ran = subprocess.run(
-        command, env=environment, capture_output=True, text=True, check=False, timeout=_TIMEOUT_S
-    )
-    assert ran.returncode == 0, f"{command}: {ran.stderr}"
+async def python(cluster: LocalCluster, *arguments: str, given: str = "") -> str:
+    """Returns the output of a forked Python process that must succeed."""
+    environment = {**os.environ, "QUORUMQ_SERVERS": cluster.servers}
+    ran = await run_python(arguments, environment, given.encode(), timeout_s=_TIMEOUT_S)
+    assert ran.returncode == 0, f"{arguments}: {ran.stderr}"
     return ran.stdout
 
 
-def run_blocks(text: str, cluster: LocalCluster) -> Iterator[str]:
-    """Each command and program of the text; programs twice, as the page says. Gives what the
-    last run of each printed."""
+async def run_pipeline(cluster: LocalCluster, line: str) -> str:
+    """Runs the commands of a shell pipeline in turn, and returns the output of the last one."""
+    printed = ""
+    for command in line.split(" | "):
+        program, *arguments = shlex.split(command, comments=True)
+        if program == "quorumq":
+            printed = await python(cluster, "-m", "node", *arguments, given=printed)
+        else:
+            printed = subprocess.check_output([program, *arguments], input=printed, text=True)
+    return printed
+
+
+async def run_blocks(text: str, cluster: LocalCluster, program: Path) -> list[str]:
+    """Returns the output of each command and program. Programs run twice, as the page says."""
+    printed = []
     for language, code in _BLOCK.findall(text):
         if language == "python":
-            output(cluster, sys.executable, "-c", code)
-            yield output(cluster, sys.executable, "-c", code)
+            program.write_text(code)
+            await python(cluster, str(program))
+            printed.append(await python(cluster, str(program)))
             continue
         for line in code.splitlines():
-            printed = output(cluster, "bash", "-o", "pipefail", "-c", line)
+            printed.append(await run_pipeline(cluster, line))
             if told := _TOLD.search(line):
-                assert printed.split() == [told[1]], line
-            yield printed
+                assert printed[-1].split() == [told[1]], line
+    return printed
 
 
 async def leader_of(cluster: LocalCluster, topic: str, partition: int) -> int:
@@ -61,13 +68,13 @@ async def leader_of(cluster: LocalCluster, topic: str, partition: int) -> int:
         return int(described.partitions[partition].leader.node_id)
 
 
-async def test_getting_started(cluster: LocalCluster) -> None:
+async def test_getting_started(cluster: LocalCluster, tmp_path: Path) -> None:
     text = (ROOT / "docs/start/getting-started.md").read_text(encoding="utf-8")
     before, after = text.split("## Kill a leader")
-    printed = list(run_blocks(before, cluster))
+    printed = await run_blocks(before, cluster, tmp_path / "example.py")
     assert len(printed[3].splitlines()) == 3
     cluster.kill(await leader_of(cluster, "sales", 2))
-    printed = list(run_blocks(after, cluster))
+    printed = await run_blocks(after, cluster, tmp_path / "example.py")
     assert len(printed) == 8
     assert printed[3].endswith("\n5 b'payment 5'\n")
 
@@ -77,12 +84,15 @@ def page_for(cluster: LocalCluster, page: str) -> str:
     return (ROOT / page).read_text(encoding="utf-8").replace(_ADDRESS, cluster.servers)
 
 
-async def test_readme_example(cluster: LocalCluster) -> None:
+async def test_readme_example(cluster: LocalCluster, tmp_path: Path) -> None:
     ((source, expected),) = _EXAMPLE.findall(page_for(cluster, "README.md"))
-    assert output(cluster, sys.executable, "-c", source) == expected
+    (program := tmp_path / "example.py").write_text(source)
+    assert await python(cluster, str(program)) == expected
 
 
-@pytest.mark.parametrize("page", ["producing", "queues", "streams", "python-client"])
+@pytest.mark.parametrize(
+    "page", ["guides/producing", "guides/queues", "guides/streams", "clients/python"]
+)
 async def test_examples_print_the_documented_output(cluster: LocalCluster, page: str) -> None:
     text = page_for(cluster, f"docs/{page}.md")
     examples = _EXAMPLE.findall(text)

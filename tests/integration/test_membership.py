@@ -16,7 +16,7 @@ from node import startup
 from node.local_cluster import LocalCluster
 from quorumq import Client, connect
 from quorumq.v1 import admin_pb2
-from tests.integration.load import WITHIN_S, ClientLoad
+from tests.integration.load import PARTITIONS, WITHIN_S, ClientLoad
 from tests.integration.watching import ended, in_sync, nodes
 
 SUCCEEDED = admin_pb2.OPERATION_STATE_SUCCEEDED
@@ -64,11 +64,12 @@ async def holders(client: Client, topic: str) -> set[int]:
     return {replica.node_id for part in told.partitions for replica in part.replicas}
 
 
+@pytest.mark.longer
 async def test_a_node_is_added_and_another_drained(
     members: LocalCluster, client: Client, topic: str
 ) -> None:
     leaving = min(members.nodes)
-    async with ClientLoad(client, topic) as load:
+    async with ClientLoad(client, topic, workers=PARTITIONS) as load:
         added = await take_in(members, client)
         await load.progress()
         drain = await client.admin.drain_node(leaving)
@@ -107,7 +108,7 @@ async def test_a_node_is_added_and_another_drained(
 async def test_a_node_that_is_dead_for_good_is_replaced(
     members: LocalCluster, client: Client, topic: str
 ) -> None:
-    async with ClientLoad(client, topic) as load:
+    async with ClientLoad(client, topic, workers=PARTITIONS) as load:
         dead = min(members.nodes)
         members.remove(dead)
         await load.progress()
@@ -126,7 +127,7 @@ async def test_a_node_that_lost_its_data_comes_back_as_a_new_one(
 ) -> None:
     node_id = min(members.nodes)
     data_dir = members.nodes[node_id].data_dir
-    async with ClientLoad(client, topic) as load:
+    async with ClientLoad(client, topic, workers=PARTITIONS) as load:
         before = (await nodes(client))[node_id].incarnation
         members.kill(node_id)
         shutil.move(data_dir, tmp_path / "old")

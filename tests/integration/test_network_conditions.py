@@ -23,6 +23,14 @@ from tests.integration.proxies import Proxy, SlowProxy
 
 ROOT = Path(__file__).parents[2]
 
+SERVE_ON_MISSING_ADDRESSES = """
+import sys
+from node.cli.root import run
+for name in ("metrics-listen", "peer-listen", "listen"):
+    folder = f"--data-dir={sys.argv[1]}/{name}"
+    print(run(["serve", "--node-id=1", folder, f"--{name}=192.0.2.1:9000"]))
+"""
+
 
 async def test_http_proxy_is_skipped_for_loopback_and_named_in_errors(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
@@ -71,15 +79,13 @@ async def test_both_ends_close_a_silent_connection(cluster: LocalCluster) -> Non
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("flag", ["--listen", "--peer-listen", "--metrics-listen"])
-async def test_systemd_retries_an_address_that_is_not_assigned(flag: str, tmp_path: Path) -> None:
-    ended = python_in_namespace(
-        "-m", "node", "serve", "--node-id=1", f"--data-dir={tmp_path}", f"{flag}=192.0.2.1:9000"
-    )
-    assert ended.returncode == startup.AddressUnavailable.exit_code, ended.stderr
-    assert "error: ADDRESS_UNAVAILABLE: cannot listen on 192.0.2.1:9000" in ended.stderr
+async def test_systemd_retries_an_address_that_is_not_assigned(tmp_path: Path) -> None:
+    ended = python_in_namespace("-c", SERVE_ON_MISSING_ADDRESSES, str(tmp_path))
+    code = str(startup.AddressUnavailable.exit_code)
+    assert ended.stdout.split() == [code] * 3, ended.stderr
+    assert ended.stderr.count("error: ADDRESS_UNAVAILABLE: cannot listen on 192.0.2.1:9000") == 3
     unit = (ROOT / "deploy/quorumq.service").read_text()
-    assert str(ended.returncode) not in re.findall("RestartPreventExitStatus=(.*)", unit)[0].split()
+    assert code not in re.findall("RestartPreventExitStatus=(.*)", unit)[0].split()
 
 
 @pytest.mark.longer

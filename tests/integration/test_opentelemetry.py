@@ -23,6 +23,11 @@ from quorumq.otel import context_of
 TRACEPARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 
+@pytest.fixture
+def cluster(single_node):
+    return single_node
+
+
 class RecordedSpans:
     def __init__(self):
         self.exporter = InMemorySpanExporter()

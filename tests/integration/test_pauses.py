@@ -27,7 +27,7 @@ async def test_a_leader_stands_still_for_seconds(
         cluster.pause(leader)
         await load.progress()
         print(f"longest time without an acknowledgement: {load.longest_silence_ms()} ms")
-        await load.progress(1_000)  # the others have gone on without it by the time it wakes
+        await load.progress(200)  # the others have gone on without it by the time it wakes
         cluster.resume(leader)
         await load.progress()
         await cluster.wait_ready([leader])

@@ -1,7 +1,8 @@
-"""Each node in turn is stopped with SIGTERM and started again: no request fails (issue §3)."""
+"""Each node in turn is stopped with SIGTERM and started again: no request fails."""
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 
 import pytest
@@ -57,14 +58,13 @@ async def follow(reader: Reader) -> None:
 async def restart_in_turn(
     cluster: LocalCluster, loads: tuple[Load, ...], up: dict[int, Stubs]
 ) -> None:
-    """`up`: only nodes that are not being restarted are in it. Calls that a node has taken in when
-    it is told to stop are answered all the same."""
+    """Keeps only the nodes that are not being restarted in `up`."""
     for node_id in list(cluster.nodes):
         stub = up.pop(node_id)
+        # A call that is still on its way to the node would rightly fail with NODE_DRAINING.
+        await asyncio.gather(*(load.progress(1) for load in loads))
         assert await cluster.stop_node(node_id) == EXIT_OK
-        for load in loads:
-            await load.progress()
+        await asyncio.gather(*(load.progress() for load in loads))
         await cluster.restart(node_id)
         up[node_id] = stub
-        for load in loads:
-            await load.progress()
+        await asyncio.gather(*(load.progress() for load in loads))

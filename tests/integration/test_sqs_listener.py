@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 
 import aiohttp
 import pytest
@@ -13,14 +12,20 @@ import pytest_asyncio
 from node.local_cluster import LocalCluster
 from node.protocols.sqs.exchange import REQUEST_BYTES_MAX
 from quorumq import connect
+from tests.integration.command import quorumq
 
 ACCOUNT = "111122223333"
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def node():
-    async with LocalCluster(1, sqs=True, settings={"sqs_account": ACCOUNT}) as cluster:
-        yield cluster.nodes[1]
+async def cluster():
+    async with LocalCluster(1, sqs=True, settings={"sqs_account": ACCOUNT}) as started:
+        yield started
+
+
+@pytest.fixture
+def node(cluster):
+    return cluster.nodes[1]
 
 
 async def call(node, operation, headers=None, **parameters):
@@ -141,7 +146,7 @@ async def test_a_long_poll_ends_with_its_socket_and_takes_no_message(node):
     assert received["Messages"][0]["Attributes"]["ApproximateReceiveCount"] == "1"
 
 
-async def test_operators_see_the_listener_and_its_activity(node):
+async def test_operators_see_the_listener_and_its_activity(cluster, node):
     await create_queue(node, "counted")
     await call(node, "GetQueueUrl", QueueName="missing")
     await call(node, "MadeUpOperation")
@@ -157,9 +162,7 @@ async def test_operators_see_the_listener_and_its_activity(node):
     assert sqs.requests["CreateQueue"] == created > 0
     assert sqs.errors["QueueDoesNotExist"] == missing > 0
     assert not any("MadeUp" in name for name in found)
-    command = ("-m", "node", "--server", node.client_endpoint, "cluster", "status")
-    process = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=-1)
-    assert node.settings["sqs_listen"] in (await process.communicate())[0].decode()
+    assert node.settings["sqs_listen"] in (await quorumq(cluster, "cluster", "status")).out
 
 
 @pytest.mark.longer

@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import ssl
-import sys
 from contextlib import contextmanager
 
 import aiohttp
@@ -23,6 +22,7 @@ from botocore.exceptions import ClientError
 from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.integration.backups import create, restore
+from tests.integration.command import quorumq
 
 DUMMY = ("dummy", "dummy")
 
@@ -208,11 +208,9 @@ async def test_permissive_mode_takes_dummy_keys_for_none_and_verifies_real_ones(
     async with LocalCluster(1, sqs=True, settings={"auth_mode": "permissive"}) as cluster:
 
         async def cli(*arguments):
-            command = ("-m", "node", "--server", cluster.servers, "--output=json", *arguments)
-            process = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=-1)
-            output, _ = await process.communicate()
-            assert process.returncode == 0
-            return json.loads(output or "null")
+            ended = await quorumq(cluster, "--output=json", *arguments)
+            assert ended.code == 0, ended
+            return json.loads(ended.out or "null")
 
         await cli("user", "create", "ada")
         created = await cli("token", "create", "ada", "--access-key")
