@@ -1,6 +1,5 @@
-"""Longer runs than `make test` has time for: faults on real processes, many simulated seeds.
+"""Random faults on real processes, benchmark smoke runs and more seeds of the simulations.
 
-`make stress` and `.ci/run` run them, except for test_benchmarks.py, which `make test-benchmarks`
-runs. QUORUMQ_STRESS_SEED chooses another run, QUORUMQ_STRESS_SECONDS and QUORUMQ_STRESS_SEEDS a
-longer one; a failure names the seed that repeats it.
+CI runs the tests that are not marked `exhaustive`. QUORUMQ_STRESS_SEED chooses another run, and
+QUORUMQ_STRESS_SECONDS and QUORUMQ_STRESS_SEEDS a longer one. A failure names its seed.
 """

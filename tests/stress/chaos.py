@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -16,6 +17,7 @@ PARTITIONS = 6
 STOP_TIMEOUT_S = 30.0
 
 Place = tuple[int, int]  # partition, offset
+Fault = Callable[[LocalCluster, int, Random], Awaitable[None]]
 
 
 @dataclass
@@ -58,7 +60,10 @@ class History:
 class Traffic:
     """Idempotent producers and a follower of all partitions, until `finish`."""
 
-    def __init__(self, client: Client, reading: Client, topic: str) -> None:
+    def __init__(
+        self, client: Client, reading: Client, topic: str, *, pause_s: float = 0.01
+    ) -> None:
+        self._pause_s = pause_s  # of each producer, after 20 records
         self.history = History()
         self._client = client
         self._reading = reading
@@ -91,7 +96,7 @@ class Traffic:
                 for _ in range(20):
                     self._send(producer, b"%d:%d" % (number, count), count % PARTITIONS)
                     count += 1
-                await asyncio.sleep(0.01)
+                await asyncio.sleep(self._pause_s)
                 await producer.ready()
             await producer.flush()
 

@@ -11,6 +11,7 @@ import pytest
 from bench.targets import SCENARIOS
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("scenario", SCENARIOS)
 async def test_a_scenario_measures_what_is_asked_and_nothing_fails(scenario: str) -> None:

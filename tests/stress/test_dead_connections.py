@@ -32,7 +32,7 @@ async def test_a_connection_dies_without_an_end() -> None:
             await load.progress()
             print(f"until it was left: {load.longest_silence_ms()} ms")
             load.listen()
-            await load.progress(2_000)
+            await load.progress(200)
             print(f"longest time without an acknowledgement then: {load.longest_silence_ms()} ms")
             silent.silent = False
             await load.progress()

@@ -77,7 +77,12 @@ async def lacking(callers: dict[int, Caller], count: int) -> str:
 
 
 @pytest.mark.timeout(600)
-async def test_what_stubs_repeat_by_themselves_is_stored_once_and_answered_truly() -> None:
+@pytest.mark.parametrize(
+    ("calls", "kills"), [(900, 2), pytest.param(CALLS, KILLS, marks=pytest.mark.exhaustive)]
+)
+async def test_what_stubs_repeat_by_themselves_is_stored_once_and_answered_truly(
+    calls: int, kills: int
+) -> None:
     async with LocalCluster() as cluster, await connect(cluster.servers) as client:
         await client.admin.create_topic("t", partitions=len(COMPARING + PLAIN))
         endpoints = [node.client_endpoint for node in cluster.nodes.values()]
@@ -87,12 +92,12 @@ async def test_what_stubs_repeat_by_themselves_is_stored_once_and_answered_truly
                 for partition in COMPARING + PLAIN
             }
             calling = [
-                tasks.start(caller.call(CALLS // len(callers)), name=f"partition {partition}")
+                tasks.start(caller.call(calls // len(callers)), name=f"partition {partition}")
                 for partition, caller in callers.items()
             ]
-            for kill in range(KILLS):
+            for kill in range(kills):
                 await in_sync(client, "t")
-                await until_none(partial(lacking, callers, (kill + 1) * CALLS // (KILLS + 2)))
+                await until_none(partial(lacking, callers, (kill + 1) * calls // (kills + 2)))
                 node_id = await leader_of(client, "t", kill % len(callers))
                 cluster.kill(node_id)
                 await cluster.restart(node_id)

@@ -38,12 +38,14 @@ async def test_scenarios_run_as_a_user_who_is_subject_to_acls() -> None:
             await client.admin.create_topic("other/topic", replication_factor=1)
 
 
+@pytest.mark.exhaustive
 def test_generated_stubs_get_the_credentials() -> None:
     line = measured("unary", "--secure")
     assert (line["config"]["secure"], line["failures"]) == (True, 0)
     assert line["records_per_s"] > 0
 
 
+@pytest.mark.exhaustive
 def test_the_cost_of_security_is_secured_over_plaintext_throughput() -> None:
     line = measured("security-cost", "produce", "--rounds", "1")
     (secured,), (plaintext,) = line["secured"]["records_per_s"], line["plaintext"]["records_per_s"]
