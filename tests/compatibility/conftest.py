@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from functools import cache
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,9 @@ import pytest_asyncio
 
 from node.local_cluster import LocalCluster
 from tests.compatibility.releases import Releases, build
+from tests.integration.forks import forked_nodes
+
+__all__ = ["forked_nodes"]
 
 pytest.register_assert_rewrite("tests.compatibility.stored_data")
 
@@ -25,7 +27,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(scope="session")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Releases:
     """Returns a function that builds the named release, once per test run."""
-    return cache(lambda name: build(name, tmp_path_factory.mktemp(name)))
+    return lambda name: build(name, tmp_path_factory)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")

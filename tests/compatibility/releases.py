@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import re
@@ -16,6 +15,9 @@ from typing import Any
 
 import pytest
 
+from tests.compatibility.artifacts import built_once
+from tests.integration.forks import run_python
+
 REPOSITORY = Path(__file__).parents[2]
 PROGRAMS = Path(__file__).parent / "programs"
 # Releases are identified by commit, because not every clone has the tags.
@@ -26,6 +28,9 @@ COMMITS = {
     "a23290fc": "a23290fc041efd7d165aee108d52966bdc026ba1",
 }
 _TIMEOUT_S = 200
+_LOCATE_PACKAGES = (
+    "from importlib.util import find_spec as f; print(f('node').origin, f('quorumq').origin)"
+)
 
 
 @dataclass(frozen=True)
@@ -40,17 +45,9 @@ class Release:
         return {"PYTHONPATH": path, "PYTHONSAFEPATH": "1"}
 
     async def run(self, *arguments: object, stdin: str = "") -> subprocess.CompletedProcess[str]:
-        """Runs the Python interpreter with this release's server and client library."""
-        return await asyncio.to_thread(
-            subprocess.run,
-            [sys.executable, *map(str, arguments)],
-            env={**os.environ, **self.environment},
-            input=stdin,
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=_TIMEOUT_S,
-        )
+        """Runs a module or a file with this release's server and client library."""
+        command, environment = [*map(str, arguments)], {**os.environ, **self.environment}
+        return await run_python(command, environment, stdin.encode(), timeout_s=_TIMEOUT_S)
 
     async def output(self, *arguments: object, stdin: str = "") -> str:
         """Returns the standard output of a run that must succeed."""
@@ -67,7 +64,12 @@ CURRENT = Release(REPOSITORY)
 Releases = Callable[[str], Release]
 
 
-def build(name: str, folder: Path) -> Release:
+def build(name: str, factory: pytest.TempPathFactory) -> Release:
+    """Returns the named release, which is built once per test run."""
+    return Release(built_once(factory, name, lambda folder: _build(name, folder)))
+
+
+def _build(name: str, folder: Path) -> None:
     command = ["git", "archive", COMMITS[name]]
     archive = subprocess.run(command, cwd=REPOSITORY, capture_output=True, check=False)
     if archive.returncode:
@@ -77,10 +79,9 @@ def build(name: str, folder: Path) -> Release:
     _write_metadata(folder)
     release = Release(folder)
     # Every comparison would pass if the installed packages took precedence.
-    locate = [sys.executable, "-c", "import node, quorumq; print(node, quorumq)"]
+    locate = [sys.executable, "-c", _LOCATE_PACKAGES]
     found = subprocess.check_output(locate, env={**os.environ, **release.environment}, text=True)
     assert found.count(str(folder)) == 2, found
-    return release
 
 
 def _write_metadata(folder: Path) -> None:

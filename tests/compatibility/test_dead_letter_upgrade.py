@@ -63,7 +63,7 @@ async def publishing(client, queue):
             records = [Record(value=b"%d" % n, subject=queue, dedup_id=str(n)) for n in numbers]
             await until_none(lambda: is_refused(records))  # noqa: B023
             sent.extend(record.value for record in records)
-            await asyncio.sleep(0.03)
+            await asyncio.sleep(0.1)
 
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(publish())

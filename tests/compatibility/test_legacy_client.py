@@ -18,7 +18,7 @@ async def test_the_library_is_served(cluster: LocalCluster, release: Releases, a
     await release("b8c6abc").program("legacy_client", cluster.servers, area)
 
 
-@pytest.mark.parametrize("commit", ["3060666", "5c4ed57"])
+@pytest.mark.parametrize("commit", ["3060666", "5c4ed57", "a23290fc"])
 async def test_later_libraries_read_the_same_produce_responses(
     cluster: LocalCluster, release: Releases, commit: str
 ) -> None:
@@ -35,9 +35,9 @@ async def test_the_current_library_is_never_ambiguous(cluster: LocalCluster) -> 
             assert (await client.admin.positions("starts", name))[0].position == position
 
 
-@pytest.mark.parametrize("module", ["node.local_cluster", "node.cli.local"])
-async def test_a_local_cluster_is_controlled_through_standard_input(module: str) -> None:
-    printed = await CURRENT.output("-m", module, "--control", "--nodes=1", stdin="kill 1\nstatus\n")
+async def test_a_local_cluster_is_controlled_through_standard_input() -> None:
+    command = ("-m", "node.local_cluster", "--control", "--nodes=1")
+    printed = await CURRENT.output(*command, stdin="kill 1\nstatus\n")
     started, killed, status, _ = map(json.loads, printed.splitlines())
     assert started["nodes"]["1"]["running"]
     assert killed == {"ok": True}

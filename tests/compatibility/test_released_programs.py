@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ast
 import asyncio
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -14,6 +16,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from node.local_cluster import LocalCluster
+from quorumq import connect
 from tests.compatibility.releases import CURRENT, Release, Releases
 from tests.integration.metrics import get
 
@@ -38,26 +41,33 @@ async def test_no_public_name_flag_or_setting_was_removed(release: Releases, com
     assert sorted(before - set(await CURRENT.program("public_names"))) == []
 
 
-@pytest.mark.parametrize(
-    ("library", "files"),
-    [
-        ("current", ["test_examples.py", "test_migrating.py", "test_readme.py"]),
-        ("released", ["test_examples.py"]),
-    ],
-)
+@pytest.mark.parametrize("library", ["current", "released"])
 async def test_the_examples_of_the_release_run_on_the_current_nodes(
-    release: Releases, tmp_path: Path, library: str, files: list[str]
+    release: Releases, library: str
 ) -> None:
-    """Runs the release's own tests of its example programs and of its manual's commands."""
     old = release("5c4ed57")
-    tree = shutil.copytree(old.folder, tmp_path / "tree")
+    source = (old.folder / "tests/integration/test_examples.py").read_text()
+    (table,) = re.findall(r"^PRINTED = (\{.*?^\})", source, re.DOTALL | re.MULTILINE)
+    async with LocalCluster(1) as cluster, connect(cluster.servers) as client:
+        for name, printed in ast.literal_eval(table).items():
+            program = old.folder / f"clients/python/examples/{name}.py"
+            ran = await (CURRENT if library == "current" else old).run(program, cluster.servers)
+            assert (ran.stdout, ran.stderr, ran.returncode) == (printed, "", 0), name
+            for topic in await client.admin.list_topics():
+                await client.admin.delete_topic(topic.name)
+
+
+@pytest.mark.exhaustive
+async def test_the_manual_of_the_release_runs_on_the_current_code(
+    release: Releases, tmp_path: Path
+) -> None:
+    """Runs the release's own tests of its README and its migration guide."""
+    tree = shutil.copytree(release("5c4ed57").folder, tmp_path / "tree")
     for package in ("node", "cluster", "clients/python/quorumq"):
         shutil.rmtree(tree / package)
         (tree / package).symlink_to(CURRENT.folder / package)
-    if library == "released":
-        # A program's own folder comes first on its module search path.
-        (tree / "clients/python/examples/quorumq").symlink_to(old.folder / "clients/python/quorumq")
-    command = [sys.executable, "-m", "pytest", "-q", *(f"tests/integration/{f}" for f in files)]
+    files = ("tests/integration/test_migrating.py", "tests/integration/test_readme.py")
+    command = [sys.executable, "-m", "pytest", "-q", "--timeout=280", *files]
     ran = subprocess.run(command, cwd=tree, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
 

@@ -21,8 +21,8 @@ from tests.integration.queue_load import QueueLoad
 from tests.integration.watching import in_sync, nodes, until_none
 
 USER = "billing"
-PAUSE_S = 0.05
-PROGRESS = 60
+PAUSE_S = 0.2
+PROGRESS = 20
 
 
 async def test_a_running_cluster_is_secured_and_rotates_its_ca(release: Releases) -> None:

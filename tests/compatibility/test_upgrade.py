@@ -21,6 +21,7 @@ from tests.stress.chaos import PARTITIONS, Traffic
 SETTINGS = {"checkpoint_entries_max": 100, "tail_bytes_max": "4KiB"}  # much is in checkpoints
 BATCHES = 250  # of a partition, so that its log no longer begins with its first entry
 BATCH_BYTES = 64
+PROGRESS = 60  # records
 
 
 @pytest.fixture(scope="module")
@@ -28,8 +29,9 @@ def old_code(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """The environment in which this interpreter runs nodes of older code. No release has machine
     version 1. So it is this very code, but it knows that version alone."""
     folder = tmp_path_factory.mktemp("old")
+    unneeded = shutil.ignore_patterns("node_modules")
     for room in ("cluster", "node", "clients/python"):
-        shutil.copytree(REPOSITORY / room, folder / room)
+        shutil.copytree(REPOSITORY / room, folder / room, ignore=unneeded)
     path = folder / "cluster/features.py"
     text, count = re.subn(r"(?m)^(MACHINE_VERSION: Final = )\d+$", r"\g<1>1", path.read_text())
     assert count == 1
@@ -46,7 +48,7 @@ async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
         await connect(cluster.servers) as other,
     ):
         await client.admin.create_topic("load", partitions=PARTITIONS)
-        traffic = Traffic(client, other, "load")
+        traffic = Traffic(client, other, "load", pause_s=0.25)
         for node_id in cluster.nodes:
             assert (
                 await client.admin.get_cluster()
@@ -64,22 +66,24 @@ async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
         assert await cluster.nodes[3].wait_ended(timeout_s=20.0) == WrongVersion.exit_code
 
 
-@pytest.mark.parametrize("commit", ["3060666", "5c4ed57"])
+@pytest.mark.parametrize(
+    "commit", [pytest.param("3060666", marks=pytest.mark.exhaustive), "5c4ed57"]
+)
 async def test_consumers_keep_what_they_hold_through_an_upgrade_from_a_release(
     release: Releases, commit: str
 ) -> None:
     async with (
         LocalCluster(environment=release(commit).environment, settings=SETTINGS) as cluster,
         await connect(cluster.servers) as client,
-        QueueLoad(client, "load").running() as load,
+        QueueLoad(client, "load", pause_s=0.1).running() as load,
     ):
         for node_id in cluster.nodes:
             await upgrade(cluster, client, node_id)
-            await load.progress()
+            await load.progress(PROGRESS)
             if node_id == 1:
                 await copy_between_versions(cluster, client)
         await until_none(lambda: outdated(cluster, client))
-        await load.progress()
+        await load.progress(PROGRESS)
 
 
 async def upgrade(cluster: LocalCluster, client: Client, node_id: int) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility import releases
+from tests.compatibility.artifacts import built_once
 from tests.install.checks import check_client, check_server
 from tests.install.environments import Environment, download, find_python, run
 from tests.install.projects import CLIENT, SERVER, Project, lowest
@@ -30,13 +31,18 @@ def check(project: Project, environment: Environment) -> None:
 
 @pytest.fixture(scope="module")
 def old_wheels(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    tree = releases.build(SEPARATE_WHEELS_RELEASE, tmp_path_factory.mktemp("release")).folder
-    run("make", "--assume-old=setup", "wheels", f"PY={sys.executable}", cwd=tree)
+    tree = releases.build(SEPARATE_WHEELS_RELEASE, tmp_path_factory).folder
+    make = ("make", "--assume-old=setup", "wheels", f"PY={sys.executable}")
+    built_once(tmp_path_factory, "old-wheels", lambda _: run(*make, cwd=tree))
     return [artifact(tree / "dist", project, ".whl") for project in (CLIENT, SERVER)]
 
 
 @each_project
-@pytest.mark.parametrize("suffix", [".whl", ".tar.gz"], ids=["wheel", "sdist"])
+@pytest.mark.parametrize(
+    "suffix",
+    [".whl", pytest.param(".tar.gz", marks=pytest.mark.exhaustive)],
+    ids=["wheel", "sdist"],
+)
 def test_a_built_distribution(
     environment: Environment, dist: Path, project: Project, suffix: str
 ) -> None:
@@ -44,11 +50,13 @@ def test_a_built_distribution(
     check(project, environment)
 
 
+@pytest.mark.exhaustive
 def test_the_client_from_a_git_url(environment: Environment, clone: Path) -> None:
     environment.install(f"git+{clone.as_uri()}#subdirectory={CLIENT.folder}")
     check_client(environment)
 
 
+@pytest.mark.exhaustive
 def test_an_upgrade_from_a_git_url(
     environment: Environment, old_wheels: list[Path], clone: Path
 ) -> None:
@@ -57,6 +65,7 @@ def test_an_upgrade_from_a_git_url(
     check_server(environment)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "order", [(CLIENT, SERVER), (SERVER, CLIENT)], ids=["client-first", "server-first"]
 )
@@ -68,6 +77,7 @@ def test_an_upgrade_with_both_wheels(
     check_server(environment)
 
 
+@pytest.mark.exhaustive
 def test_the_lowest_declared_versions(tmp_path: Path, clone: Path) -> None:
     """The server's requirements include all of the client's, so this covers both."""
     pins = [lowest(declared) for declared in SERVER.dependencies]
@@ -77,6 +87,7 @@ def test_the_lowest_declared_versions(tmp_path: Path, clone: Path) -> None:
     check_server(environment)
 
 
+@pytest.mark.exhaustive
 @each_project
 def test_the_newest_declared_python(tmp_path: Path, clone: Path, project: Project) -> None:
     python = find_python(project.newest_python, tmp_path / "python")
