@@ -76,6 +76,7 @@ async def lacking(callers: dict[int, Caller], count: int) -> str:
     return "" if ended >= count else f"{count - ended} calls more"
 
 
+@pytest.mark.longer
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("calls", "kills"), [(900, 2), pytest.param(CALLS, KILLS, marks=pytest.mark.exhaustive)]

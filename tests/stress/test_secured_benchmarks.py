@@ -23,6 +23,7 @@ def measured(*arguments: str) -> dict[str, Any]:
     return line
 
 
+@pytest.mark.longer
 async def test_scenarios_run_as_a_user_who_is_subject_to_acls() -> None:
     async with (
         LaunchedCluster(nodes=1, secure=True) as cluster,
