@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation import brokers
+from tests.tiers import tiered
 
 
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", tiered(range(1, 5), longer=1))
 def test_what_callers_were_told_is_true_through_a_storm_of_faults(seed: int) -> None:
     facts = brokers.run(seed)
     # A run with one partition can be without a leader for most of its six seconds of faults.

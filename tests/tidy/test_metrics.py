@@ -12,6 +12,7 @@ from typing import Any
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from cluster.controller.model import CONTROLLER_GROUP_ID
+from node import testing
 from node.metadata.catalog import TopicCatalog
 from node.observability.counters import FLUSH_BOUNDS, Histogram, NodeCounters
 from node.observability.exposition import NodeCollector
@@ -125,7 +126,7 @@ def test_whoever_reads_a_metric_knows_its_name() -> None:
         text=True,
         check=True,
     )
-    read = sorted({*places.stdout.split()})
+    read = sorted({*places.stdout.split()} - {*vars(testing)})  # Fixtures share the prefix.
     assert len(read) > 10
     assert [name for name in read if name not in names] == []
 
