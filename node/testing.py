@@ -6,6 +6,7 @@ synchronous, so they work with any asyncio plugin and with none.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from typing import Any
@@ -26,6 +27,9 @@ def quorumq_options() -> Mapping[str, Any]:
 
 @pytest.fixture(scope="session")
 def _quorumq_nodes(quorumq_options: Mapping[str, Any]) -> Iterator[tuple[LocalCluster, LoopThread]]:
+    known = inspect.signature(LocalCluster).parameters
+    if unknown := [name for name in quorumq_options if name not in known]:
+        raise ValueError(f"quorumq_options has {unknown[0]!r}; the options are {', '.join(known)}")
     # A node ends with the thread that started it, so that thread lives for the whole session.
     with closing(LoopThread()) as thread:
         cluster = LocalCluster(**{"nodes": 1, **quorumq_options})
