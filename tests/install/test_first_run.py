@@ -42,6 +42,7 @@ def processed(folder: Path) -> set[tuple[int, str]]:
     return {(int(path.stem.split("-")[1]), path.read_text()) for path in folder.glob("*.done")}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 def test_two_workers_receive_a_whole_file_through_a_killed_leader(
     environment: Environment, clone: Path
