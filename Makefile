@@ -100,18 +100,19 @@ test-all: ## Run every test, including more seeds, parity, fuzzing and all fault
 	  test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-clients test-languages \
 	  test-benchmarks fuzz jepsen
 
-# These tests load their clusters more heavily.
-test-benchmarks test-compatibility: CLUSTERS = 2
+# These tests mostly wait.
+stress-real test-compatibility: CLUSTERS = 4
 stress: stress-simulated stress-real ## Run the long tests: more seeds, and faults on real processes
 
 stress-simulated: setup ## Run the long tests that use virtual time
-	$(PYTEST_IN_PROCESS) -m '$(BEYOND_QUICK) or ($(TIER)) and simulated' tests/simulation tests/stress/test_seeds.py
+	$(PYTEST_IN_PROCESS) -m '$(BEYOND_QUICK)' tests/simulation tests/stress/test_seeds.py
 
 stress-real: setup ## Run the long tests that use real time
 	$(PYTEST_IN_PROCESS) -m '$(BEYOND_QUICK)' $(filter-out tests/simulation,$(IN_PROCESS_TESTS))
-	$(PYTEST_REAL_NODES) -m '$(BEYOND_QUICK)' tests/integration
-	$(PYTEST_REAL_NODES) -m '($(TIER)) and not simulated' --ignore tests/stress/test_benchmarks.py tests/stress
+	$(PYTEST_REAL_NODES) -m '$(BEYOND_QUICK) and not simulated' --ignore tests/stress/test_benchmarks.py \
+	  tests/stress tests/integration
 
+test-benchmarks: CLUSTERS = 2
 test-benchmarks: EXHAUSTIVE = 1
 test-benchmarks: setup ## Run every benchmark scenario at a small size, without judging its figures (needs Go)
 	cd bench/compare/amqp_client && test -z "$$(gofmt -l .)" && go vet .
@@ -146,7 +147,6 @@ adapters: setup ## Build the conformance adapters of the Go, Java and TypeScript
 test-clients: setup ## Lint and unit-test the Go, Java and TypeScript libraries (needs their toolchains)
 	$(call in_libraries,lint test)
 
-test-languages: CLUSTERS = 2
 test-languages: adapters ## Run the conformance suite of all client libraries (needs their toolchains)
 	$(PYTEST_REAL_NODES) tests/languages
 
@@ -159,7 +159,6 @@ programs-%: setup
 	$(MAKE) --no-print-directory -C tests/$* lint programs
 
 # Prometheus, Helm, Kubernetes and SeaweedFS are installed from conda-forge into .cache/programs.
-test-operations: CLUSTERS = 2
 test-operations: setup programs-console ## Test the console, deployment files and backups (needs Chromium, Node.js and micromamba)
 	$(PYTEST_REAL_NODES) tests/operations
 

@@ -46,11 +46,13 @@ def run_suite(folder, files):
     for name, source in files.items():
         (folder / name).write_text(source)
     command = [sys.executable, "-m", "pytest", "-q", "--disable-plugin-autoload"]
+    command += ["-p", "tests.integration.forks"]
     result = subprocess.run(command, cwd=folder, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
 
+@pytest.mark.longer
 async def test_the_documented_examples_pass_and_tests_are_isolated(tmp_path):
     files = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE.read_text(), re.DOTALL))
     assert "4 passed" in run_suite(tmp_path, {**files, "test_isolation.py": ISOLATION})
