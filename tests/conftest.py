@@ -6,6 +6,7 @@ import gc
 import os
 import sys
 
+import pytest
 from hypothesis import settings
 
 from node.cli.context_file import CONTEXT_VARIABLE, FILE_VARIABLE
@@ -42,6 +43,12 @@ def pytest_configure() -> None:
         count = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
         # The replacement of a crashed worker gets a number beyond the count.
         os.environ[PORT_SHARE_VARIABLE] = f"{int(worker.removeprefix('gw')) % count}/{count}"
+
+
+def pytest_pycollect_makeitem(name: str, obj: object) -> None:
+    """A marker takes a lambda for its argument, and pytest would drop the test without notice."""
+    if name.startswith("test_") and isinstance(obj, pytest.MarkDecorator):
+        raise TypeError(f"{name} cannot be marked: its decorator must return a named function")
 
 
 def pytest_collection_finish() -> None:

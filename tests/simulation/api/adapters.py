@@ -26,7 +26,11 @@ def simulated(scenario=None, *, nodes=3):
     """Turns `scenario(cluster)` into a test. One node is several times faster than three."""
     if scenario is None:
         return lambda scenario: simulated(scenario, nodes=nodes)
-    return lambda: simulate(scenario, nodes=nodes)
+
+    def test():
+        simulate(scenario, nodes=nodes)
+
+    return test
 
 
 def api_of(cluster, node_id=1):

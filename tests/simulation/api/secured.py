@@ -145,4 +145,7 @@ def secured(scenario=None, *, mode=AuthMode.REQUIRED):
             await scenario(setup)
             await cluster.close()
 
-    return lambda: run_simulation(main, seed=1, until_s=3_600)
+    def test():
+        run_simulation(main, seed=1, until_s=3_600)
+
+    return test

@@ -45,7 +45,10 @@ def simulated(scenario):
         await scenario(api, cluster)
         await cluster.close()
 
-    return lambda: run_simulation(main, seed=1, until_s=600)
+    def test():
+        run_simulation(main, seed=1, until_s=600)
+
+    return test
 
 
 async def next_event(subscriber, kind):

@@ -164,4 +164,7 @@ def simulated(scenario=None, *, nodes=1):
         await scenario(Sqs(cluster))
         await cluster.close()
 
-    return lambda: run_simulation(main, seed=1, until_s=3_600)
+    def test():
+        run_simulation(main, seed=1, until_s=3_600)
+
+    return test

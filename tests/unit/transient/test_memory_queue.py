@@ -51,7 +51,10 @@ def hosted(scenario):
         await scenario(host)
         await host.tasks.join()
 
-    return lambda: run_simulation(run, seed=1)
+    def test():
+        run_simulation(run, seed=1)
+
+    return test
 
 
 def put(queue, *values, **fields):
