@@ -1,4 +1,4 @@
-"""Bits that change on the disk of a real node (house §4.13, rule R14)."""
+"""Bits that change on the disk of a real node (invariant 13, rule R14)."""
 
 from __future__ import annotations
 

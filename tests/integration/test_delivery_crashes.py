@@ -1,5 +1,5 @@
-"""Nodes that are killed while records are delivered, given up and given back (house §4.7, house
-§4.9). simulation/test_delivery_steps.py aims at each single step."""
+"""Nodes that are killed while records are delivered, given up and given back (invariant 7, house
+9). simulation/test_delivery_steps.py aims at each single step."""
 
 from __future__ import annotations
 

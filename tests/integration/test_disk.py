@@ -1,4 +1,4 @@
-"""The disk follows live data (house §4.15), and a full one refuses appends and nothing else."""
+"""The disk follows live data (invariant 15), and a full one refuses appends and nothing else."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes that come, go, and come back without their data, under load (house §4.14, rules R9, R12).
+"""Nodes that come, go, and come back without their data, under load (invariant 14, rules R9, R12).
 
 Each test leaves three active nodes, whichever they are.
 """

@@ -1,7 +1,7 @@
 """What workers of a queue subscription were given and said, and what must be true of it: nobody is
 given what somebody else holds or what is settled, and counters never fall. In the end every record
-was acknowledged, or is one dead letter, also when dead letters went back to the queue (house §4.6
-to §4.9)."""
+was acknowledged, or is one dead letter, also when dead letters went back to the queue (invariant 6
+to 9)."""
 
 from __future__ import annotations
 

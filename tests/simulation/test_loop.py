@@ -1,4 +1,4 @@
-"""The virtual-time loop keeps its promises (house rule 19: everything runs under the simulator)."""
+"""The virtual-time loop keeps its promises (invariant 19: everything runs under the simulator)."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The house tests itself: house rules as tests over the source tree."""
+"""Checks the source tree against the rules in docs/internals/testing.md."""

@@ -223,7 +223,7 @@ def test_what_comments_refer_to_is_in_the_pages() -> None:
     )
     scenarios = [path.read_text() for path in (ROOT / "tests/scenarios").glob("*.txt")]
     for text in [source.text for source in all_sources()] + scenarios:
-        for number in re.findall(r"(?:house §4\.|invariant )(\d+)", text):
+        for number in re.findall(r"invariant (\d+)", text):
             assert f"| {number} |" in invariants, f"invariant {number}"
         for number in re.findall(r"bug class (\d+)", text):
             assert f"| {number} |" in classes, f"bug class {number}"

@@ -1,5 +1,5 @@
 """Queue subscriptions of a simulated cluster, through any node: nothing lost, nothing given twice
-while somebody holds it (house §4.6, house §4.7)."""
+while somebody holds it (invariant 6, invariant 7)."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """Consumers of a stream subscription share its partitions: each is one consumer's at a time, and a
-planned hand-over repeats nothing (house §4.8)."""
+planned hand-over repeats nothing (invariant 8)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Programs that share a stream subscription through a storm: nodes die and come back, programs come
 and go. As long as they keep their sessions, nothing is processed twice; nothing is ever lost, and
-nobody has a partition together with somebody else (house §4.8)."""
+nobody has a partition together with somebody else (invariant 8)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What fails too often becomes a dead letter once, whatever fails on the way (house §4.9)."""
+"""What fails too often becomes a dead letter once, whatever fails on the way (invariant 9)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A leader is killed at each step of a delivery (house §4.7) and of a dead letter (house §4.9).
+"""A leader is killed at each step of a delivery (invariant 7) and of a dead letter (invariant 9).
 These moments last a millisecond, so kills at random hardly meet them."""
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """A machine that loses its power or its network closes no connection, and a process that stands
-still says nothing. A live consumer keeps what it holds all the same (house §4.7)."""
+still says nothing. A live consumer keeps what it holds all the same (invariant 7)."""
 
 from __future__ import annotations
 

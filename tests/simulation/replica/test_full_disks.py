@@ -1,4 +1,4 @@
-"""Nodes with full disks (rule R19, house §4.15): the others do the work, and what the operator asks
+"""Nodes with full disks (rule R19, invariant 15): the others do the work, and what the operator asks
 for reaches its end without them."""
 
 from __future__ import annotations

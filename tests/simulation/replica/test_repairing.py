@@ -1,5 +1,5 @@
 """A damaged entry is had from another replica; the scenario of none that has it is in
-test_services_reading_trouble.py (rule R14, house §4.3)."""
+test_services_reading_trouble.py (rule R14, invariant 3)."""
 
 from __future__ import annotations
 

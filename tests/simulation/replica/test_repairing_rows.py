@@ -1,5 +1,5 @@
 """A damaged row of the record index harms neither its node nor its partition: it is had from
-another replica, and a disk that can not be repaired costs that one replica (house §4.1, §4.3)."""
+another replica, and a disk that can not be repaired costs that one replica (invariant 1, 3)."""
 
 from __future__ import annotations
 

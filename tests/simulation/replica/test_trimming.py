@@ -1,5 +1,5 @@
 """What was trimmed leaves the logs of all replicas, written to or not; what is kept for replicas
-that are behind is bounded (house §4.3)."""
+that are behind is bounded (invariant 3)."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """Members come and go under load: every scenario ends with the desired replicas being real, nothing
-acknowledged lost, and nothing left of what was moved away (rules R8, R9, R12; house §4.14)."""
+acknowledged lost, and nothing left of what was moved away (rules R8, R9, R12; invariant 14)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rule R12 and house §4.14 on whole nodes: who may found a cluster, and that nobody passes for what
+"""Rule R12 and invariant 14 on whole nodes: who may found a cluster, and that nobody passes for what
 it was before."""
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """Partitions apply the commands of a newer machine version once every node can, and not before
-(house §4.4)."""
+(invariant 4)."""
 
 from __future__ import annotations
 

@@ -120,7 +120,7 @@ def test_r1_a_leader_sends_before_its_own_disk_and_counts_itself_after() -> None
 
 
 def test_r1_the_followers_may_commit_without_the_leaders_disk() -> None:
-    """Dissertation §10.2.1; the leader applies only what its own disk has (house §4.12)."""
+    """Dissertation §10.2.1; the leader applies only what its own disk has (invariant 12)."""
     group = led()
     group.slow = [1]
     group.propose(1, b"a")
@@ -299,7 +299,7 @@ def test_r6_a_pre_candidate_keeps_its_term() -> None:
 
 
 def test_r6_a_pre_vote_is_refused_while_a_leader_is_heard() -> None:
-    """Dissertation §9.6 with §4.2.3: by the followers and by the leader itself."""
+    """Dissertation §9.6 with 2.3: by the followers and by the leader itself."""
     group = led()
     group.step(PreVote(3, 2, 2, 1, 1))
     group.step(PreVote(3, 1, 2, 1, 1))
@@ -339,7 +339,7 @@ def test_r6_a_pre_vote_of_a_lower_term_is_refused_with_the_own_term() -> None:
 
 
 def test_r7_a_vote_request_is_ignored_while_a_leader_is_heard() -> None:
-    """Dissertation §4.2.3: neither a vote nor a new term."""
+    """Dissertation 2.3: neither a vote nor a new term."""
     group = led()
     for replica_id in (1, 2):
         group.step(RequestVote(3, replica_id, 9, 9, 9))
@@ -348,7 +348,7 @@ def test_r7_a_vote_request_is_ignored_while_a_leader_is_heard() -> None:
 
 
 def test_r7_a_leadership_transfer_is_voted_for_all_the_same() -> None:
-    """Dissertation §4.2.3 with §3.10."""
+    """Dissertation 2.3 with §3.10."""
     group = led()
     group.core(1).transfer_leadership(3)
     group.turn(1)

@@ -1,5 +1,5 @@
 """Commands in log entries: what is written is read again, is protobuf, and does not change
-unnoticed (house §4.4, bug class 37)."""
+unnoticed (invariant 4, bug class 37)."""
 
 from __future__ import annotations
 

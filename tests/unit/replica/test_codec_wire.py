@@ -1,4 +1,4 @@
-"""The twins of public messages: the same bytes, whoever reads them (house §4.11)."""
+"""The twins of public messages: the same bytes, whoever reads them (invariant 11)."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """A partition's replica on the real engine: rows, reads, trims, checkpoints, the leader's clock
-(house §4.1-4.5, "Time"; rules R7, R15)."""
+(invariant 1-4.5, "Time"; rules R7, R15)."""
 
 from __future__ import annotations
 

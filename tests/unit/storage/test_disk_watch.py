@@ -1,4 +1,4 @@
-"""A node without disk room, or with a slow disk, does not lead (house §4.12, §4.15)."""
+"""A node without disk room, or with a slow disk, does not lead (invariant 12, 15)."""
 
 from __future__ import annotations
 

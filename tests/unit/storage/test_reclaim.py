@@ -1,4 +1,4 @@
-"""Room of what was deleted comes back, and nothing is compacted for nothing (house §4.15)."""
+"""Room of what was deleted comes back, and nothing is compacted for nothing (invariant 15)."""
 
 from __future__ import annotations
 
