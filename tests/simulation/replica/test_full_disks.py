@@ -1,5 +1,5 @@
-"""Nodes with full disks (rule R19, invariant 15): the others do the work, and what the operator asks
-for reaches its end without them."""
+"""Nodes with full disks (rule R19, invariant 15): the others do the work, and what the operator
+asks for reaches its end without them."""
 
 from __future__ import annotations
 

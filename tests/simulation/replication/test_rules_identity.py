@@ -1,5 +1,5 @@
-"""Rule R12 and invariant 14 on whole nodes: who may found a cluster, and that nobody passes for what
-it was before."""
+"""Rule R12 and invariant 14 on whole nodes: who may found a cluster, and that nobody passes for
+what it was before."""
 
 from __future__ import annotations
 
