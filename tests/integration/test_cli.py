@@ -248,7 +248,8 @@ async def test_a_cluster_that_is_not_healthy(cluster: LocalCluster) -> None:
     cluster.kill(2)
     health = await quorumq(cluster, "-o", "json", "cluster", "health")
     async with asyncio.timeout(WITHIN_S):
-        while health.code == failures.OK:  # it takes a moment until a silent node counts as dead
+        # Other problems, such as a missing leader, appear before the node counts as dead.
+        while "node 2 is dead: " not in health.out:
             health = await quorumq(cluster, "-o", "json", "cluster", "health")
     assert health.code == failures.OTHER
     told = json.loads(health.out)
