@@ -47,8 +47,10 @@ proto: .venv/.generated ## Regenerate the protobuf modules
 	@echo '$(PROTOS)' | cmp -s - $@ || echo '$(PROTOS)' > $@
 FORCE:
 
+# Without the bytecode, every node and test worker that starts first would compile the broker.
 .venv/.generated: .venv/.installed .venv/.protos $(PROTOS) $(GENERATOR)
 	$(PY) $(GENERATOR) .
+	$(PY) -m compileall -q -x node_modules cluster node clients/python/quorumq
 	touch $@
 
 # Generates the protobuf modules into the tree $(OUT), whether or not they are up to date.
