@@ -173,6 +173,7 @@ def test_to_extend_a_lease_never_makes_it_shorter(
     run(scenario)
 
 
+@pytest.mark.longer
 def test_a_broken_connection_gives_nothing_twice_and_loses_no_settlement(run: Run) -> None:
     async def scenario(work: Work) -> None:
         await work.set_up(partitions=2)

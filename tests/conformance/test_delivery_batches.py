@@ -27,6 +27,7 @@ async def lose_session(work: Work) -> None:
     await asyncio.sleep(15)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("dead_letter_topic", "losses", "is_isolated"), [("", 1, False), ("", 2, True), (DEAD, 1, True)]
 )

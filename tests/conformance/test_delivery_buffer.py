@@ -13,6 +13,7 @@ from tests.conformance.queue_work import DEAD, QUEUE, RUNS, TOPIC, Run, Work, no
 pytestmark = pytest.mark.parametrize("run", as_parameters(RUNS))
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(("fast", "concurrency"), [(0, 1), (0, 8), (500, 1)])
 def test_a_late_worker_gets_a_share(run: Run, fast: int, concurrency: int) -> None:
     async def scenario(work: Work) -> None:

@@ -59,6 +59,7 @@ def test_a_record_waits_for_the_one_before_it_with_the_same_key(run: Run) -> Non
     run(scenario)
 
 
+@pytest.mark.longer
 def test_keys_stay_in_order_through_retries_and_many_consumers(run: Run) -> None:
     async def scenario(work: Work) -> None:
         await work.set_up(ordered_by_key=True, retry_delay_ms=10, partitions=2)
@@ -129,6 +130,7 @@ def test_what_has_expired_is_not_delivered(run: Run) -> None:
     run(scenario)
 
 
+@pytest.mark.longer
 def test_a_dead_letter_comes_at_once_and_does_not_expire(run: Run) -> None:
     async def scenario(work: Work) -> None:
         await work.client.admin.create_topic(DEAD)

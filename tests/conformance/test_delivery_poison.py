@@ -81,6 +81,7 @@ async def check_poison(
     assert rows[0].attempt_limit_dropped_records == 1
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "case",
     [

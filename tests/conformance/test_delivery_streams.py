@@ -60,6 +60,7 @@ def test_partitions_are_handed_over_without_a_gap_or_a_repeat(run: Run) -> None:
     run(scenario)
 
 
+@pytest.mark.longer
 def test_a_broken_connection_repeats_nothing_that_had_arrived(run: Run) -> None:
     async def scenario(backend: DeliveryBackend) -> None:
         async with await backend.connect() as client:

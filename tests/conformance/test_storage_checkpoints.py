@@ -99,6 +99,7 @@ def test_staged_segments_count_when_they_are_put_and_not_before(backend: Backend
         assert list(each.segments()) == [(b"a", b"2"), (b"c", b"2"), (b"d", b"2")]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(10))
 async def test_R10_a_crash_while_it_is_written_leaves_the_checkpoint_before(
     backend: Backend, seed: int

@@ -86,6 +86,7 @@ def writer(path: Path, what: str) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_a_killed_process_leaves_a_prefix_with_all_that_was_answered(
     folder: Folder, seed: int
@@ -109,6 +110,7 @@ def test_a_killed_process_leaves_a_prefix_with_all_that_was_answered(
     engine.close()
 
 
+@pytest.mark.longer
 async def test_R13_after_an_error_of_the_disk_every_call_refuses(folder: Folder) -> None:
     process = writer(folder.path, "refuse")
     output, _ = process.communicate()

@@ -46,6 +46,7 @@ def test_delete_range_has_an_open_end_and_spares_what_is_put_after_it(backend: B
     assert engine.get(b"\x05") == b"new"
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", tiered(range(5)))
 def test_scans_agree_with_a_sorted_list(backend: Backend, seed: int) -> None:
     random, engine = Random(seed), backend.engine

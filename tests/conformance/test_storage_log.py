@@ -185,6 +185,7 @@ def test_history_may_have_holes_and_the_tail_may_not(backend: Backend) -> None:
         log.delete_runs(batch, [(285, 291, 1)])
 
 
+@pytest.mark.longer
 def test_a_long_hole_takes_off_all_that_it_held(backend: Backend) -> None:
     """A consumer that works on old records writes commands by the thousand, and no record comes
     between them. Sizes are known by blocks of 4,096 entries."""
@@ -334,6 +335,7 @@ def test_an_abandoned_catch_up_is_dropped_once_the_log_went_past_it(backend: Bac
     assert backend.engine.get(entry_key(8, generation=1)) is None
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(12))
 async def test_R10_a_crash_during_a_catch_up_leaves_the_old_log_or_the_new_one(
     backend: Backend, seed: int

@@ -70,6 +70,7 @@ def test_find_gives_the_row_of_an_offset_or_the_next_one(backend: Backend) -> No
         ]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", tiered(range(5)))
 def test_find_by_time_agrees_with_a_search_in_a_list(backend: Backend, seed: int) -> None:
     random = Random(seed)

@@ -13,6 +13,8 @@ from node.cli import failures
 from node.local_cluster import LocalCluster
 from tests.integration.command import WITHIN_S, begun, quorumq
 
+pytestmark = pytest.mark.longer
+
 
 @pytest.fixture
 def cluster(single_node: LocalCluster) -> LocalCluster:
@@ -198,7 +200,6 @@ async def test_an_interrupted_command_gives_its_record_back(
     assert (again["value"], again["failed_attempts"]) == ("1", 0)
 
 
-@pytest.mark.longer
 async def test_without_a_majority_nothing_is_taken_for_done(
     three_nodes: LocalCluster, topic: str
 ) -> None:
@@ -229,7 +230,6 @@ async def test_a_record_as_large_as_its_topic_allows_is_consumed(
     assert len(consumed.out) == len(value) + 1
 
 
-@pytest.mark.longer
 async def test_who_waits_for_an_operation_is_told_of_an_outage(
     three_nodes: LocalCluster, topic: str
 ) -> None:

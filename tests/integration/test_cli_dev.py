@@ -31,6 +31,8 @@ from node.local_node import free_ports, is_free
 from quorumq import DEFAULT_SERVERS, connect
 from quorumq.errors import Unauthenticated
 
+pytestmark = pytest.mark.longer
+
 
 @pytest.fixture
 def port() -> int:
@@ -95,7 +97,6 @@ async def test_one_temporary_node(port: int, tmp_path: Path) -> None:
     assert is_free(port)
 
 
-@pytest.mark.longer
 async def test_optional_listeners_move_if_their_port_is_taken_and_can_be_disabled(
     port: int,
 ) -> None:
@@ -127,7 +128,6 @@ async def test_optional_listeners_move_if_their_port_is_taken_and_can_be_disable
         await process.wait()
 
 
-@pytest.mark.longer
 async def test_a_secure_cluster_stays_secure_after_a_restart(port: int, tmp_path: Path) -> None:
     for offset, options in enumerate((["--secure", f"--port={port}"], [])):
         async with dev(f"--data-dir={tmp_path}", *options) as (process, banner):
@@ -144,7 +144,6 @@ async def test_a_secure_cluster_stays_secure_after_a_restart(port: int, tmp_path
             assert await process.wait() == 0
 
 
-@pytest.mark.longer
 async def test_failover_and_restart(
     port: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -14,6 +14,8 @@ from quorumq.v1 import messaging_pb2 as pb
 from tests.integration.command import WITHIN_S, quorumq
 from tests.integration.stubs import stubs
 
+pytestmark = pytest.mark.longer
+
 
 async def test_a_subscription_from_its_creation_to_its_end(
     cluster: LocalCluster, topic: str

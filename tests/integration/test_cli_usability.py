@@ -17,6 +17,8 @@ from quorumq.v1 import records_pb2
 from tests.integration.command import quorumq
 from tests.integration.watching import until_none
 
+pytestmark = pytest.mark.longer
+
 HEADERS = [
     *(Header("h", v) for v in (b"text", b"\xff", "NaN", math.inf, 1.0, 2**63 - 1, True, None)),
     Header("time", 17, records_pb2.HEADER_TYPE_TIMESTAMP_MS),
@@ -48,7 +50,6 @@ async def test_jsonl_round_trip_is_lossless(cluster: LocalCluster, client: Clien
     assert "4 of 12 records had a dedup_id that was already stored" in again.err
 
 
-@pytest.mark.longer
 async def test_jsonl_errors_and_overrides(cluster: LocalCluster, client: Client) -> None:
     await client.admin.create_topic("t", partitions=2)
     first = b'{"value": "a", "partition": 4}\n\n'
@@ -90,7 +91,6 @@ async def test_units_and_relative_times(cluster: LocalCluster, client: Client) -
     assert moved.json == [{"partition": 0, "position": 0}]
 
 
-@pytest.mark.longer
 async def test_bash_completes_names(cluster: LocalCluster, client: Client) -> None:
     for topic in ("orders", "payments"):
         await client.admin.create_topic(topic)
@@ -116,7 +116,6 @@ async def test_bash_completes_names(cluster: LocalCluster, client: Client) -> No
         assert (ended.stdout.strip(), ended.stderr) == (expected, "")
 
 
-@pytest.mark.longer
 @pytest.mark.parametrize("scenario", ["produce", "latency", "queue"])
 async def test_bench_measures_and_cleans_up(
     cluster: LocalCluster, client: Client, scenario: str
@@ -129,7 +128,6 @@ async def test_bench_measures_and_cleans_up(
     assert await client.admin.list_topics() == []
 
 
-@pytest.mark.longer
 async def test_a_failed_bench_cleans_up(cluster: LocalCluster, client: Client) -> None:
     ended = await quorumq(cluster, "bench", "--size", "8MB")
     assert ended.err.startswith("error: RECORD_TOO_LARGE: ")

@@ -20,6 +20,8 @@ from quorumq.v1.security_pb2 import CreateTokenResponse
 from tests.integration.programs import stored_values
 from tests.integration.watching import until_none
 
+pytestmark = pytest.mark.longer
+
 _numbers = itertools.count()
 
 both_channels = pytest.mark.parametrize(
@@ -85,7 +87,6 @@ async def test_passwords_and_rejected_credentials(tenant: Tenant) -> None:
         await tenant.connect(token=None)
 
 
-@pytest.mark.longer
 async def test_a_function_that_keeps_returning_new_bad_tokens_is_given_up(tenant: Tenant) -> None:
     with pytest.raises(Unauthenticated) as caught:
         await tenant.connect(token=lambda: f"wrong-{next(_numbers)}")
@@ -118,7 +119,6 @@ async def test_one_right_is_enough_for_one_job(tenant: Tenant) -> None:
                 assert record.value == value
 
 
-@pytest.mark.longer
 async def test_a_namespace_administrator_needs_no_cluster_rights(tenant: Tenant) -> None:
     jobs, failed = f"{tenant.name}/jobs", f"{tenant.name}/failed"
     await tenant.grant("admin", topic=f"{tenant.name}/*")
@@ -215,7 +215,6 @@ async def test_streams_survive_a_token_refresh(tenant: Tenant, tmp_path: Path) -
             assert offsets == list(range(count + 1))
 
 
-@pytest.mark.longer
 @pytest.mark.parametrize(
     "channel_kind", ["grpc", pytest.param("h2", marks=pytest.mark.exhaustive)], indirect=True
 )
@@ -232,7 +231,6 @@ async def test_a_throttled_producer_waits_on_its_node(tenant: Tenant) -> None:
         assert [link.cause.reason for link in used._ended_links if link.cause] == ["THROTTLED"]
 
 
-@pytest.mark.longer
 @both_channels
 async def test_a_consumer_over_the_connection_quota_waits_on_its_node(tenant: Tenant) -> None:
     name = tenant.name
@@ -259,7 +257,6 @@ async def test_a_consumer_over_the_connection_quota_waits_on_its_node(tenant: Te
         assert [record.value for record in await waiter.getmany()] == [b"job"]
 
 
-@pytest.mark.longer
 async def test_a_node_that_rejects_good_credentials_is_avoided(topic: str, tmp_path: Path) -> None:
     cluster = LocalCluster(secure=True)
     (other := tmp_path / "root.token").write_text("x" * 40)

@@ -13,6 +13,8 @@ from node.local_cluster import LocalCluster
 from quorumq import Client
 from tests.integration.programs import environment, run_program, stored_values
 
+pytestmark = pytest.mark.longer
+
 BLOCKING = """
     client = blocking.connect()
     client.send(topic, b"first")
@@ -112,7 +114,6 @@ async def test_pools_in_a_consumer(
     assert await stored_values(client, "results") == [b"%d" % number for number in range(4)]
 
 
-@pytest.mark.longer
 async def test_a_child_survives_a_killed_leader(
     cluster: LocalCluster, client: Client, topic: str
 ) -> None:
@@ -141,7 +142,6 @@ async def test_a_child_survives_a_killed_leader(
     assert [value[0] for value in await stored_values(client, topic)] == list(range(20))
 
 
-@pytest.mark.longer
 async def test_gunicorn_with_preload(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:
     (tmp_path / "web.py").write_text(WEB_APP)
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -165,7 +165,6 @@ async def test_gunicorn_with_preload(cluster: LocalCluster, client: Client, tmp_
     assert await stored_values(client, "visits") == [b"awaited"] * 20 + [b"buffered"] * 20
 
 
-@pytest.mark.longer
 async def test_an_unsafe_fork_names_the_remedy(cluster: LocalCluster, topic: str) -> None:
     endpoint = cluster.servers.split(",")[0]
     first = f"import grpc; other_library = grpc.insecure_channel({endpoint!r})"

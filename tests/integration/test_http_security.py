@@ -13,6 +13,8 @@ from tests.integration.http_client import HttpCaller, raw_connection
 from tests.integration.test_http_api import until_calls
 from tests.integration.watching import until_none
 
+pytestmark = pytest.mark.longer
+
 PASSWORD = "correct hörse: battery"
 ENDED = (401, "UNAUTHENTICATED")
 WHO_AM_I = "security/WhoAmI"
@@ -182,7 +184,6 @@ async def test_secrets_stay_out_of_errors_and_logs(secured, root, user):
     assert [(one["operation"], one["principal"]) for one in failed[-1:]] == [("Login", user)]
 
 
-@pytest.mark.longer
 async def test_a_session_ends_with_its_node_and_another_node_takes_a_login(secured, user):
     login = await log_in(secured.nodes[3], user=user, password=PASSWORD)
     await until_known(secured, login.cookie)

@@ -24,6 +24,8 @@ from quorumq import connect
 from tests.integration.backups import create, restore
 from tests.integration.command import quorumq
 
+pytestmark = pytest.mark.longer
+
 DUMMY = ("dummy", "dummy")
 
 
@@ -203,7 +205,6 @@ async def test_quotas_throttle(cluster, root):
         await user("receive_message", QueueUrl=url)
 
 
-@pytest.mark.longer
 async def test_permissive_mode_takes_dummy_keys_for_none_and_verifies_real_ones():
     async with LocalCluster(1, sqs=True, settings={"auth_mode": "permissive"}) as cluster:
 

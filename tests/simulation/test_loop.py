@@ -212,6 +212,7 @@ def test_main_errors_come_out_and_the_collector_is_left_as_it_was() -> None:
     assert gc.isenabled()
 
 
+@pytest.mark.longer
 def test_hops_are_fast_enough_for_long_runs() -> None:
     loop = VirtualTimeLoop()
 

@@ -134,6 +134,7 @@ async def stormy(randomness: random.Random) -> list[str]:
         return cluster.log
 
 
+@pytest.mark.longer
 def test_a_storm_repeats_itself_with_its_seed() -> None:
     first = run_simulation(stormy, 5)
     assert run_simulation(stormy, 5) == first
@@ -183,6 +184,7 @@ def test_a_short_block_delays_and_a_long_one_breaks_both_directions() -> None:
     run_simulation(main, 1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("faults", "check"),
     [

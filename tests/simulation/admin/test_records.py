@@ -207,6 +207,7 @@ def test_records_are_found_by_key_and_header() -> None:
     play(scenario, partitions=2)
 
 
+@pytest.mark.longer
 def test_browsing_goes_on_through_very_many_rows() -> None:
     """2,500 records of one batch with a past of their own each, and two rounds of looking."""
 
@@ -233,6 +234,7 @@ def test_browsing_goes_on_through_very_many_rows() -> None:
     play(scenario, partitions=2)
 
 
+@pytest.mark.longer
 def test_browsing_answers_in_time_though_each_look_takes_long(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -126,6 +126,7 @@ def test_messages_survive_any_read_boundaries_and_interleaving():
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("ending", ["socket", "connection", "frame error"])
 def test_received_publishes_are_stored_however_the_connection_ends(ending):
     async def scenario(cluster):

@@ -86,6 +86,7 @@ def test_an_evicted_connection_frees_its_backlog_so_that_others_survive(at_quota
     at_quota(scenario)
 
 
+@pytest.mark.longer
 def test_a_close_is_confirmed_only_if_the_backlog_was_executed(at_quota):
     async def scenario(cluster, lift):
         hasty, patient = [await cluster.channel(vhost="shop") for _ in range(2)]
@@ -135,6 +136,7 @@ def test_a_fan_out_that_exceeds_the_memory_for_batches_waits_instead_of_failing(
     simulate(scenario, nodes=nodes, produce=ProduceLimits(node_bytes_max=250_000))
 
 
+@pytest.mark.longer
 def test_a_publisher_hears_that_its_node_cannot_route():
     async def scenario(cluster):
         channel = await confirming(cluster)

@@ -46,6 +46,7 @@ def test_the_queue_and_its_exchanges_are_gone_when_the_departure_is_confirmed(ex
     simulate(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("exclusive", tiered([False, True], longer=1))
 def test_a_client_starts_again_on_any_node_after_its_socket_broke(exclusive):
     async def scenario(cluster):
@@ -86,6 +87,7 @@ def test_the_queue_stays_until_its_last_consumer_on_any_node_has_gone():
     simulate(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("steps_before_the_loss", [1, 2, 3])
 def test_a_declaration_outlasts_a_loss_that_is_noticed_late(steps_before_the_loss):
     async def scenario(cluster):

@@ -38,6 +38,7 @@ async def hurry(cluster, channel, node_id):
     return messages
 
 
+@pytest.mark.longer
 def test_records_leased_ahead_are_never_hidden_counted_or_reordered():
     async def scenario(cluster):
         worker, local, remote = [await cluster.channel(node_id) for node_id in (1, 1, 2)]
@@ -82,6 +83,7 @@ def test_nothing_is_leased_ahead_where_a_setting_would_notice():
     simulate(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("no_ack", [pytest.param(False, marks=pytest.mark.longer), True])
 def test_a_consumer_that_does_not_read_takes_little(no_ack):
     async def scenario(cluster):

@@ -72,6 +72,7 @@ def test_exclusive_use_covers_a_partition_that_the_consumer_has_not_reached():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_an_exclusive_consumer_gets_the_messages_of_added_partitions():
     async def scenario(cluster):
         queue = await declared(cluster)
@@ -145,6 +146,7 @@ def test_the_end_of_a_single_active_pull_wakes_the_next_one():
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_the_single_active_consumer_stays_active_under_a_new_leader():
     async def scenario(cluster):
         queue = await declared(cluster, single_active_consumer=True)

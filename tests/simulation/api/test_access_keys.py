@@ -3,6 +3,8 @@
 import asyncio
 import hmac
 
+import pytest
+
 from cluster import features
 from node.api.context import RequestContext
 from node.auth.credentials import Origin, SignedRequest
@@ -97,6 +99,7 @@ async def test_expiry_revocation_and_a_disabled_user_end_long_polls(setup):
             await who(setup, signer(*key))
 
 
+@pytest.mark.longer
 @secured
 async def test_wrong_signatures_are_throttled_and_right_ones_survive_a_restart(setup):
     await setup.user("ada")

@@ -98,6 +98,7 @@ async def test_a_call_ends_by_its_deadline(api, cluster):
     assert loop.time() <= context.deadline
 
 
+@pytest.mark.longer
 @simulated
 async def test_an_idle_subscriber_keeps_its_records_until_it_leaves(api, cluster):
     request = pb.OpenSession(**QUEUE, window_records=10, session_timeout_ms=5_000)
@@ -116,6 +117,7 @@ async def test_an_idle_subscriber_keeps_its_records_until_it_leaves(api, cluster
     assert (left.offset, left.delivery_count, left.failed_attempts) == (2, 2, 0)
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_cancelled_subscriber_releases_its_records(api, cluster):
     with pytest.raises(TimeoutError):

@@ -160,6 +160,7 @@ async def test_a_queue_expires_only_when_it_is_unused(cluster):
     assert not cluster.nodes[1].broker.catalog.topics()
 
 
+@pytest.mark.longer
 @simulated
 async def test_exclusive_use_holds_across_sessions_and_leaders(cluster):
     queue = await declared(cluster, auto_delete=True)

@@ -49,6 +49,7 @@ def test_compacted_messages_take_no_room(limit, overflow, is_leader_new):
     simulate(scenario)
 
 
+@pytest.mark.longer
 def test_each_partition_has_the_limit(limit, overflow):
     async def scenario(cluster):
         queue = await on_topic(cluster, {"partitions": 3}, **{limit: 2}, **overflow)

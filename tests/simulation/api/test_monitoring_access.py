@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2
 from tests.simulation.api.secured import QUEUE, TOPIC, batch, refused, root, secured
@@ -53,6 +55,7 @@ async def test_a_trace_shows_only_what_the_caller_may_see(s):
             await s.api.admin.trace_record(pb.TraceRecordRequest(topic=TOPIC, **fields), worker())
 
 
+@pytest.mark.longer
 @secured
 async def test_statistics_and_selections_follow_the_callers_rights(s):
     await dead_letter(s)

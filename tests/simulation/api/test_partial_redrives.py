@@ -17,6 +17,7 @@ async def counted(cluster):
     return {one.name: one.dead_letter_records for one in response.topics}["default/dead"]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("held", [0, 1])
 def test_redriven_letters_leave_the_counts(held):
     async def scenario(cluster):

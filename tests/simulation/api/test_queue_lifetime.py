@@ -63,6 +63,7 @@ async def delay_queues(cluster):
     assert (await queue.exists(), sorted(await dead.values())) == (False, numbers(6))
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "config",
     [{"idle_expiry_ms": 1_000}, pytest.param({"auto_delete": True}, marks=pytest.mark.longer)],

@@ -63,6 +63,7 @@ async def test_the_shorter_ttl_wins_and_zero_needs_a_ready_consumer(cluster):
         assert (values, (await instant.info()).ready_messages) == (numbers(2), 0)
 
 
+@pytest.mark.longer
 @simulated
 async def test_drop_head_counts_ready_messages_and_bytes(cluster):
     dead = await declared(cluster, "dead")
@@ -106,6 +107,7 @@ async def test_a_full_queue_refuses_only_the_messages_that_do_not_fit(cluster):
     assert await dead.values() == [b"too large", b"ccc", b"e", b"ffff"]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.longer)])
 def test_a_full_queue_loses_no_stored_message_when_its_leader_dies(seed):
     async def scenario(cluster):

@@ -2,10 +2,13 @@
 
 import asyncio
 
+import pytest
+
 from tests.simulation.amqp.harness import simulate
 from tests.simulation.api.declared import declared, numbers
 
 
+@pytest.mark.longer
 def test_a_node_receives_in_proportion_to_its_consumers():
     async def scenario(cluster):
         queue = await declared(cluster)

@@ -114,6 +114,7 @@ def test_deliveries_are_paced_and_the_stream_is_never_silent(events):
     scenario()
 
 
+@pytest.mark.longer
 @secured
 async def test_a_pull_over_quota_leases_nothing(s):
     user = await s.user("user", "consume shop/jobs")
@@ -141,6 +142,7 @@ async def test_connections_count_while_they_have_calls(s):
     await s.api.publish(batch(), second())
 
 
+@pytest.mark.longer
 @secured
 async def test_concurrent_creations_cannot_exceed_the_partition_quota(s):
     await s.quota(namespace="shop", partitions_max=6)

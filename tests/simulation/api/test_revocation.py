@@ -74,6 +74,7 @@ async def let_expire(s):
     await asyncio.sleep(20)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "end", [revoke_token, disable_user, replace_user, revoke_right, let_expire]
 )
@@ -100,6 +101,7 @@ def test_every_kind_of_stream_ends_within_five_seconds(end):
     scenario()
 
 
+@pytest.mark.longer
 @secured
 async def test_a_produce_stream_outlives_the_loss_of_one_of_its_topics(s):
     await s.topic("shop/mail")
@@ -162,6 +164,7 @@ async def test_failed_attempts_are_limited_per_host(s):
         await s.api.security.who_am_i(WHO, guess())
 
 
+@pytest.mark.longer
 def test_a_throttled_host_cannot_test_guesses_against_a_remembered_password(monkeypatch):
     hashed = []
 

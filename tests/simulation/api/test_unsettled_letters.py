@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from cluster import features
 from node.api.records import decode_delivery
 from node.consume.dead_letters.targets import partition_of_key
@@ -83,6 +85,7 @@ def test_letters_of_an_earlier_release_are_redriven_but_later_forgeries_are_not(
     simulate(scenario, prepare=prepare)
 
 
+@pytest.mark.longer
 @simulated(nodes=1)
 async def test_purged_and_expired_letters_do_not_return(cluster):
     dead = await declared(cluster, "dead", message_ttl_ms=20_000)

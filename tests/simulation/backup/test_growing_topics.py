@@ -70,6 +70,7 @@ def test_a_topic_that_grows_is_restored_with_the_order_of_its_keys(step):
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("first_step", tiered(range(0, 48, 6), quick=2, longer=6))
 def test_a_topic_may_grow_twice_at_any_step_and_the_next_backup_continues(first_step):
     async def scenario(scene):

@@ -47,6 +47,7 @@ async def reject_all(client):
     assert await drain(client, "jobs", "dead_letter") == JOBS
 
 
+@pytest.mark.longer
 @ROUTES
 @VERSIONS
 def test_letters_that_move_between_two_captures_are_restored(declare, version):
@@ -77,6 +78,7 @@ async def after_receiver(scene, action):
     return hook
 
 
+@pytest.mark.longer
 @ROUTES
 def test_letters_continue_on_their_route_after_a_restore(declare):
     async def scenario(scene):
@@ -94,6 +96,7 @@ def test_letters_continue_on_their_route_after_a_restore(declare):
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("change", ["unbind", "new queue", "delete the sender"])
 def test_letters_are_restored_although_their_route_changes(change):
     async def scenario(scene):
@@ -119,6 +122,7 @@ def test_letters_are_restored_although_their_route_changes(change):
     play(scenario)
 
 
+@pytest.mark.longer
 def test_letters_are_restored_although_their_topic_has_forgotten_the_sender():
     async def scenario(scene):
         admin = scene.client.admin

@@ -2,10 +2,13 @@
 
 import asyncio
 
+import pytest
+
 from tests.simulation.backup.harness import drain, play
 from tests.simulation.backup.test_moving_letters import JOBS, to_queue
 
 
+@pytest.mark.longer
 def test_unsettled_letters_of_an_exchange_return_after_a_restore():
     async def scenario(scene):
         client = scene.client

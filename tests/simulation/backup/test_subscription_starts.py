@@ -34,6 +34,7 @@ async def redriven(client):
     return await drain(client, "jobs")
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("version", [features.MACHINE_VERSION - 1, features.MACHINE_VERSION])
 def test_a_restored_subscription_settles_only_what_it_has_received(version):
     async def scenario(scene):
@@ -46,6 +47,7 @@ def test_a_restored_subscription_settles_only_what_it_has_received(version):
     play(scenario, version=version)
 
 
+@pytest.mark.longer
 def test_a_subscription_begins_late_in_a_topic_that_was_restored_empty():
     async def scenario(scene):
         await declare(scene.client)

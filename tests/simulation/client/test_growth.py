@@ -149,6 +149,7 @@ def test_an_open_consumer_gets_each_key_in_order(kind: str) -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_stored_dedup_ids_stay_in_their_partition_when_the_others_move() -> None:
     async def scenario(client, admin, _backend, _random) -> None:
         async with client.producer("t") as producer:

@@ -19,6 +19,7 @@ from tests.simulation.consuming_harness import SimConsumer, create_queue, settle
 from tests.simulation.reading_harness import batch_of
 
 
+@pytest.mark.longer
 def test_an_idle_topic_is_compacted_and_then_rests() -> None:
     async def scenario(topic: CompactedTopic) -> None:
         cluster = topic.cluster
@@ -124,6 +125,7 @@ def test_records_wait_for_a_queue_that_was_moved_back() -> None:
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_more_keys_than_the_map_holds_take_several_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(topic: CompactedTopic) -> None:
         await topic.write_randomly(40, keys=40)

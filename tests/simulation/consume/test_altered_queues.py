@@ -14,6 +14,7 @@ from tests.simulation.consuming_harness import SimConsumer, create_queue
 from tests.simulation.reading_harness import play, store_values
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("setting", "before", "after"),
     [("leased_records_max", 1, 10), ("single_active_consumer", True, False)],

@@ -84,6 +84,7 @@ def test_each_record_that_is_done_makes_room_for_the_next(partitions: int) -> No
     play(scenario, partitions=partitions, nodes=1)
 
 
+@pytest.mark.longer
 def test_consumers_share_what_there_is() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)
@@ -125,6 +126,7 @@ def test_a_single_active_consumer_is_followed_by_the_next() -> None:
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("wants_less", [False, True])
 @pytest.mark.parametrize("node_id", [1, 2])
 def test_who_closes_while_its_session_is_opened_leaves_none_behind(
@@ -170,6 +172,7 @@ def test_what_is_settled_just_before_the_close_counts() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_consumers_of_a_higher_priority_are_served_first_whoever_leads() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)
@@ -213,6 +216,7 @@ def test_a_waiting_consumer_is_given_records_by_the_entry_that_stores_them() -> 
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(6))
 def test_a_killed_leader_redelivers_nothing_that_a_consumer_holds(seed: int) -> None:
     """Also what was granted and not sent when it died arrives, under the same lease."""
@@ -294,6 +298,7 @@ def test_who_comes_back_gets_nothing_beyond_its_window_though_a_leader_is_missin
     play(scenario, partitions=2)
 
 
+@pytest.mark.longer
 def test_a_new_leader_counts_the_bytes_that_a_consumer_holds() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)
@@ -413,6 +418,7 @@ def test_what_is_said_of_a_whole_delivery_is_about_the_rest_of_it(together: bool
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("node_id", [1, 2, 3])
 def test_the_rest_of_a_delivery_is_what_was_not_settled_a_moment_before(node_id: int) -> None:
     """Though the two are asked of a leader on another node apart."""

@@ -77,6 +77,7 @@ def test_what_is_due_between_two_looks_at_the_clock_is_delivered() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_record_too_large_for_whoever_pulls_is_remembered_once() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)
@@ -117,6 +118,7 @@ def test_small_batches_share_a_row_and_a_record_too_large_holds_up_no_other() ->
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("ordered_by_key", [False, True])
 @pytest.mark.parametrize("partition", [0, 1])
 def test_a_large_record_comes_when_the_only_consumer_that_takes_it_has_room(
@@ -140,6 +142,7 @@ def test_a_large_record_comes_when_the_only_consumer_that_takes_it_has_room(
     play(scenario, partitions=2)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("ordered_by_key", [False, True])
 def test_a_large_record_comes_when_a_consumer_that_takes_it_becomes_active(
     ordered_by_key: bool,
@@ -160,6 +163,7 @@ def test_a_large_record_comes_when_a_consumer_that_takes_it_becomes_active(
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("ordered_by_key", [False, True])
 def test_a_record_too_large_for_two_consumers_is_told_to_each_once(ordered_by_key: bool) -> None:
     """Though they never have room at the same time."""
@@ -180,6 +184,7 @@ def test_a_record_too_large_for_two_consumers_is_told_to_each_once(ordered_by_ke
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_queue_full_of_retries_gives_no_others_and_keeps_quiet(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -261,6 +266,7 @@ def test_a_lease_that_is_extended_again_and_again_is_watched_once() -> None:
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_whoever_pulls_and_dies_leaves_nothing_behind() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)
@@ -365,6 +371,7 @@ def test_a_batch_is_measured_once_however_many_leases_it_becomes(
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("is_waiting", [False, True])
 def test_a_consumer_without_zstd_gets_no_more_than_it_takes(is_waiting: bool) -> None:
     """Of batches that are stored as a hundred bytes and have 100,000, whether they were there
@@ -457,6 +464,7 @@ def test_leases_of_a_produce_that_was_refused_take_no_room() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_under_load_new_records_are_leased_as_they_are_appended() -> None:
     """Though others were appended, and not applied, whenever the leader decided."""
 

@@ -74,6 +74,7 @@ def test_a_delayed_record_comes_when_it_is_due_and_holds_up_no_other() -> None:
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_a_delay_goes_on_when_the_leader_changes() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_newest(cluster)
@@ -92,6 +93,7 @@ def test_a_delay_goes_on_when_the_leader_changes() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_higher_priorities_come_first_and_lower_ones_come_too() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_newest(cluster)
@@ -112,6 +114,7 @@ def test_higher_priorities_come_first_and_lower_ones_come_too() -> None:
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_the_oldest_record_is_overtaken_seven_times_at_most() -> None:
     """However many were delivered before it by their priority."""
 
@@ -130,6 +133,7 @@ def test_the_oldest_record_is_overtaken_seven_times_at_most() -> None:
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("changes_leader", [False, True])
 def test_a_priority_overtakes_whatever_was_stored_before_anybody_consumed(
     changes_leader: bool,
@@ -149,6 +153,7 @@ def test_a_priority_overtakes_whatever_was_stored_before_anybody_consumed(
     play(scenario)
 
 
+@pytest.mark.longer
 def test_records_with_delays_of_all_lengths_hold_up_no_other() -> None:
     """Each has a time of its own, weeks away, and there is room for so many rows only."""
 
@@ -288,6 +293,7 @@ def test_a_filter_is_asked_once_whoever_leads() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_no_tenant_waits_for_the_backlog_of_another_whoever_leads() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_newest(cluster, tenant_header="tenant")
@@ -334,6 +340,7 @@ def test_a_failed_record_keeps_its_priority() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_priorities_count_again_when_a_queue_goes_back() -> None:
     """Also for a leader that began behind them and has looked at newer records since."""
 

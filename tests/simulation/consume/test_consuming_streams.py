@@ -350,6 +350,7 @@ def test_who_comes_back_is_not_sent_what_it_has_committed_since() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(3))
 def test_who_loses_its_node_with_the_leader_of_partition_0_keeps_its_partitions(seed: int) -> None:
     """Two consumers of the same node: the new leader has heard of neither."""
@@ -400,6 +401,7 @@ def test_a_seek_moves_the_consumer_that_reads_the_partition() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_session_that_is_opened_again_ends_its_older_stream() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_stream(cluster)

@@ -102,6 +102,7 @@ def test_who_could_not_commit_in_time_still_hands_over_without_a_repeat(seed: in
     play(scenario, seed=seed, partitions=2, copies=2)
 
 
+@pytest.mark.longer
 def test_a_hand_over_without_grace_waits_quietly_for_a_leader() -> None:
     """Simulated time stands still while a node is busy."""
 

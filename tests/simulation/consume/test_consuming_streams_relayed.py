@@ -32,6 +32,7 @@ async def deliver_everywhere(cluster: SimCluster, consumer: StreamConsumer) -> N
     await cluster.until(lambda: all(map(consumer.offsets, range(PARTITIONS))), "the records")
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(("node_id", "unreached"), tiered([(1, 2), (2, 1), (4, 1)], longer=2))
 def test_a_consumer_keeps_its_partitions_and_commits(node_id: int, unreached: int) -> None:
     async def scenario(cluster: SimCluster) -> None:

@@ -96,6 +96,7 @@ async def kill_leaders(cluster: SimCluster) -> None:
             node.start()
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(5))
 def test_each_arrives_once_though_leaders_are_killed(seed: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -169,6 +170,7 @@ def test_a_consumer_gives_a_reason_and_headers() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_dead_letter_tells_why_each_attempt_failed() -> None:
     """Also after a change of leader."""
 
@@ -194,6 +196,7 @@ def test_a_dead_letter_tells_why_each_attempt_failed() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_headers_of_a_letter_that_goes_round_do_not_grow_for_ever() -> None:
     """Two subscriptions give up to each other's topic."""
 
@@ -274,6 +277,7 @@ def test_a_record_with_all_that_it_may_have_becomes_a_dead_letter_to_be_seen() -
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("ordered_by_key", [False, True])
 def test_expired_records_become_dead_letters_if_the_subscription_wants_them(
     ordered_by_key: bool,
@@ -309,6 +313,7 @@ def test_expired_records_become_dead_letters_if_the_subscription_wants_them(
     play(scenario)
 
 
+@pytest.mark.longer
 def test_records_of_several_batches_that_expire_together_become_dead_letters() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create(cluster, 1, "dead", partitions=1, replication_factor=3)
@@ -355,6 +360,7 @@ def test_expired_dead_letters_need_a_topic_and_nodes_that_know_them() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("name", ["no such!!/a/b", "a/b/c", "t", "default/t"])
 def test_a_topic_that_can_never_take_them_is_refused(name: str) -> None:
     """What is no topic's name would keep them for ever; the subscription's own topic would deliver
@@ -402,6 +408,7 @@ def test_a_topic_may_be_missing_for_a_year() -> None:
     assert [retry_after_s(failures) for failures in (1, 2, 10, 10_000_000)] == [0.2, 0.4, 10, 10]
 
 
+@pytest.mark.longer
 def test_without_a_topic_what_fails_too_often_is_dropped() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, failed_attempts_max=2)

@@ -34,6 +34,7 @@ def queue_of(cluster: SimCluster) -> Queue:
     return queue
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("ordered_by_key", tiered([False, True], longer=1))
 @pytest.mark.parametrize("cause", ["append", "room", "release", "retry"])
 def test_a_lease_that_was_committed_and_not_sent_comes_from_the_next_leader(
@@ -81,6 +82,7 @@ def test_a_lease_that_was_committed_and_not_sent_comes_from_the_next_leader(
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("victim", tiered(["source", "target"], longer=1))
 @pytest.mark.parametrize(
     "step", ["proposed", "given up", "letter proposed", "letter stored", "end proposed", "settled"]

@@ -67,6 +67,7 @@ def test_an_ack_and_the_next_lease_share_an_entry() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("is_accepted", [False, True])
 def test_a_delivery_carries_the_result_of_an_ack_only_on_request(is_accepted: bool) -> None:
     attached: list[int] = []
@@ -109,6 +110,7 @@ def test_repeated_and_foreign_acks_do_not_widen_the_window() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_job_moves_the_credit_of_one_idle_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     allows: list[own.Allow] = []
     write = LeaderLink.write
@@ -177,6 +179,7 @@ def test_a_consumer_of_higher_priority_goes_first_until_it_is_full_or_cut_off() 
     play(scenario, partitions=3)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("config", [{"ordered_by_key": True}, {"leased_records_max": 1}])
 def test_a_blocked_partition_gives_up_its_credit(config: dict[str, Any]) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -190,6 +193,7 @@ def test_a_blocked_partition_gives_up_its_credit(config: dict[str, Any]) -> None
     play(scenario, partitions=3)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("delay_ms", [0, 700])
 def test_a_record_wakes_one_long_poll_when_it_is_due(delay_ms: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -213,6 +217,7 @@ def test_a_record_wakes_one_long_poll_when_it_is_due(delay_ms: int) -> None:
     play(scenario, partitions=3)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "config",
     [{"ordered_by_key": True}, {"leased_records_max": 1}, {"single_active_consumer": True}],

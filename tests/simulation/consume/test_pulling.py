@@ -179,6 +179,7 @@ def test_a_partition_without_leader_keeps_the_records_of_the_others_from_nobody(
     play(scenario, partitions=3, copies=1)
 
 
+@pytest.mark.longer
 def test_who_waits_is_given_what_comes_while_a_partition_has_no_leader() -> None:
     async def scenario(cluster: SimCluster) -> None:
         loop = asyncio.get_running_loop()
@@ -199,6 +200,7 @@ def test_who_waits_is_given_what_comes_while_a_partition_has_no_leader() -> None
     play(scenario, partitions=3, copies=1)
 
 
+@pytest.mark.longer
 def test_what_is_not_settled_in_time_comes_again_and_a_killed_leader_changes_nothing() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)
@@ -318,6 +320,7 @@ def test_a_session_timeout_takes_the_place_of_a_lease_time() -> None:
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_receipts_that_were_cut_or_are_of_another_subscription_settle_nothing() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)

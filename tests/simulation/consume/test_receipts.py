@@ -101,6 +101,7 @@ def test_a_late_ack_settles_only_records_that_were_delivered() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_every_delivery_counts_and_a_dead_letter_is_no_duplicate() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create(cluster, 1, "dead", replication_factor=3)
@@ -198,6 +199,7 @@ def test_a_run_blocks_later_records_until_all_of_it_is_settled_or_expired() -> N
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_run_includes_the_newest_records_while_other_keys_are_busy() -> None:
     async def scenario(cluster: SimCluster) -> None:
         queue = await ReceiptQueue(cluster).create(ordered_by_key=True)
@@ -298,6 +300,7 @@ def test_a_cancelled_pull_swallows_no_record(partitions: int) -> None:
     play(scenario, partitions=partitions)
 
 
+@pytest.mark.longer
 def test_concurrent_pulls_and_acks_share_log_entries() -> None:
     async def scenario(cluster: SimCluster) -> None:
         queue = await ReceiptQueue(cluster).create()

@@ -117,6 +117,7 @@ def leading(cluster: SimCluster, group_id: int) -> SimNode:
     return leaders[-1]
 
 
+@pytest.mark.longer
 def test_they_go_to_their_subscription_alone_and_their_attempts_begin_anew() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await give_up(cluster, 6)
@@ -162,6 +163,7 @@ def test_they_are_not_among_the_records_of_others() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_stream_that_has_read_all_others_has_nothing_old_left() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await give_up(cluster, 3)
@@ -213,6 +215,7 @@ def test_each_goes_once_though_leaders_are_killed_at_every_step() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_what_nobody_can_have_stays_and_is_told() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await give_up(cluster, 4)
@@ -267,6 +270,7 @@ def test_a_header_without_name_that_is_stored_already_holds_nothing_up() -> None
     play(scenario)
 
 
+@pytest.mark.longer
 def test_what_is_refused_for_good_stays_and_the_others_go() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await give_up(cluster, 1)
@@ -288,6 +292,7 @@ def test_what_is_refused_for_good_stays_and_the_others_go() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_filters_and_a_dry_run() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await give_up(cluster, 6)
@@ -331,6 +336,7 @@ def test_it_keeps_its_rate_and_can_be_cancelled() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_who_takes_over_passes_what_is_gone_already() -> None:
     """Also if nothing is left up to where the redrive ends, and only newer letters come after."""
 

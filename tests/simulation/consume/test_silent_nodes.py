@@ -45,6 +45,7 @@ async def holding(cluster: SimCluster, kind: str, **options: Any) -> AsyncIterat
             assert not revoked
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize(
     "keeps_clients", tiered([False, True], longer=1), ids=["silent", "cut-off"]
@@ -112,6 +113,7 @@ def test_an_extension_without_a_leader_holds_up_neither_flush_nor_close() -> Non
     play(scenario, partitions=2, copies=2)
 
 
+@pytest.mark.longer
 def test_a_node_tells_soon_that_it_knows_no_leader_and_then_that_it_does() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster)
@@ -151,6 +153,7 @@ def test_a_consumer_follows_the_successor_of_a_silent_leader() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_leader_that_stood_still_expires_no_lease() -> None:
     """It leads on, as when all nodes stood still. Nobody could extend a lease meanwhile."""
 

@@ -18,6 +18,7 @@ from tests.simulation.reading_harness import play
 _SOON_AFTER_LOSS_S = 6.5  # the lost session lasts five seconds
 
 
+@pytest.mark.longer
 def test_a_suspect_wakes_a_long_poll_beside_a_busy_consumer() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, failed_attempts_max=3)
@@ -31,6 +32,7 @@ def test_a_suspect_wakes_a_long_poll_beside_a_busy_consumer() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("window", [0, 1])
 def test_a_suspect_goes_to_an_idle_consumer_if_the_preferred_one_has_no_room(window: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -47,6 +49,7 @@ def test_a_suspect_goes_to_an_idle_consumer_if_the_preferred_one_has_no_room(win
     play(scenario, partitions=2)
 
 
+@pytest.mark.longer
 def test_every_idle_consumer_receives_a_suspect() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, failed_attempts_max=3)
@@ -59,6 +62,7 @@ def test_every_idle_consumer_receives_a_suspect() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_suspects_that_cannot_be_leased_keep_no_credit_from_other_partitions() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, failed_attempts_max=3, leased_records_max=2)

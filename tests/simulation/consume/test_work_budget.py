@@ -16,6 +16,7 @@ from tests.simulation.reading_harness import batch_of, group_of, play, record, s
 QUEUES, RECORDS = 20, 200
 
 
+@pytest.mark.longer
 def test_filtered_queues_share_the_budget_and_match_each_subject_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

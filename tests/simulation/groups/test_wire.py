@@ -160,6 +160,7 @@ def test_other_nodes_and_other_coordinators_are_refused():
     simulate(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("version", "code"),
     [

@@ -48,6 +48,7 @@ async def test_partitions_are_added_once_and_spread_over_the_nodes(cluster):
         await create(cluster, 4)
 
 
+@pytest.mark.longer
 @simulated
 async def test_concurrent_requests_end_at_the_highest_count(cluster):
     await create(cluster, 1)
@@ -77,6 +78,7 @@ async def test_the_quota_applies_and_a_growth_that_no_longer_fits_is_cancelled(c
     (await read_all(cluster)).assert_rounds([0, 1])
 
 
+@pytest.mark.longer
 @simulated
 async def test_nothing_begins_while_a_partition_has_no_leader(cluster):
     await create(cluster, 3, replication_factor=1)
@@ -98,6 +100,7 @@ def test_an_older_node_prevents_growth():
     simulate(scenario, prepare=prepare)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("delay_s", [0, 0.003, 0.008])
 def test_a_growth_finishes_by_itself_after_all_nodes_lose_power(delay_s):
     async def scenario(cluster):
@@ -117,6 +120,7 @@ def test_a_growth_finishes_by_itself_after_all_nodes_lose_power(delay_s):
     simulate(scenario)
 
 
+@pytest.mark.longer
 @simulated
 async def test_one_request_can_also_change_the_replication_factor(cluster):
     await create(cluster, 2, replication_factor=1)

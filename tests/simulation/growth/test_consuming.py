@@ -95,6 +95,7 @@ async def test_a_waiting_pull_receives_from_an_added_partition(cluster):
     assert delivery.partition == 1
 
 
+@pytest.mark.longer
 @simulated
 async def test_subscriptions_from_latest_begin_at_the_first_record_of_added_partitions(cluster):
     await create(cluster, 1)
@@ -138,6 +139,7 @@ async def test_dead_letters_keep_their_partition_when_their_topic_grows(cluster)
     assert (await pull()).partition == 1
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("replication_factor", [1, 3])
 def test_a_read_of_the_whole_topic_follows_in_order(replication_factor):
     async def scenario(cluster):

@@ -124,6 +124,7 @@ async def test_the_publisher_keeps_the_order_of_keys_through_any_node(cluster):
     assert history.partitions == set(range(6))
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_node_with_an_old_catalog_stores_nothing_by_the_old_map(cluster):
     await create(cluster)

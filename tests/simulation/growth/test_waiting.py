@@ -41,6 +41,7 @@ async def waits(cluster, partition, offset):
     return " ".join(wait.message for wait in trace.subscriptions[0].deliveries[0].waits)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("kind", "config"), [("STREAM", {}), ("QUEUE", {"ordered_by_key": True})], ids=str
 )

@@ -167,6 +167,7 @@ def test_a_login_is_optional_in_other_modes(run, mode):
     run(scenario, mode)
 
 
+@pytest.mark.longer
 def test_guesses_are_limited_even_if_they_were_begun_together(run):
     async def scenario(cluster, setup):
         await add_ada(setup)

@@ -60,6 +60,7 @@ def test_rights_and_ownership(tmp_path):
     run_secured(scenario, tmp_path)
 
 
+@pytest.mark.longer
 def test_quotas_slow_both_directions_without_errors(tmp_path):
     async def scenario(setup, user):
         client, loop = await user("alice", "produce", "consume"), asyncio.get_running_loop()

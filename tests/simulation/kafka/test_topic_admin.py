@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from kafka.protocol import admin as wire
 
 from node.api.context import RequestContext
@@ -177,6 +178,7 @@ def test_a_native_topic_keeps_the_settings_that_a_change_does_not_name():
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_a_change_through_an_outdated_node_is_not_lost():
     async def scenario(cluster):
         client, outdated = cluster.connect(1), cluster.connect(2)

@@ -31,6 +31,7 @@ async def following(cluster: SimCluster, group_id: int) -> int:
     return next(n for n in cluster.nodes if replica_of(cluster.nodes[n], group_id) is not leader)
 
 
+@pytest.mark.longer
 def test_r19_a_follower_under_pressure_takes_no_entries() -> None:
     async def scenario(random: Random) -> None:
         cluster, group_id = await with_topic(random)
@@ -94,6 +95,7 @@ def test_r19_a_follower_without_disk_room_lives_on_and_takes_small_entries_only(
     run_simulation(scenario, seed=4)
 
 
+@pytest.mark.longer
 def test_r19_nothing_commits_while_two_of_three_are_under_pressure() -> None:
     async def scenario(random: Random) -> None:
         cluster, group_id = await with_topic(random)

@@ -96,6 +96,7 @@ async def successor(cluster: SimCluster, former: SimNode) -> SimNode:
     return leading(cluster)
 
 
+@pytest.mark.longer
 def test_nothing_is_sent_past_what_a_deposed_leader_has_not_resolved() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")
@@ -192,6 +193,7 @@ def test_a_request_that_is_throttled_midway_is_not_overtaken() -> None:
     play_throttled(scenario)
 
 
+@pytest.mark.longer
 def test_what_is_stored_of_a_request_is_not_stored_again_with_the_rest() -> None:
     """Its leader is cut off between two commands of one request."""
 

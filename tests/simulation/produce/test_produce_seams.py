@@ -81,6 +81,7 @@ async def lead(cluster: SimCluster, group_id: int, *, node_id: int) -> None:
     await cluster.until(is_led, f"node {node_id} leading group {group_id}")
 
 
+@pytest.mark.longer
 def test_a_node_that_stops_under_load_leaves_nobody_in_doubt() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await cluster.until(lambda: cluster.leader(GROUP_ID), "a leader")

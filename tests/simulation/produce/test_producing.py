@@ -213,6 +213,7 @@ def test_streams_through_any_node_keep_order_over_a_bad_network(seed: int) -> No
     play(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_nothing_of_an_answered_request_waits_for_the_garbage_collector() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await produce(cluster, 1, batch=batch(b"first"), partition=0)

@@ -83,6 +83,7 @@ def test_fields_with_their_default_written_out_count_as_absent() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_short_deadline_is_long_enough_for_a_healthy_cluster() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await cluster.until(lambda: cluster.leader(2), "a leader")

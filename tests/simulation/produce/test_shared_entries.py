@@ -34,6 +34,7 @@ async def results(cluster, records, node_id=1, compressed=False):
     return [(r.offset, r.duplicate) if not r.error.reason else None for r in response.results]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("compressed", [False, True])
 @pytest.mark.parametrize("version", VERSIONS)
 def test_repeats_are_skipped_within_one_entry(version, compressed):

@@ -54,6 +54,7 @@ def reasons(results: list[pb.CommitResult]) -> list[str]:
     return [errors_pb2.Reason.Name(r.error.reason).removeprefix("REASON_") for r in results]
 
 
+@pytest.mark.longer
 def test_what_one_node_stored_every_node_tells() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await subscribe(cluster)

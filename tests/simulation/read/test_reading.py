@@ -124,6 +124,7 @@ def test_one_stream_survives_every_change_of_leader() -> None:
     play(scenario, nodes=4)
 
 
+@pytest.mark.longer
 def test_a_node_without_replica_reads_many_partitions_by_one_stream_a_node() -> None:
     async def scenario(cluster: SimCluster) -> None:
         for partition in range(4):
@@ -137,6 +138,7 @@ def test_a_node_without_replica_reads_many_partitions_by_one_stream_a_node() -> 
     play(scenario, nodes=4, partitions=4)
 
 
+@pytest.mark.longer
 def test_without_a_quorum_what_is_here_is_read_and_the_rest_is_waited_for() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await store_values(cluster, 30)
@@ -214,6 +216,7 @@ def test_until_an_offset_that_is_not_there_yet() -> None:
     play(scenario, nodes=1)
 
 
+@pytest.mark.longer
 def test_latest_is_what_comes_afterwards() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await store_values(cluster, 6)
@@ -287,6 +290,7 @@ def test_what_is_trimmed_is_passed_over() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("node_id", [1, 4])  # the latter has no replica
 def test_an_end_before_the_first_record_left_is_reached_at_once(node_id: int) -> None:
     async def scenario(cluster: SimCluster) -> None:
@@ -337,6 +341,7 @@ def test_large_batches_are_split_and_a_record_that_cannot_fit_is_told_and_skippe
     play(scenario, nodes=4)
 
 
+@pytest.mark.longer
 def test_compressed_batches_go_out_as_they_are_to_who_can_decompress_them() -> None:
     async def scenario(cluster: SimCluster) -> None:
         whole = batch_of([record(b"%d" % number * 10_000) for number in range(10)], compressed=True)

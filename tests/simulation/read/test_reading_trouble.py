@@ -75,6 +75,7 @@ def test_a_node_that_drains_ends_its_streams_and_takes_no_more() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_relay_goes_on_elsewhere_when_its_node_stops() -> None:
     async def scenario(cluster: SimCluster) -> None:
         follower, writer = Follower(cluster, 4, 1), Writer(cluster, 0)
@@ -90,6 +91,7 @@ def test_a_relay_goes_on_elsewhere_when_its_node_stops() -> None:
     play(scenario, nodes=4)
 
 
+@pytest.mark.longer
 def test_a_replica_that_moves_away_takes_no_reader_with_it() -> None:
     async def scenario(cluster: SimCluster) -> None:
         follower, writer = Follower(cluster, 2, 1), Writer(cluster, 0)
@@ -153,6 +155,7 @@ def test_a_record_damaged_everywhere_ends_its_partition_behind_all_that_is_good(
     play(scenario, partitions=2)
 
 
+@pytest.mark.longer
 def test_an_isolated_node_tells_its_readers_and_goes_on_when_it_is_back() -> None:
     """Clients reach it, its peers do not: it can not know what others store."""
 
@@ -174,6 +177,7 @@ def test_an_isolated_node_tells_its_readers_and_goes_on_when_it_is_back() -> Non
     play(scenario)
 
 
+@pytest.mark.longer
 def test_a_replica_whose_disk_takes_nothing_more_is_left() -> None:
     """It knows its leader, and would say nothing for ever."""
 
@@ -196,6 +200,7 @@ def test_a_replica_whose_disk_takes_nothing_more_is_left() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_many_partitions_without_a_leader_hold_up_none_of_the_others() -> None:
     """More than are asked at a time where they end. Else `latest` would be later than it is."""
 
@@ -232,6 +237,7 @@ def test_a_replica_that_waits_for_a_checkpoint_is_left() -> None:
     play(scenario)
 
 
+@pytest.mark.longer
 def test_without_a_leader_what_is_left_is_read_from_the_first_offset_through_any_node() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await store_values(cluster, 30)
@@ -292,6 +298,7 @@ def test_a_reader_that_stands_still_holds_nothing_up_and_little_in_memory() -> N
     play(scenario)
 
 
+@pytest.mark.longer
 def test_partitions_take_turns() -> None:
     """A small partition does not wait for the end of a large one."""
 

@@ -33,6 +33,7 @@ def turns(cluster: SimCluster, *, accepts_zstd: bool) -> Iterator[list[wire.Read
         yield source.take()
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("value_bytes", [0, 1_000, 100_000])
 def test_a_turn_is_limited_by_what_batches_are_when_decompressed(value_bytes: int) -> None:
     """A megabyte of zeros is stored as 70 bytes: 256 KiB of such batches would be 4 GB."""

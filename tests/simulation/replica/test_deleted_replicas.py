@@ -49,6 +49,7 @@ async def all_deleted(cluster: SimCluster) -> None:
     await cluster.until(done, "the end of all deletions")
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(6))
 def test_a_crash_brings_nothing_back_of_what_was_deleted(seed: int) -> None:
     """The disk is slow: a deletion is durable long after it was done."""
@@ -83,6 +84,7 @@ def test_a_crash_brings_nothing_back_of_what_was_deleted(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_a_node_that_was_down_deletes_what_was_deleted_meanwhile() -> None:
     """Its catalog catches up by a checkpoint, which tells nothing of a topic that is gone."""
 
@@ -127,6 +129,7 @@ def kept(broker: Broker) -> dict[str, int]:
     }
 
 
+@pytest.mark.longer
 def test_nodes_forget_topics_that_were_deleted() -> None:
     """However many there were in the life of a process."""
 
@@ -150,6 +153,7 @@ def test_nodes_forget_topics_that_were_deleted() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_topics_come_and_go_without_deleting_ranges() -> None:
     """The real engine looks at each range that was deleted with every read after it: after some
     thousand new partitions one more took several times as long."""

@@ -87,6 +87,7 @@ def test_a_bug_found_after_a_flush_stops_one_replica() -> None:
     run_simulation(scenario, seed=2)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("asleep", [False, True])
 def test_a_leader_that_stops_before_it_speaks_is_replaced(asleep: bool) -> None:
     """While all replicas have stopped their clocks, only the leader's node is watched: that one

@@ -80,6 +80,7 @@ def test_r19_fewer_replicas_are_those_on_nodes_that_have_room() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_r19_new_partitions_go_to_nodes_that_have_room() -> None:
     async def scenario(random: Random) -> None:
         cluster = await started(random, 4, 1, 2, 3)
@@ -97,6 +98,7 @@ def test_r19_new_partitions_go_to_nodes_that_have_room() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_r19_a_drain_ends_though_the_disk_it_fills_is_full() -> None:
     async def scenario(random: Random) -> None:
         cluster = await started(random, 5, *(1, 2, 3) * 6)
@@ -112,6 +114,7 @@ def test_r19_a_drain_ends_though_the_disk_it_fills_is_full() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_r19_a_partition_does_not_change_to_replicas_that_could_commit_nothing() -> None:
     """They were chosen before the disk was full."""
 

@@ -14,6 +14,7 @@ from tests.simulation.loop import run_simulation
 PARTITIONS = 60
 
 
+@pytest.mark.longer
 def test_a_node_opens_one_replica_at_a_time() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)
@@ -30,6 +31,7 @@ def test_a_node_opens_one_replica_at_a_time() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_a_node_that_starts_opens_the_newest_partitions_first() -> None:
     """Who creates a topic right then waits for its leaders, and not for thousands of others."""
 
@@ -53,6 +55,7 @@ def test_a_node_that_starts_opens_the_newest_partitions_first() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_a_change_of_the_catalog_costs_what_it_changes() -> None:
     """Each was a walk over all replicas, on every node."""
 
@@ -125,6 +128,7 @@ def test_a_new_topic_has_leaders_as_soon_as_its_replicas_are_there() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_while_the_disk_flushes_a_group_without_news_is_not_looked_at_again() -> None:
     """Each turn would else go through all groups that answered a heartbeat since the flush began:
     thousands of them."""

@@ -97,6 +97,7 @@ def test_retention_with_a_row_that_nobody_has_costs_no_node() -> None:
     play(scenario, copies=1, partitions=2)
 
 
+@pytest.mark.longer
 def test_a_reader_sees_nothing_of_a_damaged_row() -> None:
     async def scenario(cluster: SimCluster) -> None:
         node = cluster.nodes[2]

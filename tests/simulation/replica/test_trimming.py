@@ -133,6 +133,7 @@ def test_settlements_leave_the_log_though_a_record_before_them_stays(seed: int) 
     reading_harness.play(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_records_go_when_every_subscription_is_done_with_them() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await ask(
@@ -163,6 +164,7 @@ def test_records_go_when_every_subscription_is_done_with_them() -> None:
     reading_harness.play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", ["QUEUE", "STREAM"])
 def test_records_stay_for_a_subscription_that_their_leader_has_not_heard_of(kind: str) -> None:
     """It is cut off from the controller's leader, and the third node from neither."""
@@ -201,6 +203,7 @@ def test_records_stay_for_a_subscription_that_their_leader_has_not_heard_of(kind
     reading_harness.play(scenario)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", ["queue", "stream"])
 def test_records_stay_for_a_subscription_that_is_about_to_go_back(kind: str) -> None:
     """Its leader looks what is consumed when the Seek is in the log, and not applied yet."""

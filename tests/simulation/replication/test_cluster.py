@@ -124,6 +124,7 @@ def check_exactly_once(cluster: SimCluster, group_id: int, writers: list[Writer]
     assert sorted(records) == sorted(pair for writer in writers for pair in writer.acked)
 
 
+@pytest.mark.longer
 def test_three_empty_nodes_found_one_cluster_and_replicate() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)
@@ -177,6 +178,7 @@ def test_r15_a_leader_that_applies_what_it_proposed_agrees_with_those_that_read_
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(6))
 def test_crashes_of_any_node_lose_and_repeat_nothing(seed: int) -> None:
     async def scenario(random: Random) -> None:
@@ -200,6 +202,7 @@ def test_crashes_of_any_node_lose_and_repeat_nothing(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_a_bad_network_loses_and_repeats_nothing(seed: int) -> None:
     async def scenario(random: Random) -> None:
@@ -285,6 +288,7 @@ def test_a_wiped_node_comes_back_as_new_and_is_given_all_again() -> None:
     run_simulation(scenario, seed=3)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("nodes", [3, 2])
 @pytest.mark.parametrize("hours", [1, -1])
 def test_a_clock_that_is_moved_does_not_set_the_time_of_a_partition(nodes: int, hours: int) -> None:

@@ -69,6 +69,7 @@ async def time_without_leader(cluster: SimCluster, *, vanish: bool, busy: bool) 
     return asyncio.get_running_loop().time() - begun
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("busy", tiered([False, True], longer=1))
 @pytest.mark.parametrize("seed", range(3))
 def test_a_killed_node_is_replaced_at_once(seed: int, *, busy: bool) -> None:

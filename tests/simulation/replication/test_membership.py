@@ -142,6 +142,7 @@ def play(
 SEEDS = pytest.mark.parametrize("seed", range(4))
 
 
+@pytest.mark.longer
 @SEEDS
 def test_an_added_node_gets_its_share_under_load(seed: int) -> None:
     async def scenario(cluster: Members) -> None:
@@ -155,6 +156,7 @@ def test_an_added_node_gets_its_share_under_load(seed: int) -> None:
     play(scenario, seed=seed)
 
 
+@pytest.mark.longer
 @SEEDS
 def test_a_drained_node_holds_nothing_and_may_be_removed(seed: int) -> None:
     async def scenario(cluster: Members) -> None:
@@ -384,6 +386,7 @@ def test_leaders_come_home_after_a_rolling_restart(seed: int) -> None:
     play(scenario, seed=seed, partitions=6)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("nodes", [4, 5, 6])
 def test_the_controller_keeps_an_odd_number_of_voters(nodes: int) -> None:
     async def scenario(cluster: Members) -> None:

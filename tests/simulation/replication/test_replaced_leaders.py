@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from tests.simulation.cluster import SimCluster
 from tests.simulation.produce.test_produce_seams import lead
 from tests.simulation.reading_harness import (
@@ -19,6 +21,7 @@ from tests.simulation.reading_harness import (
 PARTITIONS = 8
 
 
+@pytest.mark.longer
 def test_a_replaced_leader_steps_down_and_its_readers_continue() -> None:
     async def scenario(cluster: SimCluster) -> None:
         for partition in range(PARTITIONS):

@@ -50,6 +50,7 @@ def caught_up(cluster: SimCluster, group_id: int) -> bool:
     return local is not None and local.group.checkpoint_index > 5
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_r10_a_broken_catch_up_goes_on_until_it_is_done(seed: int) -> None:
     """Bug class 32: snapshots that break must neither wedge the replica nor leave half of one."""
@@ -88,6 +89,7 @@ def test_r10_a_crash_during_a_catch_up_leaves_the_old_replica_or_the_new_one(see
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.longer
 def test_r10_senders_that_are_gone_hold_nobody_up() -> None:
     """Bug class 32, of others: as many fetches as run at a time wait for a node that is silent."""
 

@@ -25,6 +25,7 @@ from tests.simulation.replication.test_cluster import (
 )
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(5))
 def test_r1_a_power_cut_at_the_moment_of_an_answer_loses_nothing(seed: int) -> None:
     """Bug classes 1 and 2: every disk forgets what it had not synced when the answer came."""
@@ -58,6 +59,7 @@ async def failure_of(cluster: SimCluster) -> BaseException:
     return error
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("fault", ["sync", "write"])
 @pytest.mark.parametrize("victim", ["leader", "follower"])
 def test_r13_after_a_disk_error_a_node_stops_and_answers_for_nothing(

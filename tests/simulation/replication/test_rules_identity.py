@@ -25,6 +25,7 @@ def members_of(cluster: SimCluster) -> list[int]:
     return [len(broker.controller.catalog.members()) for broker in cluster.brokers()]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("missing", [1, 2, 3])
 def test_r12_a_cluster_is_founded_only_when_every_initial_node_has_answered(missing: int) -> None:
     """Two of three would be a majority, but the third may belong to a cluster already."""
@@ -273,6 +274,7 @@ def test_a_node_with_the_data_of_another_cluster_stops_when_it_meets_its_peers()
     run_simulation(scenario, seed=7)
 
 
+@pytest.mark.longer
 def test_a_former_address_of_a_member_that_moved_keeps_nobody_from_starting() -> None:
     """Another cluster has it now. Node 1's settings are out of date, its catalog is not."""
 

@@ -70,6 +70,7 @@ def test_a_node_that_stood_still_is_told_what_it_missed() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_a_leader_without_a_quorum_does_not_sleep_on() -> None:
     """Nobody asks it for anything; who looks at the partition should see that it has no leader."""
 

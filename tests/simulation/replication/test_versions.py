@@ -129,6 +129,7 @@ def test_a_node_stops_when_a_partition_goes_over_to_a_version_that_it_does_not_k
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.longer
 def test_expired_records_wait_until_their_partition_can_make_dead_letters_of_them() -> None:
     async def scenario(random: Random) -> None:
         cluster = SimCluster(random)

@@ -25,6 +25,7 @@ async def routing_nodes(cluster):
     return leader, *(n for n in cluster.nodes if n != leader), publishers
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_cut_off_node_delays_one_bind_and_catches_up_before_it_routes(cluster):
     _, near, far, publishers = await routing_nodes(cluster)

@@ -4,6 +4,8 @@ import asyncio
 import json
 from dataclasses import replace
 
+import pytest
+
 from node.api.exchange_publishing import RoutedMessage
 from node.api.queues import QueueSpec
 from quorumq.v1 import routing_pb2 as pb
@@ -59,6 +61,7 @@ async def test_routing_opens_no_way_around_the_rights(setup):
     assert {("DeclareExchange", "OK"), ("Bind", "OK"), ("Publish", "PERMISSION_DENIED")} <= outcomes
 
 
+@pytest.mark.longer
 @secured
 async def test_a_lagging_node_checks_the_right_on_the_topic_of_a_new_queue(setup):
     cluster, who = setup.cluster, await setup.user("tenant", "admin shop/own*")
@@ -75,6 +78,7 @@ async def test_a_lagging_node_checks_the_right_on_the_topic_of_a_new_queue(setup
         await resolving
 
 
+@pytest.mark.longer
 @secured
 async def test_an_open_publisher_is_paced_and_loses_revoked_rights(setup):
     who = await setup.user("sender", "produce default/amq.*")

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from node.api.exchange_publishing import RoutedMessage
 from node.routing.origin import exchange_of
 from quorumq.v1 import queues_pb2
@@ -91,6 +93,7 @@ async def test_repeats_write_nothing_and_mistakes_are_named(cluster):
         await caller.publish("inner")
 
 
+@pytest.mark.longer
 @simulated
 async def test_copies_keep_their_order_and_only_a_refused_one_fails_its_message(cluster):
     caller = RoutingCaller(cluster)

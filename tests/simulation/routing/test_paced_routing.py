@@ -63,6 +63,7 @@ def numbered(source, mode=b"all", count=BINDINGS):
     ]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("exchange", "mode", "matcher"),
     [

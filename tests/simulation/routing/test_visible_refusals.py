@@ -104,6 +104,7 @@ async def test_an_exclusive_queue_shows_its_refusals(cluster):
     assert (await described(RoutingCaller(cluster, 3), "full")).refused_messages == 1
 
 
+@pytest.mark.longer
 @simulated(nodes=1)
 async def test_delayed_messages_are_counted_until_they_are_due(cluster):
     caller = RoutingCaller(cluster)

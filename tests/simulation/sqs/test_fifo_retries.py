@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from tests.simulation.sqs.harness import FIFO, bodies, simulated, timed
 from tests.simulation.sqs.test_fifo import QUEUE, send_all
 
@@ -12,6 +14,7 @@ async def batch_in_flight(sqs):
     return await sqs.receive(QUEUE, 3)
 
 
+@pytest.mark.longer
 @simulated(nodes=3)
 async def test_the_first_message_returns_when_it_is_due_and_new_ones_wait(sqs):
     _, a2, a3 = batch = await batch_in_flight(sqs)

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from tests.simulation.sqs.harness import FIFO, bodies, fails, redrive, simulated
 from tests.simulation.sqs.test_fifo import QUEUE, send_all
 
@@ -45,6 +47,7 @@ async def test_a_late_change_takes_nothing_from_a_group_that_another_receiver_ha
     assert bodies(await sqs.receive(QUEUE)) == ["a2"]
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_late_change_and_a_receive_never_both_get_the_message(sqs):
     await sqs.create(QUEUE, **FIFO, VisibilityTimeout=1)

@@ -2,12 +2,15 @@
 
 import asyncio
 
+import pytest
+
 from cluster import features
 from tests.simulation.api.adapters import simulate
 from tests.simulation.sqs.harness import FIFO, Sqs, bodies
 from tests.simulation.sqs.test_fifo import QUEUE
 
 
+@pytest.mark.longer
 def test_a_late_change_succeeds_and_the_message_stays_visible():
     def prepare(cluster):
         cluster.nodes[3].machine_version_max = features.RECLAIM - 1

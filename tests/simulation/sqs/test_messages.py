@@ -6,6 +6,8 @@ import hashlib
 from urllib.parse import urlencode
 from xml.etree import ElementTree
 
+import pytest
+
 from node.protocols.sqs.exchange import SqsRequest
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1 import records_pb2 as records
@@ -125,6 +127,7 @@ async def test_a_message_overrides_the_delay_of_its_queue(sqs):
         assert (bodies(messages), round(waited_s)) == ([body], after_s)
 
 
+@pytest.mark.longer
 @simulated
 async def test_retention_expires_single_messages_even_in_flight(sqs):
     await sqs.create("jobs")
@@ -246,6 +249,7 @@ async def test_messages_of_the_largest_size_pass(sqs):
     assert (first["MessageAttributes"], second["Body"]) == ({name: value}, "b" * 2**20)
 
 
+@pytest.mark.longer
 @simulated
 async def test_a_quiet_tenant_does_not_wait_for_the_backlog_of_another(sqs):
     await sqs.create("jobs")

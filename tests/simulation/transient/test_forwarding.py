@@ -25,6 +25,7 @@ def followers(cluster):
     return [node_id for node_id in cluster.nodes if node_id != controller_leader(cluster)]
 
 
+@pytest.mark.longer
 @simulated
 async def test_messages_arrive_once_and_in_order_although_answers_get_lost(cluster):
     await OwningConnection(cluster, 1).declare("warm-up")

@@ -1,5 +1,7 @@
 """Tests that operators can purge and delete queues that are not at their disposal."""
 
+import pytest
+
 from quorumq.v1 import queues_pb2 as pb
 from quorumq.v1.admin_pb2 import CreateTopicRequest
 from tests.simulation.api.adapters import ANYONE, api_of, simulate, simulated
@@ -43,6 +45,7 @@ async def test_a_forced_purge_needs_admin(setup):
     assert await setup.api.queues.purge_queue(request, ann()) == pb.PurgeQueueResponse()
 
 
+@pytest.mark.longer
 def test_a_queue_without_a_leader_can_be_deleted_unless_there_is_a_condition():
     async def scenario(cluster):
         catalog = cluster.nodes[1].broker.catalog

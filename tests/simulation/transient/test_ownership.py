@@ -69,6 +69,7 @@ async def test_replicated_and_exclusive_queues_share_their_names(cluster):
     assert (await queues.declare("exclusive", QueueSpec(), ANYONE))[1]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("victim", ["leader", "follower"])
 def test_a_client_redeclares_its_queue_elsewhere_after_a_kill(victim):
     async def scenario(cluster):

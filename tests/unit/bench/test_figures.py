@@ -33,6 +33,7 @@ def test_latencies_are_told_in_milliseconds_and_not_in_the_order_of_arrival() ->
     assert (len(latencies), latencies.figures()) == (0, {})
 
 
+@pytest.mark.longer
 def test_every_scenario_is_there_and_has_a_target() -> None:
     for name, scenario in SCENARIOS.items():
         module = importlib.import_module(f"bench.scenarios.{name.replace('-', '_')}")

@@ -192,6 +192,7 @@ def test_deleting_a_topic_without_a_terminal_must_be_meant(capsys: Output) -> No
 # --- standard output ------------------------------------------------------------------------------
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("output", "code", "said"),
     [
@@ -247,6 +248,7 @@ def test_without_a_cluster_the_error_is_one_line_and_code_5(
     assert err.count("\n") == 1
 
 
+@pytest.mark.longer
 def test_servers_come_from_the_environment(closed_port: int) -> None:
     server = f"127.0.0.1:{closed_port}"
     ended = subprocess.run(
@@ -274,6 +276,7 @@ with grpc.insecure_channel(sys.argv[1]) as channel:
 """
 
 
+@pytest.mark.longer
 @pytest.mark.skipif(sys.platform != "linux", reason="counts threads in /proc")
 def test_grpc_starts_no_threads_in_a_forked_child(closed_port: int) -> None:
     """Or `consume --exec` hangs, once in a thousand records, before the command begins."""

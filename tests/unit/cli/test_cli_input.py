@@ -55,6 +55,7 @@ async def test_text_before_an_invalid_character_is_delivered(size: int) -> None:
     assert received.decode("utf-8-sig") == "a😀\n"
 
 
+@pytest.mark.longer
 async def test_a_cr_file_may_exceed_the_line_limit(tmp_path: Path) -> None:
     expected = [b"x" * (LINE_BYTES_MAX // 4)] * 6
     assert await read(tmp_path, b"\r".join(expected)) == expected

@@ -126,6 +126,7 @@ def test_a_closed_client_says_so(client: BlockingClient) -> None:
     client.close()
 
 
+@pytest.mark.longer
 def test_many_threads_share_a_consumer(client: BlockingClient) -> None:
     produce(client, 3_000)
     done: list[tuple[int, int]] = []

@@ -140,6 +140,7 @@ def test_a_full_batch_goes_at_once() -> None:
     in_process(scenario)
 
 
+@pytest.mark.longer
 def test_a_batch_has_at_most_100_000_records() -> None:
     async def scenario(harness: Harness) -> None:
         topic, producer = await _started(harness, batch_bytes_max=400_000)

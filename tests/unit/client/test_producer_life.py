@@ -141,6 +141,7 @@ def test_flush_raises_what_nobody_has_read_once() -> None:
     in_process(scenario)
 
 
+@pytest.mark.longer
 def test_ids_that_were_stored_leave_room_for_failures_to_be_told() -> None:
     async def scenario(harness: Harness) -> None:
         _, producer = await _started(harness, idempotent=False)

@@ -71,6 +71,7 @@ def _read(batch: RecordBatch, next_offset: int = BASE_OFFSET + 1000) -> ReadBatc
     return ReadBatch("t", delivery)
 
 
+@pytest.mark.longer
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.booleans(), st.booleans(), st.data())
 def test_a_batch_gives_what_its_records_hold(
     records: list[records_pb2.Record], compressed: bool, gaps: bool, data: st.DataObject

@@ -34,6 +34,7 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
+@pytest.mark.longer
 @both_backends
 def test_broken_connections_leave_no_trace(run: Run) -> None:
     async def scenario(harness: Harness) -> None:
@@ -178,6 +179,7 @@ def test_a_topic_that_was_replaced_ends_the_reader_and_a_new_one_works() -> None
     in_process(scenario)
 
 
+@pytest.mark.longer
 def test_a_reader_that_is_not_read_holds_the_nodes_back() -> None:
     async def scenario(harness: Harness) -> None:
         topic = harness.cluster.create("t", 1)

@@ -105,6 +105,7 @@ def test_a_reader_that_is_polled_faster_than_it_starts_gets_there() -> None:
     in_process(scenario, latency_s=lambda _rng: 0.04)
 
 
+@pytest.mark.longer
 def test_polling_an_idle_reader_leaves_nothing_behind() -> None:
     async def scenario(harness: Harness) -> None:
         client = await _filled(harness, 0)
@@ -146,6 +147,7 @@ def test_a_reader_that_was_closed_before_its_start_commits_nothing() -> None:
     in_process(scenario)
 
 
+@pytest.mark.longer
 def test_giving_up_on_a_full_producer_leaves_nothing_behind() -> None:
     async def scenario(harness: Harness) -> None:
         client = await _filled(harness, 0)

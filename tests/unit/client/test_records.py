@@ -220,6 +220,7 @@ def test_a_batch_never_decompresses_beyond_what_it_says() -> None:
     assert len(decompressed(silent, uncompressed_bytes=10_000_000)) == 10_000_000
 
 
+@pytest.mark.longer
 def test_heads_that_are_kept_stay_few() -> None:
     for size in range(70_000):
         wire.plain_head(size)

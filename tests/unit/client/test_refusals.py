@@ -93,6 +93,7 @@ def test_a_batch_in_doubt_is_settled_before_one_behind_it_is_done_without() -> N
     in_process(scenario, latency_s=lambda _rng: 0.05)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("idempotent", [True, False])
 @pytest.mark.parametrize("compression", [None, "zstd"])
 def test_batches_are_cut_when_the_topic_takes_smaller_ones(

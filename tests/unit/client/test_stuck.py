@@ -52,6 +52,7 @@ def test_what_is_given_up_in_doubt_keeps_no_room() -> None:
     in_process(scenario)
 
 
+@pytest.mark.longer
 def test_partitions_without_leader_do_not_take_the_window_from_the_others() -> None:
     """Half of them are enough to fill it."""
 
@@ -74,6 +75,7 @@ def test_partitions_without_leader_do_not_take_the_window_from_the_others() -> N
     in_process(scenario)
 
 
+@pytest.mark.longer
 def test_a_connection_that_went_silent_is_left_for_good() -> None:
     """Nothing comes from its node any more, not even the end of the connection: a cable was pulled.
     The other nodes still reach it."""

@@ -51,6 +51,7 @@ async def turns_during(work: Awaitable[object]) -> int:
     return turns
 
 
+@pytest.mark.longer
 async def test_a_long_log_is_opened_in_steps(node: Node) -> None:
     async def open_it() -> None:
         log = await RaftLog.open(node.engine, GROUP, TailBudget())
@@ -110,6 +111,7 @@ async def served_by(node: Node, served: list[CatchUpChunk], *, chunk_bytes: int)
     served.extend([chunk async for chunk in server.serve(group, request)])
 
 
+@pytest.mark.longer
 async def test_a_catch_up_is_read_in_slices(node: Node) -> None:
     node.checkpoint()
     served: list[CatchUpChunk] = []
@@ -180,6 +182,7 @@ async def test_a_catch_up_whose_chunks_are_all_there_is_stored_one_in_a_turn(
         assert await turns_during(installed.wait()) >= len(arrived.chunks) - 2 > 20
 
 
+@pytest.mark.longer
 async def test_a_catch_up_ends_when_it_is_not_needed_any_more(node: Node, tmp_path: Path) -> None:
     """Another leader had all that was missing. The rest may be hours of work, and meanwhile neither
     replica lets go of its log."""

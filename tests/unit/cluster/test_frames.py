@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 import google_crc32c
+import pytest
 import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
@@ -207,6 +208,7 @@ async def test_who_says_no_hello_stays_an_unknown_peer() -> None:
     await with_server(scenario)
 
 
+@pytest.mark.longer
 async def test_unknown_peers_take_little_memory_however_much_they_send() -> None:
     """Before the hello and behind it, in a frame that never ends and in many that nobody reads."""
     longest = STRANGER_BYTES_MAX

@@ -106,6 +106,7 @@ class Reading:
         self.damaged += 1
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("name", MESSAGES)
 async def test_r14_every_flipped_bit_of_a_message_is_refused_and_counted(name: str) -> None:
     encoded = await on_the_wire(MESSAGES[name])

@@ -43,6 +43,7 @@ async def test_proposals_of_an_older_term_end_also_at_a_leader() -> None:
     assert harness.machines[1].commands == [b"kept"]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("first_seed", tiered(range(0, 80, 20), longer=1))
 async def test_every_proposal_ends_as_the_log_says(first_seed: int) -> None:
     """Through any number of changes of leadership, truncations and checkpoints: none waits for

@@ -257,6 +257,7 @@ def led_groups(draw: st.DrawFn) -> list[LedGroup]:
     return groups
 
 
+@pytest.mark.longer
 @given(led_groups())
 def test_leader_moves_end_in_a_balance_that_no_single_move_betters(groups: list[LedGroup]) -> None:
     for _ in range(200):

@@ -103,6 +103,7 @@ def test_every_kind_of_message_is_covered() -> None:
     assert set(MESSAGES) == set(Message.__subclasses__())
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
 def test_each_kind_survives_alone_and_in_company(kind: type[Message]) -> None:
     @given(MESSAGES[kind], MESSAGES[kind], numbers)
@@ -115,6 +116,7 @@ def test_each_kind_survives_alone_and_in_company(kind: type[Message]) -> None:
     check()
 
 
+@pytest.mark.longer
 @given(envelopes)
 def test_an_envelope_survives_and_each_group_keeps_its_order(envelope: Envelope) -> None:
     (decoded,) = decode_stream_request(encode_envelope(envelope))
@@ -125,6 +127,7 @@ def test_an_envelope_survives_and_each_group_keeps_its_order(envelope: Envelope)
         assert [message for group, message in decoded.messages if group == group_id] == sent
 
 
+@pytest.mark.longer
 @given(st.lists(envelopes, max_size=5))
 def test_joined_envelopes_are_one_request(many: list[Envelope]) -> None:
     decoded = decode_stream_request(b"".join(map(encode_envelope, many)))

@@ -69,6 +69,7 @@ def test_tenants_are_given_the_same_whatever_waits() -> None:
     assert give(7_000)[1] >= 5_000, "who is alone gets all"
 
 
+@pytest.mark.longer
 async def test_overdue_retries_are_taken_in_turns(tmp_path: Path) -> None:
     """A new leader has all of them at once: 200,000 would keep it silent until it is replaced."""
     q = ScheduledQueue(tmp_path)
@@ -104,6 +105,7 @@ async def test_a_lease_is_of_one_batch_though_the_consumer_before_left(tmp_path:
     assert [(row.base_offset, row.bits) for row in q.queue.waiting.values()] == [(0, 0b111)]
 
 
+@pytest.mark.longer
 async def test_future_records_share_rows_whatever_their_attributes(tmp_path: Path) -> None:
     q, random = ScheduledQueue(tmp_path, tenant_header="t"), Random(1)
     delays = [random.randrange(DAY_MS, 30 * DAY_MS, 250) for _ in range(8_000)]

@@ -115,6 +115,7 @@ def drain(seed: int, records: int, size: int) -> None:
     pytest.fail(f"seed {seed}: records wait for ever")
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("size", [100, 1_000_000])
 @pytest.mark.parametrize("records", [1, 2, 7, 100])
 @pytest.mark.parametrize("first_seed", tiered(range(0, 40, 5), longer=1))

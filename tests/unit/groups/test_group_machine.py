@@ -258,6 +258,7 @@ def test_protocols_are_those_of_the_present_members():
     group.join("d")
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(10))
 def test_random_requests_are_answered_once_and_agree_on_each_generation(seed):
     draw, group = random.Random(seed), DrivenGroup()

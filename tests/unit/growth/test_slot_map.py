@@ -28,6 +28,7 @@ def topics_along(counts):
         yield (topic := grown(topic, growth))
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("counts", [range(1, 40), (1, 1000), (3, 3, 7, 100), (999, 1000)], ids=str)
 def test_slots_move_only_to_added_partitions_and_are_shared_evenly(counts):
     for old, new in pairwise(topics_along(counts)):

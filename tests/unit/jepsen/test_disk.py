@@ -99,6 +99,7 @@ class Program:
         self.synced_names = names
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(4))
 def test_what_was_flushed_survives_and_the_rest_goes(tested: FaultyDisk, seed: int) -> None:
     random = Random(seed)

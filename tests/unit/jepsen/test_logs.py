@@ -25,6 +25,7 @@ def three_records() -> ToldHistory:
     return history
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(20))
 def test_what_a_right_log_shows_is_valid(seed: int) -> None:
     findings = judge(log_history(Random(seed), 1000).events, "log")

@@ -11,6 +11,7 @@ from jepsen.checkers.judge import judge
 from tests.unit.history_model import QueueHistory, Session, ToldHistory
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(30))
 def test_what_a_right_queue_shows_is_valid(seed: int) -> None:
     findings = judge(QueueHistory(Random(seed)).run(1500).events, "queue")
@@ -61,6 +62,7 @@ class DeadLettersWhatIsSettled(QueueHistory):
         return accepted
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     ("broker", "expected"),
     [

@@ -5,6 +5,8 @@ from __future__ import annotations
 from itertools import permutations
 from random import Random
 
+import pytest
+
 from jepsen.checkers.judge import judge
 from jepsen.checkers.registers import RegisterCall
 from tests.unit.history_model import ToldHistory
@@ -86,6 +88,7 @@ def explains(order: tuple[RegisterCall, ...]) -> bool:
     return True
 
 
+@pytest.mark.longer
 def test_it_agrees_with_a_search_through_all_orders() -> None:
     seen = set()
     for seed in range(400):

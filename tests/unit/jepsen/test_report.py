@@ -104,6 +104,7 @@ def test_a_page_stands_alone_and_has_the_verdict_and_how_to_repeat_it(run: Path)
     assert "&lt;stopping&gt;" in page
 
 
+@pytest.mark.longer
 def test_an_anomaly_is_shown_with_what_nodes_said_then(run: Path) -> None:
     events = [json.loads(line) for line in (run / "history.jsonl").read_text().splitlines()]
     for told in events:

@@ -286,6 +286,7 @@ class ChurningQueue(QueueHistory):
                 self.fail(value)
 
 
+@pytest.mark.longer
 def test_consumer_churn_raises_no_false_alarm() -> None:
     for seed in range(15):
         history = ChurningQueue(Random(seed), attempts_max=2 + seed % 3).run(1500)

@@ -269,6 +269,7 @@ def test_a_wrong_topic_is_refused(change: dict[str, object], reason: c.CatalogRe
     assert Cluster(1, 2, 3).refused(replace(good, **change)) == reason  # type: ignore[arg-type]
 
 
+@pytest.mark.longer
 def test_topics_beyond_the_limit_of_partitions_are_refused() -> None:
     cluster = Cluster(1)
     per_topic = tm.PARTITIONS_PER_TOPIC_MAX

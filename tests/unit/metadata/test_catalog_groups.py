@@ -229,6 +229,7 @@ def test_moving_a_replica_changes_the_desired_state() -> None:
     assert cluster.refused(replace(move, owner=9)) == c.CatalogReason.GROUP_NOT_FOUND
 
 
+@pytest.mark.longer
 def test_ended_operations_are_kept_for_a_day_and_no_more_than_there_is_room_for() -> None:
     cluster = Cluster(1)
     add = c.StartOperation(kind=m.OperationKind.ADD_NODE, node_id=1)

@@ -293,6 +293,7 @@ def check_sound(catalog: TopicCatalog, replica_nodes: dict[int, tuple[int, int, 
     assert total == catalog.partition_count
 
 
+@pytest.mark.longer
 @given(SEEDS, LENGTHS, st.integers(1, 20))
 def test_replicas_agree_and_checkpoint_plus_replay_is_the_state(
     seed: int, length: int, checkpoint_every: int
@@ -358,6 +359,7 @@ def test_a_checkpoint_that_can_not_be_read_to_its_end_changes_nothing() -> None:
     assert (machine.applied_index, whole(machine)) == (49, before)
 
 
+@pytest.mark.longer
 @given(SEEDS, LENGTHS)
 def test_the_change_feed_names_every_row_that_changed(seed: int, length: int) -> None:
     """A node that looks only at what the feed names sees everything that a full scan sees."""

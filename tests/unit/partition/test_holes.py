@@ -114,6 +114,7 @@ class Partition:
         return self.machine.live_offset(batch.base_offset) >= batch.next_offset
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", range(40))
 def test_batches_go_that_all_subscriptions_are_done_with_and_no_others(seed: int) -> None:
     random = Random(seed)

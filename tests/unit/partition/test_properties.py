@@ -3,6 +3,7 @@ byte-identical, and a checkpoint with a replay reproduces the state."""
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -43,6 +44,7 @@ def whole_state(machine: PartitionMachine) -> dict[bytes, bytes]:
     return checkpoint.segments
 
 
+@pytest.mark.longer
 @given(HISTORIES)
 def test_the_machine_answers_as_the_model_does(history: list[Command]) -> None:
     machine, model = PartitionMachine(), PartitionModel()
@@ -84,6 +86,7 @@ def test_offsets_are_dense_and_append_times_never_fall(history: list[Command]) -
     assert machine.first_offset <= machine.next_offset
 
 
+@pytest.mark.longer
 @given(HISTORIES, st.data())
 def test_checkpoint_and_replay_give_the_state(history: list[Command], data: st.DataObject) -> None:
     """One replica lives through; the other takes checkpoints, crashes, restores and replays what
@@ -106,6 +109,7 @@ def test_checkpoint_and_replay_give_the_state(history: list[Command], data: st.D
     assert list(changed) == [(b"core", checkpoint.segments[b"core"])], "restored is not changed"
 
 
+@pytest.mark.longer
 @given(st.lists(COMMANDS, max_size=30))
 def test_commands_mean_the_same_after_the_codec(history: list[Command]) -> None:
     direct, stored = PartitionMachine(), PartitionMachine()

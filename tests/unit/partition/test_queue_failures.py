@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
+import pytest
+
 from node.partition.commands import (
     DEAD_LETTERS_MAX,
     Deliver,
@@ -117,6 +119,7 @@ def failure_turn(random: Random, queue: Queue, attempts_max: int) -> QueueTurn:
     )
 
 
+@pytest.mark.longer
 def test_lost_and_partly_expired_leases_match_the_model() -> None:
     reached: Counter[str] = Counter()
     for seed in range(60):

@@ -353,6 +353,7 @@ def random_hole(random: Random, p: Partition) -> Hole:
     return Hole(first, max(first, end), 10, 1, 1)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "seeds", tiered([range(at, at + 100) for at in range(0, 600, 100)], longer=2)
 )
@@ -365,6 +366,7 @@ def test_the_queue_knows_of_each_record_what_the_model_does(seeds: range) -> Non
             raise AssertionError(f"seed {seed}: {error}") from error
 
 
+@pytest.mark.longer
 @settings(derandomize=True)
 @given(st.randoms(use_true_random=False))
 def test_every_record_has_one_state_whatever_commands_come(random: Random) -> None:

@@ -42,6 +42,7 @@ def restarted(machine):
     return PartitionMachine.restored(machine.applied_index, segments)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("overflow", DedupOverflow)
 @pytest.mark.parametrize("seed", tiered(range(4)))
 def test_each_record_gets_the_answer_of_a_command_of_its_own(overflow, seed):

@@ -80,6 +80,7 @@ def test_a_fetched_batch_has_the_codec_of_its_producer(form, first):
     assert list(read_back(returned).values()) == records
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("last", [b"", None])
 def test_headers_stay_with_their_records_across_steps(last):
     records = [(n, None, b"v", [("a", b"%d" % n), ("é", last)][: n % 3]) for n in range(6_000)]
@@ -104,6 +105,7 @@ def test_a_large_batch_is_converted_in_steps():
     assert len(list(MemoryRecords(fetched(stored(data), len(records))))) == 2
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("form", FORMS[1:])
 def test_decompression_stops_at_the_limit(form):
     data = sent([(0, None, bytes(8 << 20), [])], form)

@@ -185,6 +185,7 @@ def test_an_unknown_field_is_refused_wherever_it_is(where: str, data: bytes) -> 
     assert caught.value.feature == "field_31"
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("level", ["batch", "record list", "record", "header"])
 def test_how_much_is_unknown_is_found_out_before_what_it_is(level: str) -> None:
     """16 MB have room for eight million fields, of which the library would make objects: gigabytes
@@ -385,6 +386,7 @@ def test_the_number_of_headers_counts_for_each_record() -> None:
     assert error.reason is Reason.MALFORMED_BATCH
 
 
+@pytest.mark.longer
 def test_the_number_of_headers_is_bounded_for_all_records_together() -> None:
     large, most = BatchLimits(1 << 24, 1 << 24), headers(*["n"] * HEADERS_MAX)
     records = [most] * (HEADERS_PER_BATCH_MAX // HEADERS_MAX)
@@ -431,6 +433,7 @@ RECORDS = st.builds(
 )
 
 
+@pytest.mark.longer
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.booleans())
 def test_the_merged_view_sees_what_a_look_at_each_record_sees(
     records: list[Record], is_compressed: bool

@@ -43,6 +43,7 @@ def retained(node: Node, retention_ms: int = RETENTION_MS, retention_bytes: int 
     return {offset for offset, _ in node.bodies(0)}
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("seed", tiered(range(3)))
 def test_exactly_the_batches_within_retention_of_their_due_time_stay(
     node: Node, seed: int, monkeypatch: pytest.MonkeyPatch

@@ -63,6 +63,7 @@ async def test_a_new_folder_is_initialised_and_found_again(tmp_path: Path) -> No
     folder.close()
 
 
+@pytest.mark.longer
 def test_a_new_folder_is_durable_with_its_parents(tmp_path: Path) -> None:
     """Seen from outside the code: which folders are opened, which is done to sync them alone."""
     program = f"""

@@ -242,6 +242,7 @@ def append(engine: RocksEngine, log: RaftLog, count: int, *, size: int) -> None:
     engine.write(batch)
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("size", tiered([16 << 10, 1 << 10], longer=1))
 async def test_trimmed_and_deleted_logs_leave_the_disk(engine: RocksEngine, size: int) -> None:
     trimmed, deleted, other = (RaftLog(engine, group_id) for group_id in (1, 2, 3))
@@ -305,6 +306,7 @@ async def test_what_lives_is_not_written_again_while_there_is_little_garbage(
     assert 100 * MIB < written < 125 * MIB
 
 
+@pytest.mark.longer
 async def test_garbage_among_what_lives_goes_as_new_data_comes(engine: RocksEngine) -> None:
     """Every blob file has values of both logs: none goes by itself."""
     short, long = RaftLog(engine, 1), RaftLog(engine, 2)

@@ -89,6 +89,7 @@ async def trouble(dialing: Node, target: Node) -> str:
     return str(dialing.transport.trouble(target.identity.node_id))
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize("purpose", PURPOSES)
 @pytest.mark.parametrize("holder", ["node 2", "client"])
 async def test_only_its_own_certificate_lets_a_node_connect(
@@ -199,6 +200,7 @@ async def test_unfinished_handshakes_are_bounded_in_number_and_time(
     writer.close()
 
 
+@pytest.mark.longer
 async def test_back_pressure_accounting_and_half_close(tls: TlsDirectory) -> None:
     accepted: list[Frames] = []
     one, two = terminator(tls, 1), terminator(tls, 2)

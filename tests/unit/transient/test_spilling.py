@@ -78,6 +78,7 @@ async def observe(seed, config, queue_bytes_max):
     return seen, host.dead, [(one.record.value, one.delivery_count) for one in receiver.messages]
 
 
+@pytest.mark.longer
 @pytest.mark.parametrize(
     "config",
     [
@@ -150,6 +151,7 @@ async def test_dead_letters_wait_for_the_router_and_outlast_their_queue(host):
     assert is_empty(host)
 
 
+@pytest.mark.longer
 @hosted
 async def test_expiry_pauses_while_many_dead_letters_wait(host):
     without_memory(host)
