@@ -50,6 +50,8 @@ async def test_who_takes_nothing_makes_room_for_who_reads(tmp_path: Path) -> Non
         idle = [node.messaging.Read(following) for _ in range(2)]  # they fill the room
         stored = await read_all(cluster.servers, "t")
         assert len(stored[0]) == BATCHES
+        # gRPC keeps its latest call alive until the next one, and an idle Read may have come last.
+        await node.admin.ListTopics(admin_pb2.ListTopicsRequest(), timeout=TIMEOUT_S)
         ends = [await how_it_ends(call) for call in idle]
         assert grpc.StatusCode.CANCELLED in ends
         assert set(ends) <= {None, grpc.StatusCode.CANCELLED}
