@@ -53,7 +53,8 @@ async def _check_topic(world, random, queue):
             continue
         count = values.count(message.value)
         others = [world.ledger.messages[one.value] for one in stored if one.key == message.key]
-        if not count and queue.is_compacted and any(_may_follow(o, message) for o in others):
+        is_replaced = any(_may_follow(other, message, queue) for other in others)
+        if not count and queue.is_compacted and is_replaced:
             world.facts["record removed by compaction"] += 1
         elif not count:
             world.violations.append(("lost from the log", f"{message} in {queue.name}"))
@@ -63,7 +64,10 @@ async def _check_topic(world, random, queue):
             world.violations.append(("stored twice", f"{message} in {queue.name}"))
 
 
-def _may_follow(later, earlier):
+def _may_follow(later, earlier, queue):
+    # A repeated send is stored again, at any later time, if its key has moved to a new partition.
+    if later.dedup_id and queue.has_grown:
+        return True
     return later.confirmed_at >= earlier.sent_at or later.route.queues[0].role == "delay"
 
 
