@@ -25,6 +25,7 @@ PAUSE_S = 0.2
 PROGRESS = 20
 
 
+@pytest.mark.exhaustive
 async def test_a_running_cluster_is_secured_and_rotates_its_ca(release: Releases) -> None:
     """Each QueueLoad checks at its end that no record was lost or delivered twice."""
     async with (

@@ -262,6 +262,7 @@ def check_dry_runs(plane, folder):
     assert 'violate PodSecurity "restricted' in root.stderr
 
 
+@pytest.mark.exhaustive
 async def test_the_chart_scales_and_survives_a_lost_volume(image, network):
     plane = ControlPlane(network)
     check_dry_runs(plane, network.folder)
