@@ -18,7 +18,7 @@ GENERATOR := clients/python/hatch_build.py
 
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint released format test test-integration test-in-process test-all \
-  stress test-install test-compatibility programs programs-console \
+  stress test-install test-compatibility programs-console \
   stress-simulated stress-real jepsen fuzz adapters test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-benchmarks \
   soak demo cluster wheels lock clean
@@ -149,10 +149,10 @@ adapters: setup ## Build the conformance adapters of the Go, Java and TypeScript
 test-clients: setup ## Lint and unit-test the Go, Java and TypeScript libraries (needs their toolchains)
 	$(call in_libraries,lint test)
 
+# Some of these tests are bound by the CPU and have deadlines, so nothing else may run beside them.
+test-languages: CLUSTERS = 2
 test-languages: adapters ## Run the conformance suite of all client libraries (needs their toolchains)
 	$(PYTEST_REAL_NODES) tests/languages
-
-programs: programs-console programs-sqs programs-kafka programs-amqp
 
 programs-console: setup
 	$(MAKE) --no-print-directory -C node/console lint

@@ -175,7 +175,9 @@ async def test_an_outage_fills_the_buffer_and_loses_nothing(languages):
 
     async def begin(library):
         await library.create_topic(4)
-        producers[library] = await library.open("producer", buffer_bytes_max=buffer_bytes)
+        # The outage lasts until the slowest library has filled its buffer.
+        options = {"buffer_bytes_max": buffer_bytes, "delivery_timeout_ms": 300_000}
+        producers[library] = await library.open("producer", **options)
         await producers[library].call("bench.produce", records=20_000, value_bytes=8)
 
     async def fill(library):
