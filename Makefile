@@ -18,7 +18,7 @@ GENERATOR := clients/python/hatch_build.py
 
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint released format test test-integration test-in-process test-all \
-  stress test-install test-compatibility programs-console \
+  stress test-install test-compatibility \
   stress-simulated stress-real jepsen fuzz adapters test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-benchmarks \
   soak demo cluster wheels lock clean
@@ -154,22 +154,19 @@ test-languages: CLUSTERS = 2
 test-languages: adapters ## Run the conformance suite of all client libraries (needs their toolchains)
 	$(PYTEST_REAL_NODES) tests/languages
 
-programs-console: setup
-	$(MAKE) --no-print-directory -C node/console lint
-
-programs-%: setup
-	$(MAKE) --no-print-directory -C tests/$* lint programs
-
 # Prometheus, Helm, Kubernetes and SeaweedFS are installed from conda-forge into .cache/programs.
-test-operations: setup programs-console ## Test the console, deployment files and backups (needs Chromium, Node.js and micromamba)
+test-operations: setup ## Test the console, deployment files and backups (needs Chromium, Node.js and micromamba)
+	$(MAKE) --no-print-directory -C node/console lint
 	$(PYTEST_REAL_NODES) tests/operations
 
 test-sqs: CLUSTERS = 2
-test-sqs: setup programs-sqs ## Test the SQS protocol with AWS SDKs and Celery (needs Go and Node.js)
+test-sqs: setup ## Test the SQS protocol with AWS SDKs and Celery (needs Go and Node.js)
+	$(MAKE) --no-print-directory -C tests/sqs lint programs
 	$(PYTEST_REAL_NODES) tests/sqs
 
 test-kafka: CLUSTERS = 2
-test-kafka: setup programs-kafka ## Test the Kafka protocol with real clients and tools (needs Go, Java, Maven and kcat)
+test-kafka: setup ## Test the Kafka protocol with real clients and tools (needs Go, Java, Maven and kcat)
+	$(MAKE) --no-print-directory -C tests/kafka lint programs
 	$(PYTEST_REAL_NODES) --ignore tests/kafka/parity tests/kafka
 
 # Apache Kafka is installed from Maven Central into .cache/programs.
@@ -177,7 +174,8 @@ test-kafka-parity: setup ## Compare responses with those of Apache Kafka (needs 
 	$(PY) -m pytest -q tests/kafka/parity
 
 test-amqp: CLUSTERS = 2
-test-amqp: setup programs-amqp ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Maven and Node.js)
+test-amqp: setup ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Maven and Node.js)
+	$(MAKE) --no-print-directory -C tests/amqp lint programs
 	$(PYTEST_REAL_NODES) --ignore tests/amqp/parity tests/amqp
 
 # RabbitMQ is installed from conda-forge into .cache/programs.
