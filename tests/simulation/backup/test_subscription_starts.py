@@ -35,7 +35,7 @@ async def redriven(client):
 
 
 @pytest.mark.longer
-@pytest.mark.parametrize("version", [features.MACHINE_VERSION - 1, features.MACHINE_VERSION])
+@pytest.mark.parametrize("version", [9, features.MACHINE_VERSION])
 def test_a_restored_subscription_settles_only_what_it_has_received(version):
     async def scenario(scene):
         await declare(scene.client)
