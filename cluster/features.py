@@ -52,3 +52,5 @@ INHERITED_USE: Final = 10  # A new partition inherits the exclusive consumer of 
 CLAIMS: Final = 10  # Partition leaders serve `claim` and `release`.
 REMOTE_DISCARD: Final = 10  # Any node can purge or delete a transient queue.
 MANY_CAPTURES: Final = 10  # A node keeps hundreds of backup captures open.
+
+IMPORTED_PASSWORDS: Final = 11  # A user can have a password hash from RabbitMQ.

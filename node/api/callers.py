@@ -51,15 +51,9 @@ class CallerApi:
             raise refused
         self._admission.replace_principal(known.origin().connection_id, new.principal)
 
-    async def challenge(
-        self, operation: str, exchange: ScramExchange, context: RequestContext
-    ) -> bytes:
-        """Returns the answer to a client's first SCRAM message. Raises RequestRefused."""
-        try:
-            return await self._admission.challenge(exchange, context.origin())
-        except RequestRefused as refused:
-            self._admission.record_denial(operation, context, refused)
-            raise
+    async def challenge(self, exchange: ScramExchange) -> bytes:
+        """Returns the answer to a client's first SCRAM message."""
+        return await self._admission.challenge(exchange)
 
     def has_quota(self, context: RequestContext, traffic: Traffic) -> bool:
         return self._admission.quotas.limits(context.principal, traffic)

@@ -6,11 +6,12 @@ import asyncio
 import hmac
 import secrets
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, TypeVar
 
+from cluster.controller.commands import Done
 from cluster.tasks import TaskGroup
-from node.auth import scram
+from node.auth import imported_hashes, scram
 from node.auth.access_keys import SigningKeys, WrongSignature
 from node.auth.credentials import (
     BearerToken,
@@ -27,20 +28,25 @@ from node.auth.permissions import ANONYMOUS, ROOT_NAME, AuthMethod, Principal
 from node.auth.scram_exchange import ScramExchange
 from node.auth.tokens import RootToken, digest_of, token_id_of
 from node.metadata.catalog_access import FRESH_S, CatalogAccess
+from node.metadata.security.commands import ChangeUser
+from node.metadata.security.model import StoredUser
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 
 if TYPE_CHECKING:
     from node.auth.oidc import OidcVerifier
 
-_VERIFIED_MAX = 10_000
+T = TypeVar("T")
+
+_REMEMBERED_MAX = 10_000
 
 
 class Authenticator:
     """Checks credentials against the catalog, the root token and the OIDC issuer.
 
     Tokens, signatures, certificates and credentials that were verified before are checked without
-    suspending. Anything else counts against the limit on failed attempts if it fails.
+    suspending. Many clients may share an address, so the failures of one must not lock out others.
+    Only passwords can be guessed, and only they are refused unchecked beyond the limit on failures.
     """
 
     def __init__(
@@ -55,11 +61,19 @@ class Authenticator:
         self._catalog = access.catalog
         self._mode = options.mode
         self._wall_ms = wall_ms
-        self._failures = FailedLogins()
+        self._failed_passwords = FailedLogins()
+        self._failed_proofs = FailedLogins()
+        self._failed_tokens = FailedLogins()
         self.root_token = RootToken(options.root_token_file)
         # One slow check runs at a time, so that a burst of guesses sees the failures before it.
         self._hashing = asyncio.Lock()
         self._verified: dict[bytes, Principal] = {}
+        # By fingerprint, this holds the user's row at the time and the reason for the refusal.
+        self._refused: dict[bytes, tuple[StoredUser | None, str]] = {}
+        self._upgrading: set[str] = set()
+        self._refreshing = asyncio.Lock()
+        self._refreshes_begun = self._last_refresh = 0
+        self._is_fresh = False
         self._cache_key = secrets.token_bytes(32)
         self._signing_keys = SigningKeys()
         self._oidc: OidcVerifier | None = None
@@ -82,27 +96,82 @@ class Authenticator:
         known = self._known(presented, scope)
         if known is not None and not self.why_invalid(known):
             return known
-        user = presented.user if isinstance(presented, Password | ScramProof) else ""
-        attempt = origin.host, user
-        self._failures.check(*attempt)
-        if isinstance(presented, BearerToken) and presented.secret.count(".") == 2:
-            with self._failures.attempt(*attempt):
-                return self._valid(await self._verify_jwt(presented))
-        # The user or token may have been created through another node a moment ago.
-        is_fresh = await self._access.fresh(Deadline(FRESH_S))
-        async with self._hashing:
-            with unless_outdated(is_fresh), self._failures.attempt(*attempt):
-                principal = self._valid(await self._verify(presented))
         if isinstance(presented, Password):
-            self._remember(presented, principal, scope)
-        return principal
+            return await self._log_in(presented, origin)
+        if isinstance(presented, BearerToken) and presented.secret.count(".") == 2:
+            with self._failed_tokens.unguessable_attempt(origin.host):
+                return self._valid(await self._verify_jwt(presented))
+        with unless_outdated(await self._refresh()):
+            if isinstance(presented, ScramProof):
+                # A proof does not show whether it repeats a wrong password, so each one counts.
+                async with self._failed_proofs.queued_attempt(origin.host, presented.user):
+                    return self._valid(self._verify_proof(presented))
+            with self._failed_tokens.unguessable_attempt(origin.host):
+                return self._valid(self._verify(presented))
 
-    async def challenge(self, exchange: ScramExchange, origin: Origin) -> bytes:
+    async def challenge(self, exchange: ScramExchange) -> bytes:
         """Answers a client's first SCRAM message, without revealing whether its user exists."""
-        self._failures.check(origin.host, exchange.user)
-        # The password may have been set through another node a moment ago.
-        await self._access.fresh(Deadline(FRESH_S))
+        await self._refresh()
         return exchange.challenge(self._verifier)
+
+    async def _refresh(self) -> bool:
+        """Returns whether the catalog includes what other nodes have committed until now.
+
+        Anyone can cause this, so concurrent callers share one request to the controller.
+        """
+        begun_before = self._refreshes_begun
+        async with self._refreshing:
+            if self._last_refresh <= begun_before:
+                self._refreshes_begun += 1
+                self._is_fresh = await self._access.fresh(Deadline(FRESH_S))
+                self._last_refresh = self._refreshes_begun
+            return self._is_fresh
+
+    async def _log_in(self, credentials: Password, origin: Origin) -> Principal:
+        self._failed_passwords.check(origin.host, credentials.user)
+        is_fresh = await self._refresh()
+        async with self._hashing:
+            with unless_outdated(is_fresh):
+                principal = await self._attempt_password(credentials, origin.host)
+        if is_fresh and credentials.user not in self._upgrading:
+            await self._upgrade(credentials, principal)
+        return self._remember(credentials, principal, origin.connection_id)
+
+    async def _attempt_password(self, credentials: Password, host: str) -> Principal:
+        """A repeated wrong password is no new guess, so it is neither hashed nor counted."""
+        self._failed_passwords.check(host, credentials.user)
+        user = self._catalog.users.get(credentials.user)
+        fingerprint = self._fingerprint(credentials, host)
+        if (earlier := self._refused.get(fingerprint)) is not None and earlier[0] == user:
+            raise _rejected(earlier[1])
+        with self._failed_passwords.attempt(host, credentials.user):
+            try:
+                return self._valid(await self._verify_password(credentials, user))
+            except RequestRefused as refused:
+                _store(self._refused, fingerprint, (user, refused.error.message))
+                raise
+
+    async def _upgrade(self, credentials: Password, principal: Principal) -> None:
+        """Replaces an imported hash with verifiers. If that fails, a later login tries again."""
+        user = self._catalog.users.get(credentials.user)
+        if user is None or not user.imported_hash or user.import_id != principal.proof:
+            return
+        self._upgrading.add(user.name)
+        try:
+            async with self._hashing:
+                sha256, sha512 = await asyncio.to_thread(scram.verifiers, credentials.password)
+            command = ChangeUser(
+                name=user.name,
+                sets_password=True,
+                scram_sha256=sha256,
+                scram_sha512=sha512,
+                import_id=user.import_id,
+                is_upgrade=True,
+            )
+            with suppress(RequestRefused):
+                await self._access.command(lambda: command, Done, Deadline(FRESH_S))
+        finally:
+            self._upgrading.discard(user.name)
 
     def _verifier(self, name: str, mechanism: str) -> str:
         user = self._catalog.users.get(name)
@@ -133,7 +202,7 @@ class Authenticator:
         is_token = method is AuthMethod.TOKEN or method is AuthMethod.ACCESS_KEY
         if is_token and principal.proof not in self._catalog.tokens:
             return f"the {method} was revoked"
-        if method is AuthMethod.PASSWORD and principal.proof != user.scram_sha256:
+        if method is AuthMethod.PASSWORD and principal.proof != user.password_id:
             return "the password was changed"
         return ""
 
@@ -173,15 +242,8 @@ class Authenticator:
             raise _rejected(why)
         return principal
 
-    async def _verify(self, presented: Credentials | ClientCertificate) -> Principal:
-        known = self._known(presented)
-        if isinstance(presented, Password):
-            if known is not None and not self.why_invalid(known):
-                return known  # It was verified on another connection.
-            return await self._verify_password(presented)
-        if isinstance(presented, ScramProof):
-            return self._verify_proof(presented)
-        if known is not None:
+    def _verify(self, presented: BearerToken | SignedRequest | ClientCertificate) -> Principal:
+        if (known := self._known(presented)) is not None:
             return known
         if isinstance(presented, ClientCertificate):
             name = presented.common_name[:200]
@@ -193,19 +255,24 @@ class Authenticator:
             raise _rejected("the access key is unknown or was revoked")
         raise _rejected("the token is unknown or was revoked")
 
-    async def _verify_password(self, credentials: Password) -> Principal:
-        user = self._catalog.users.get(credentials.user)
-        verifier = user.scram_sha256 if user is not None else ""
-        principal = self._user(credentials.user, AuthMethod.PASSWORD, verifier)
-        matches = await asyncio.to_thread(scram.matches, credentials.password, verifier)
-        if principal is None or not matches:
+    async def _verify_password(self, credentials: Password, user: StoredUser | None) -> Principal:
+        known = self._known(credentials)
+        if known is not None and not self.why_invalid(known):
+            return known  # It was verified on another connection.
+        if user is not None and user.imported_hash:
+            check, stored = imported_hashes.matches, user.imported_hash
+        else:
+            check, stored = scram.matches, user.scram_sha256 if user is not None else ""
+        matches = await asyncio.to_thread(check, credentials.password, stored)
+        if user is None or not matches:
             raise _rejected("the user name or password is wrong")
+        principal = Principal(user.name, AuthMethod.PASSWORD, (), 0, user.number, user.password_id)
         return self._remember(credentials, principal)
 
     def _verify_proof(self, proof: ScramProof) -> Principal:
         user = self._catalog.users.get(proof.user)
         if user and proof.verifier and proof.verifier in (user.scram_sha256, user.scram_sha512):
-            return Principal(user.name, AuthMethod.PASSWORD, (), 0, user.number, user.scram_sha256)
+            return Principal(user.name, AuthMethod.PASSWORD, (), 0, user.number, user.password_id)
         raise _rejected("the user name or password is wrong")
 
     async def _verify_jwt(self, token: BearerToken) -> Principal:
@@ -216,9 +283,7 @@ class Authenticator:
     def _remember(
         self, credentials: Password | BearerToken, principal: Principal, scope: str | None = None
     ) -> Principal:
-        if len(self._verified) >= _VERIFIED_MAX:
-            del self._verified[next(iter(self._verified))]
-        self._verified[self._fingerprint(credentials, scope)] = principal
+        _store(self._verified, self._fingerprint(credentials, scope), principal)
         return principal
 
     def _fingerprint(self, credentials: Password | BearerToken, scope: str | None) -> bytes:
@@ -228,6 +293,12 @@ class Authenticator:
             else (credentials.secret,)
         )
         return hmac.digest(self._cache_key, ascii(parts).encode(), "sha256")
+
+
+def _store(cache: dict[bytes, T], fingerprint: bytes, value: T) -> None:
+    if len(cache) >= _REMEMBERED_MAX:
+        del cache[next(iter(cache))]
+    cache[fingerprint] = value
 
 
 def _rejected(why: str) -> RequestRefused:

@@ -47,7 +47,8 @@ def _check_principal(field: str, name: str, kinds: Sequence[str]) -> None:
 def user_info(user: StoredUser) -> pb.UserInfo:
     return pb.UserInfo(
         name=user.name,
-        has_password=bool(user.scram_sha256),
+        has_password=bool(user.password_id),
+        has_imported_hash=bool(user.imported_hash),
         disabled=user.is_disabled,
         created_at_ms=user.created_at_ms,
     )

@@ -38,6 +38,8 @@ class OidcVerifier:
         self._options = options
         self._keys: dict[str, dict[str, Any]] = {}  # by key id
         self._fetching = asyncio.Lock()
+        # Anyone can present a JWT, so signatures must not occupy all threads.
+        self._decoding = asyncio.Lock()
         self._fetched_at = -math.inf
 
     def has_key(self, key_id: str) -> bool:
@@ -56,7 +58,9 @@ class OidcVerifier:
             if header.get("alg") not in _ALGORITHMS:
                 raise jwt.InvalidAlgorithmError("its signature algorithm is not accepted")
             key_id = await self._key_id(header.get("kid", ""))
-            claims = await asyncio.to_thread(self._decode, token, self._keys[key_id], header["alg"])
+            key = self._keys[key_id]
+            async with self._decoding:
+                claims = await asyncio.to_thread(self._decode, token, key, header["alg"])
             return self._principal(claims, key_id)
         # PyJWT lets other exceptions through for claims and keys of an unexpected type.
         except (jwt.PyJWTError, TypeError, ValueError, OverflowError, RecursionError) as error:

@@ -34,7 +34,7 @@ class Principal:
     expires_at_ms: int = 0  # 0 means never
     # The user's row, which distinguishes it from a later user of the same name.
     user_number: int = 0
-    # Depending on the method, this is a verifier, a token id, or the id or digest of a key.
+    # Depending on the method, this is the id of a password or token, or of a key or its digest.
     proof: str = field(default="", repr=False)
 
     @property

@@ -30,6 +30,11 @@ def make_verifier(
     return f"{mechanism}${iterations}:{encoded[0]}${encoded[1]}:{encoded[2]}"
 
 
+def verifiers(password: str) -> tuple[str, str]:
+    """Returns new verifiers for SCRAM-SHA-256 and SCRAM-SHA-512."""
+    return make_verifier(password, SHA_256), make_verifier(password, SHA_512)
+
+
 def decoy_verifier(user: str, mechanism: str, secret: str) -> str:
     """Returns a verifier that no password fits, with a salt that is always the same for `user`."""
     salt = hmac.digest(secret.encode(), f"{mechanism} {user}".encode(), "sha256")[:16]
@@ -37,7 +42,7 @@ def decoy_verifier(user: str, mechanism: str, secret: str) -> str:
     return f"{mechanism}${ITERATIONS}:{b64encode(salt).decode()}${key}:{key}"
 
 
-def matches(password: str, verifier: str) -> bool:
+def matches(password: str, verifier: str, /) -> bool:
     """Returns whether the password fits. An empty verifier fits none, but takes as long."""
     if not verifier:
         make_verifier(password, SHA_256)

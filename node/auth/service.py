@@ -9,6 +9,7 @@ from cluster import features
 from cluster.controller.commands import CatalogCommand, Done
 from node.auth import messages, scram
 from node.auth.access_keys import new_access_key
+from node.auth.imported_hashes import SaltedHash
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.tokens import digest_of, new_token
 from node.metadata.catalog_access import CatalogAccess
@@ -52,15 +53,19 @@ class SecurityAdmin:
     async def alter_user(self, request: pb.AlterUserRequest, call: Call) -> pb.AlterUserResponse:
         messages.check_user_name(request.name)
         sha256, sha512 = await _verifiers(request.password) if request.password else ("", "")
+        imported_hash = await _imported_hash(request) if request.password_hash else ""
         command = s.ChangeUser(
             name=request.name,
-            sets_password=request.HasField("password"),
+            sets_password=request.HasField("password") or bool(imported_hash),
             scram_sha256=sha256,
             scram_sha512=sha512,
             sets_disabled=request.HasField("disabled"),
             is_disabled=request.disabled,
+            imported_hash=imported_hash,
+            import_id=secrets.token_hex(8) if imported_hash else "",
         )
-        await self._propose(command, Deadline.of(call))
+        version = features.IMPORTED_PASSWORDS if imported_hash else features.SECURITY
+        await self._propose(command, Deadline.of(call), version)
         return pb.AlterUserResponse(user=messages.user_info(self._user(request.name)))
 
     async def delete_user(self, request: pb.DeleteUserRequest, call: Call) -> pb.DeleteUserResponse:
@@ -196,7 +201,14 @@ async def _verifiers(password: str) -> tuple[str, str]:
         raise bad_request(
             "password", f"must have {PASSWORD_BYTES_MIN} to {PASSWORD_BYTES_MAX} bytes"
         )
-    return (
-        await asyncio.to_thread(scram.make_verifier, password, scram.SHA_256),
-        await asyncio.to_thread(scram.make_verifier, password, scram.SHA_512),
-    )
+    return await asyncio.to_thread(scram.verifiers, password)
+
+
+async def _imported_hash(request: pb.AlterUserRequest) -> str:
+    if request.HasField("password"):
+        raise bad_request("password_hash", "excludes password")
+    try:
+        parsed = SaltedHash.parse(request.password_hash)
+    except ValueError as error:
+        raise bad_request("password_hash", str(error)) from None
+    return await asyncio.to_thread(parsed.stored)

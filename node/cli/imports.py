@@ -33,7 +33,7 @@ def command() -> None:
     "--users",
     "with_users",
     is_flag=True,
-    help="Also create the users, without passwords, and grant their permissions.",
+    help="Also create the users with their password hashes, and grant their permissions.",
 )
 @click.pass_context
 def rabbitmq(

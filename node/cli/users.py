@@ -16,6 +16,7 @@ from quorumq.v1 import security_pb2 as pb
 _COLUMNS = (
     ("user", "name"),
     ("password", "has_password"),
+    ("imported hash", "has_imported_hash"),
     ("disabled", "disabled"),
     ("created", "created"),
 )

@@ -34,11 +34,20 @@ class Security(ServiceCalls):
         return (await self._call(methods.CREATE_USER, request)).user
 
     async def alter_user(
-        self, name: str, *, password: str | None = None, disabled: bool | None = None
+        self,
+        name: str,
+        *,
+        password: str | None = None,
+        disabled: bool | None = None,
+        password_hash: str = "",
     ) -> pb.UserInfo:
         """Changes what is given. An empty password removes the password. A user who logged in with
-        a password may change it."""
-        request = pb.AlterUserRequest(name=name, password=password, disabled=disabled)
+        a password may change it.
+
+        `password_hash` sets the password from a RabbitMQ hash, such as "sha256:BASE64"."""
+        request = pb.AlterUserRequest(
+            name=name, password=password, disabled=disabled, password_hash=password_hash
+        )
         return (await self._call(methods.ALTER_USER, request)).user
 
     async def delete_user(self, name: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -16,6 +17,7 @@ from node.cli.rabbitmq.plan import (
     PlannedBinding,
     PlannedExchange,
     PlannedQueue,
+    PlannedUser,
 )
 from node.cli.rabbitmq.report import ImportItem, ImportReport, ItemOutcome
 from node.consume.queue.config import refuse_other_config
@@ -195,25 +197,41 @@ class TopologyImporter:
 
     async def _users(self) -> None:
         security = self._client.security
-        users = {user.name for user in await security.list_users()}
+        has_password = {user.name: user.has_password for user in await security.list_users()}
         entries = {
             (entry.principal, AclAction.Name(entry.action), entry.topic)
             for entry in await security.list_acls()
             if not entry.subscription
         }
-        for item in self._plan.users:
-            if item.name in users:
+        for planned in self._plan.users:
+            item, is_new = planned.item, planned.item.name not in has_password
+            if not is_new and (has_password[item.name] or not planned.password_hash):
                 self._report.count("user", "unchanged")
-            elif await self._change(item, "created", partial(security.create_user, item.name)):
-                users.add(item.name)
+                continue
+            change = partial(self._user, planned, is_new=is_new)
+            if await self._change(item, "created" if is_new else "updated", change):
+                has_password[item.name] = bool(planned.password_hash)
         for item, action, pattern in self._plan.grants:
-            if item.name not in users:
+            if item.name not in has_password:
                 self._report.skip(item, "The user was not imported.", "Create it and import again.")
             elif (item.name, f"ACL_ACTION_{action.upper()}", pattern) in entries:
                 self._report.count("permission", "unchanged")
             else:
                 grant = partial(security.grant, item.name, action, topic=pattern)
                 await self._change(item, "created", grant)
+
+    async def _user(self, planned: PlannedUser, *, is_new: bool) -> None:
+        security, (item, password_hash) = self._client.security, planned
+        if is_new:
+            await security.create_user(item.name)
+        if not password_hash:
+            return
+        with suppress(errors.FeatureNotEnabled):
+            # An older node ignores the hash, and reports a user without a password.
+            if (await security.alter_user(item.name, password_hash=password_hash)).has_password:
+                return
+        problem = "The password is not imported, because a node runs an older version."
+        self._report.note(item, problem, "Upgrade all nodes and import again.")
 
 
 def _identity(binding: Binding) -> tuple[object, ...]:

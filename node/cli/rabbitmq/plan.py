@@ -10,6 +10,7 @@ from node.auth.messages import check_user_name
 from node.cli import failures
 from node.cli.rabbitmq.access import grants_of
 from node.cli.rabbitmq.definitions import Definition, DefinitionsFile
+from node.cli.rabbitmq.passwords import password_hash_of
 from node.cli.rabbitmq.policies import FORWARDING_ADVICE, STORAGE_KEYS, PolicySet
 from node.cli.rabbitmq.report import ImportItem, ImportReport
 from node.protocols.amqp import arguments as amqp
@@ -49,6 +50,11 @@ class PlannedBinding(NamedTuple):
     binding: Binding  # with its namespace
 
 
+class PlannedUser(NamedTuple):
+    item: ImportItem
+    password_hash: str
+
+
 class PlannedGrant(NamedTuple):
     item: ImportItem
     action: AclAction
@@ -62,7 +68,7 @@ class ImportPlan:
         self.exchanges: list[PlannedExchange] = []
         self.queues: list[PlannedQueue] = []
         self.bindings: list[PlannedBinding] = []
-        self.users: list[ImportItem] = []
+        self.users: list[PlannedUser] = []
         self.grants: list[PlannedGrant] = []
         # The exchanges and queues that the file has, whether or not they can be imported.
         self.defined: set[ImportItem] = set()
@@ -85,7 +91,7 @@ class ImportPlan:
             report.note(
                 ImportItem("section", "", "users"),
                 f"Users ({count}) and their permissions were left out.",
-                "--users imports them, without passwords.",
+                "--users imports them.",
             )
 
     def _namespace(self, definition: Definition) -> str:
@@ -268,9 +274,7 @@ class ImportPlan:
             except RequestRefused as error:
                 report.skip(item, f"{error}.", EDIT_ADVICE)
                 continue
-            self.users.append(item)
-            if user.fields.get("password_hash") or user.fields.get("password"):
-                report.note(item, "Passwords are not imported.", "Run `quorumq user password`.")
+            self.users.append(PlannedUser(item, password_hash_of(item, user, report)))
             if user.table("limits"):
                 report.note(item, "Limits are not imported.", _QUOTA_ADVICE)
             if user.fields.get("tags"):

@@ -51,8 +51,16 @@ def change_user(tables: SecurityTables, command: s.ChangeUser) -> CatalogReply:
     user = tables.users.get(command.name)
     if user is None:
         return _no_user(command.name)
+    if command.is_upgrade and not (user.imported_hash and user.import_id == command.import_id):
+        return Done()
     if command.sets_password:
-        user = replace(user, scram_sha256=command.scram_sha256, scram_sha512=command.scram_sha512)
+        user = replace(
+            user,
+            scram_sha256=command.scram_sha256,
+            scram_sha512=command.scram_sha512,
+            imported_hash=command.imported_hash,
+            import_id=command.import_id,
+        )
     if command.sets_disabled:
         user = replace(user, is_disabled=command.is_disabled)
     tables.put(user)

@@ -23,7 +23,10 @@ class AddUser(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeUser(CatalogCommand):
-    """Replaces a user's verifiers, its disabled flag, or both."""
+    """Replaces a user's password, its disabled flag, or both.
+
+    An upgrade has no effect unless the user still has the imported hash that `import_id` names.
+    """
 
     name: str
     sets_password: bool = False
@@ -31,6 +34,9 @@ class ChangeUser(CatalogCommand):
     scram_sha512: str = field(default="", repr=False)
     sets_disabled: bool = False
     is_disabled: bool = False
+    imported_hash: str = field(default="", repr=False)
+    import_id: str = ""
+    is_upgrade: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -40,7 +40,7 @@ class SecurityCounters:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredUser:
-    """Represents a user. The verifiers are empty if it has no password."""
+    """Represents a user. The verifiers are empty if it has no password or an imported hash."""
 
     number: int
     name: str
@@ -50,6 +50,15 @@ class StoredUser:
     created_at_ms: int
     # This identifies the request that created the user, so that a retry of it succeeds.
     request_id: str
+    # node/auth/imported_hashes.py defines this form. The first login replaces it with verifiers.
+    imported_hash: str = field(default="", repr=False)
+    # This identifies an imported password, also after that replacement.
+    import_id: str = ""
+
+    @property
+    def password_id(self) -> str:
+        """Returns a value that changes whenever a password is set, and is empty without one."""
+        return self.import_id or self.scram_sha256
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -88,7 +88,7 @@ class Login:
             credentials = bearer_credentials(message)
         elif self._scram is None:
             self._scram = ScramExchange(mechanism, message)
-            return await self._callers.challenge(self._operation, self._scram, self.context)
+            return await self._callers.challenge(self._scram)
         else:
             credentials, answer = self._scram.finish(message)
             if not credentials.verifier and self.auth_mode is AuthMode.DISABLED:

@@ -56,9 +56,9 @@ def test_only_right_credentials_are_accepted_and_guesses_are_limited(run):
             await cluster.connect(capabilities=())
         with closes("connection", 503):
             await cluster.connect(mechanism="ANONYMOUS")
-        for _ in range(USER_FAILURES_BURST):
+        for guess in range(USER_FAILURES_BURST):
             with closes("connection", 403):
-                await cluster.connect(user="ada", password="wrong")
+                await cluster.connect(user="ada", password=f"guess {guess}")
         with closes("connection", 320):
             await cluster.connect(user="ada", password=PASSWORD)
         assert "AmqpConnect" in (setup.folder / "audit").read_text()

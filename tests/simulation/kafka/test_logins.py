@@ -14,7 +14,7 @@ from kafka.protocol.metadata import ApiVersionsRequest, MetadataRequest
 from kafka.protocol.producer import ProduceRequest
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
-from node.auth.failed_logins import USER_FAILURES_BURST
+from node.auth.failed_logins import TURN_WAIT_S_MAX, USER_FAILURES_BURST, USER_FAILURES_PER_S
 from node.auth.options import AuthMode, SecurityOptions
 from node.protocols.kafka.connection import LOGIN_BYTES_MAX, LOGIN_S_MAX
 from node.protocols.kafka.errors import KafkaCode as Code
@@ -171,7 +171,8 @@ def test_a_login_is_optional_in_other_modes(run, mode):
 def test_guesses_are_limited_even_if_they_were_begun_together(run):
     async def scenario(cluster, setup):
         await add_ada(setup)
-        guesses = [scram(cluster, "ada", "wrong") for _ in range(USER_FAILURES_BURST)]
+        allowed = USER_FAILURES_BURST + int(TURN_WAIT_S_MAX * USER_FAILURES_PER_S)
+        guesses = [scram(cluster, "ada", "wrong") for _ in range(allowed)]
         *_, right = await asyncio.gather(
             *guesses, scram(cluster, "ada", PASSWORD), return_exceptions=True
         )

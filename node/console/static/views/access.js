@@ -69,7 +69,10 @@ function Users() {
           label: "Status",
           cell: (it) => (it.disabled ? badge("neutral", "Disabled") : badge("good", "Enabled")),
         },
-        { label: "Password", cell: (it) => (it.has_password ? "Set" : "None") },
+        {
+          label: "Password",
+          cell: (it) => (it.has_imported_hash ? "Imported hash" : it.has_password ? "Set" : "None"),
+        },
         {
           label: "Created",
           cell: (it) => timestamp(it.created_at_ms),
