@@ -54,3 +54,4 @@ REMOTE_DISCARD: Final = 10  # Any node can purge or delete a transient queue.
 MANY_CAPTURES: Final = 10  # A node keeps hundreds of backup captures open.
 
 IMPORTED_PASSWORDS: Final = 11  # A user can have a password hash from RabbitMQ.
+PLUGIN_EXCHANGES: Final = 11  # Delayed and consistent-hash exchanges.

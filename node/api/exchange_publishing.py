@@ -34,7 +34,7 @@ from node.routing.matching import TooManySteps
 from node.routing.origin import EXCHANGE_HEADER
 from node.routing.paced_work import NotQuick
 from node.routing.refusals import RefusedByAll
-from node.routing.router import KEYS_MAX, STEPS_MAX, Headers, Route, resource_of
+from node.routing.router import KEYS_MAX, STEPS_MAX, Headers, LazyRecord, Route, resource_of
 from node.routing.service import RoutingCore
 from node.routing.topology import no_exchange
 from node.rpc.call import Deadline
@@ -42,6 +42,7 @@ from node.rpc.errors import RequestRefused, bad_request, refused_of
 from node.rpc.produce_request import ReceivedProduce
 from node.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
+from quorumq.v1.records_pb2 import Record
 
 __all__ = ["EXCHANGE_HEADER", "ExchangePublisher", "RefusedByAll", "Route", "RoutedMessage"]
 
@@ -92,7 +93,9 @@ class ExchangePublisher:
             self._is_closed = True
             self._ticket.__exit__()
 
-    def route(self, exchange: str, keys: tuple[str, ...], headers: Headers) -> Route | None:
+    def route(
+        self, exchange: str, keys: tuple[str, ...], headers: Headers, record: LazyRecord = Record
+    ) -> Route | None:
         """Returns the queues for a message, or None if `resolve` has to decide."""
         if not self._is_current() or self._ticket.revocation is not None or len(keys) > KEYS_MAX:
             return None
@@ -103,14 +106,16 @@ class ExchangePublisher:
             except RequestRefused:
                 return None
         try:
-            route = self._router.route(self._namespace, exchange, keys, headers)
+            route = self._router.route(self._namespace, exchange, keys, headers, record)
         except NotQuick:
             return None
         if route is None or route.exchange.is_internal:
             return None
         return route if route.is_routed or exchange or hash(keys) in self._missing else None
 
-    async def resolve(self, exchange: str, keys: tuple[str, ...], headers: Headers) -> Route:
+    async def resolve(
+        self, exchange: str, keys: tuple[str, ...], headers: Headers, record: LazyRecord = Record
+    ) -> Route:
         """Does the same after catching up with the controller. Raises RequestRefused."""
         if len(keys) > KEYS_MAX:
             raise bad_request("routing_keys", f"at most {KEYS_MAX} are allowed")
@@ -129,7 +134,9 @@ class ExchangePublisher:
             # All publishers that have waited for the controller continue at the same moment.
             await self._core.copies.link_room()
         try:
-            route = await self._router.resolve(self._namespace, exchange, keys, headers, STEPS_MAX)
+            route = await self._router.resolve(
+                self._namespace, exchange, keys, headers, STEPS_MAX, record
+            )
         except TooManySteps:
             text = f"matching takes more than {STEPS_MAX} steps: use fewer keys or wildcards"
             raise bad_request("routing_keys", text) from None

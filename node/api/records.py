@@ -10,6 +10,8 @@ from typing import NamedTuple
 from node.records.compression import decompressed
 from node.records.deaths import DEATHS_HEADER as DEATHS_HEADER
 from node.records.deaths import deaths_of as deaths_of
+from node.records.delay_header import DELAY_HEADER as DELAY_HEADER
+from node.records.delay_header import stated_delay_ms as stated_delay_ms
 from node.records.ingest import CODEC_ZSTD as CODEC_ZSTD
 from node.records.ingest import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
 from node.records.ingest import HEADERS_MAX as HEADERS_MAX

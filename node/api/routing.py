@@ -205,9 +205,8 @@ async def _routed(publisher: ExchangePublisher, request: pb.PublishRequest) -> l
     for record in request.records:
         keys = forms.checked_text("subject", record.subject), *more
         remove_exchange(record)
-        headers = partial(_headers_of, record)
-        route = publisher.route(exchange, keys, headers)
-        route = route or await publisher.resolve(exchange, keys, headers)
+        address = exchange, keys, partial(_headers_of, record), partial(_itself, record)
+        route = publisher.route(*address) or await publisher.resolve(*address)
         # Each key costs about as much as a copy.
         if (copies := copies + len(route.destinations) + len(more)) > COPIES_MAX and messages:
             text = f"one call can make {COPIES_MAX} copies: send fewer records at a time"
@@ -218,3 +217,7 @@ async def _routed(publisher: ExchangePublisher, request: pb.PublishRequest) -> l
 
 def _headers_of(record: Record) -> Sequence[Header]:
     return record.headers
+
+
+def _itself(record: Record) -> Record:
+    return record

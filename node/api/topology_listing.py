@@ -20,6 +20,7 @@ from node.metadata.routing.model import (
 from node.metadata.routing.tables import RoutingTables
 from node.metadata.topics.model import is_short_name
 from node.routing.arguments import arguments_of, stored_arguments
+from node.routing.hashing import HASH_PROPERTIES
 from node.routing.router import resource_of
 from node.routing.service import RoutingCore
 from node.routing.topology import default_exchange_refusal
@@ -49,7 +50,10 @@ def checked_text(field: str, text: str) -> str:
 def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext) -> StoredExchange:
     config = request.config
     if config.type not in map(int, ExchangeKind):
-        raise bad_request("config.type", "must be DIRECT, FANOUT, TOPIC or HEADERS")
+        raise bad_request(
+            "config.type", "must be DIRECT, FANOUT, TOPIC, HEADERS or CONSISTENT_HASH"
+        )
+    _check_hash_settings(config)
     alternate, default_alternate = (
         (checked_text(f"config.{field}", getattr(config, field)),) if is_set else ()
         for field, is_set in (
@@ -66,7 +70,21 @@ def stored_exchange(request: pb.DeclareExchangeRequest, context: RequestContext)
         is_internal=config.internal,
         alternate=alternate,
         default_alternate=default_alternate,
+        is_delayed=config.delayed,
+        hash_header=checked_text("config.hash_header", config.hash_header),
+        hash_property=config.hash_property,
     )
+
+
+def _check_hash_settings(config: pb.ExchangeConfig) -> None:
+    field = "config.hash_property" if config.hash_property else "config.hash_header"
+    if config.hash_property not in ("", *HASH_PROPERTIES):
+        raise bad_request(field, f"must be one of {', '.join(HASH_PROPERTIES)}")
+    if config.hash_header and config.hash_property:
+        raise bad_request(field, "cannot be combined with a hash header")
+    is_hashing = config.type == pb.EXCHANGE_TYPE_CONSISTENT_HASH
+    if (config.hash_header or config.hash_property) and not is_hashing:
+        raise bad_request(field, "applies only to a consistent-hash exchange")
 
 
 def stored_bindings(
@@ -104,6 +122,9 @@ def exchange_info(catalog: RoutingTables, row: StoredExchange) -> pb.ExchangeInf
             internal=row.is_internal,
             alternate_exchange=next(iter(row.alternate), None),
             default_alternate_exchange=next(iter(row.default_alternate), None),
+            delayed=row.is_delayed,
+            hash_header=row.hash_header,
+            hash_property=row.hash_property,
         ),
         predeclared=row.name in PREDECLARED,
         binding_count=len(catalog.bindings_from(row.namespace, row.name)),

@@ -16,7 +16,7 @@ from node.cli.session import confirm, run, settings_of, yes_option
 from quorumq.routing import EXCHANGE_TYPES
 from quorumq.v1 import routing_pb2 as pb
 
-_FLAGS = ("durable", "auto_delete", "internal", "predeclared")
+_FLAGS = ("durable", "auto_delete", "internal", "delayed", "predeclared")
 _COLUMNS = (
     ("namespace", "namespace"),
     ("exchange", "name"),
@@ -64,13 +64,31 @@ def command() -> None:
     shell_complete=complete_exchange,
     help="The same, but declarations need not name it, and it can be replaced.",
 )
+@click.option(
+    "--delayed", is_flag=True, help="Delay each message by the milliseconds in its header x-delay."
+)
+@click.option(
+    "--hash-header",
+    default="",
+    help="Header that a consistent-hash exchange hashes instead of the routing key.",
+)
+@click.option(
+    "--hash-property",
+    default="",
+    metavar="message_id|correlation_id|timestamp",
+    help="The same for a property of the message.",
+)
 @click.pass_context
 def create(ctx: click.Context, /, name: str, **given: Any) -> None:
     """Create an exchange. Succeeds if an exchange with the same settings already exists."""
     declared = run(ctx, lambda client: client.routing.declare_exchange(name, **given), changes=True)
     output, shown = Output(settings_of(ctx).output), as_dict(declared.exchange)
     if output.form == "table":
-        shown |= {field: "''" if v == "" else v for field, v in shown.pop("config").items()}
+        shown |= {
+            field: "''" if v == "" else v
+            for field, v in shown.pop("config").items()
+            if v != "" or not field.startswith("hash_")
+        }
     output.one(shown)
 
 
@@ -104,9 +122,10 @@ def delete(ctx: click.Context, /, name: str, yes: bool, **given: Any) -> None:
 def _row(exchange: pb.ExchangeInfo) -> dict[str, Any]:
     row = as_dict(exchange) | as_dict(exchange.config)
     alternate = row.get("alternate_exchange", row.get("default_alternate_exchange"))
+    hashed = exchange.config.hash_header or exchange.config.hash_property
     return row | {
         "name": exchange.name or "''",
-        "type": row["type"].lower(),
+        "type": row["type"].lower().replace("_", "-") + (f" ({hashed})" if hashed else ""),
         "alternate": "''" if alternate == "" else alternate,
         "flags": [flag.replace("_", "-") for flag in _FLAGS if row[flag]],
     }

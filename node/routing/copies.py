@@ -20,6 +20,7 @@ from node.produce.publisher import Publisher
 from node.queues.refused_copies import RefusedCopies
 from node.queues.transient.directory import TransientTarget
 from node.queues.transient.service import TransientQueues
+from node.records.delay_header import delayed_copy
 from node.routing.paced_work import PacedWork
 from node.routing.refusals import RefusedByAll, asks_for_nack, is_by_queue, is_valid
 from node.routing.router import Route
@@ -37,6 +38,8 @@ _MESSAGES_PER_STEP = 1_000
 # These are the estimated costs of handing over a queue's copies, one of them, and a copy for
 # a queue in memory, and of validating a refused message.
 _QUEUE_US, _COPY_US, _TRANSIENT_COPY_US, _CHECK_US = 100, 3, 20, 30
+
+_DELAY_US = 10  # to rewrite a message for its delay
 
 _DELETED = ("TOPIC_NOT_FOUND", "TOPIC_REPLACED")
 
@@ -223,6 +226,7 @@ class CopySender:
         messages, extra_bytes = completion.messages, 0
         copies: dict[str, list[int]] = {}  # places by topic id
         encoded: dict[int, bytes] = {}
+        delayed: dict[int, bytes] = {}
         for place in part:
             if (failure := completion.failures[place]) is not None:
                 completion.report(place, None, failure)
@@ -231,12 +235,16 @@ class CopySender:
             encoded[place] = data = data + route.field
             self._counters.routed_messages += route.is_routed
             self._counters.unroutable_messages += not route.is_routed
+            if route.delayed:
+                delayed[place] = delayed_copy(data)
+                yield _DELAY_US + len(data) // BYTES_PER_US
             for topic_id in route.topic_ids:
                 copies.setdefault(topic_id, []).append(place)
             for target in route.targets:
                 completion.unanswered += 1
                 enqueued = partial(self._enqueued, completion, target, place)
-                self._transient.submit(target, data, enqueued)
+                is_delayed = route.delayed and target.storage_id in route.delayed
+                self._transient.submit(target, delayed[place] if is_delayed else data, enqueued)
                 if route.extra_copies:
                     yield _TRANSIENT_COPY_US + len(data) // BYTES_PER_US
             extra_bytes += route.extra_copies * (len(data) + COPY_BYTES)
@@ -255,7 +263,10 @@ class CopySender:
                 places = list(run)
                 completion.unanswered += 1
                 stored = partial(self._stored, completion, topic, places)
-                records = [encoded[place] for place in places]
+                records = [
+                    delayed[n] if delayed and topic_id in messages[n].route.delayed else encoded[n]
+                    for n in places
+                ]
                 submit(topic, records, done=stored, has_dedup_ids=has_ids, fan_out=fan_out)
 
     async def store(self, messages: Sequence[RoutedMessage], deadline: Deadline) -> Failures:

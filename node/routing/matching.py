@@ -14,6 +14,7 @@ from typing import TypeVar
 from node.filters.wildcards import NodeSet, WildcardTrie, advance, words_of
 from node.metadata.routing.model import StoredBinding
 from node.routing.arguments import Pair, condition_of
+from node.routing.hashing import HashMatcher
 from node.routing.paced_work import Steps
 
 K = TypeVar("K", bound=Hashable)
@@ -128,7 +129,7 @@ class HeadersMatcher:
         return list(found.values())
 
 
-Matcher = DirectMatcher | TopicMatcher | HeadersMatcher
+Matcher = DirectMatcher | TopicMatcher | HeadersMatcher | HashMatcher
 
 
 class ExchangeIndex:

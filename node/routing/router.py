@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from node.metadata.catalog import TopicCatalog
 from node.metadata.routing.model import (
@@ -17,6 +17,7 @@ from node.metadata.topics.names import escape
 from node.queues.replicated.directory import NamedQueue, QueueDirectory
 from node.queues.transient.directory import TransientDirectory, TransientTarget, reply_target
 from node.routing.arguments import Pair, pairs_of
+from node.routing.hashing import HashMatcher, hashed_value
 from node.routing.matching import (
     BINDINGS_PER_STEP,
     DirectMatcher,
@@ -29,7 +30,7 @@ from node.routing.matching import (
 from node.routing.origin import exchange_field
 from node.routing.paced_work import PacedWork, Steps
 from node.rpc.errors import RequestRefused
-from quorumq.v1.records_pb2 import Header
+from quorumq.v1.records_pb2 import Header, Record
 
 KEYS_MAX = 1_000  # of one message
 STEPS_MAX = 250_000  # of one published message; see StepBudget
@@ -40,12 +41,13 @@ _EXCHANGE_US = 5
 _QUEUE_US = 8
 
 Headers = Callable[[], Iterable[Header]]
+LazyRecord = Callable[[], Record]  # It need not have its value.
 
-_Pairs = Callable[[], dict[Pair, None]]
 _MATCHERS: dict[ExchangeKind, Callable[[], Matcher]] = {
     ExchangeKind.DIRECT: DirectMatcher,
     ExchangeKind.TOPIC: TopicMatcher,
     ExchangeKind.HEADERS: HeadersMatcher,
+    ExchangeKind.CONSISTENT_HASH: HashMatcher,
 }
 
 
@@ -59,6 +61,7 @@ class RoutedQueue:
     subscription: str | None = None
     topic_id: str = ""
     target: TransientTarget | None = None
+    is_delayed: bool = False  # Every path to it passes a delayed exchange.
 
     @property
     def storage_id(self) -> str:
@@ -69,6 +72,7 @@ class Route:
     """Lists the queues that receive a message. Instances are shared and must not be changed."""
 
     __slots__ = (
+        "delayed",
         "destinations",
         "exchange",
         "extra_copies",
@@ -87,6 +91,33 @@ class Route:
         self.targets = tuple(one.target for one in destinations if one.target is not None)
         self.extra_copies = max(0, len(self.topic_ids) + len(self.targets) - 1)
         self.field = exchange_field(exchange.name)
+        # These are the storage ids of the copies that get the delay of the message's header.
+        self.delayed = {one.storage_id for one in destinations if one.is_delayed}
+        if self.delayed:
+            self.delayed -= {one.storage_id for one in destinations if not one.is_delayed}
+
+
+class _Message:
+    """Gives exchanges the parts of a message, and notes whether they read more than its keys."""
+
+    __slots__ = ("_headers", "_pairs", "_record", "is_cacheable", "keys")
+
+    def __init__(self, keys: Sequence[str], headers: Headers, record: LazyRecord) -> None:
+        self.keys = tuple(dict.fromkeys(keys))
+        self.is_cacheable = True
+        self._headers = headers
+        self._record = record
+        self._pairs: dict[Pair, None] | None = None
+
+    def pairs(self) -> dict[Pair, None]:
+        if self._pairs is None:
+            self._pairs, self.is_cacheable = pairs_of(self._headers()), False
+        return self._pairs
+
+    def hashed_by(self, exchange: StoredExchange) -> bytes:
+        if exchange.hash_header or exchange.hash_property:
+            self.is_cacheable = False
+        return hashed_value(exchange, self.keys[0], self._headers, self._record)
 
 
 class ExchangeRouter:
@@ -113,14 +144,19 @@ class ExchangeRouter:
         return self._routes.get((namespace, exchange, keys))
 
     def route(
-        self, namespace: str, exchange: str, keys: tuple[str, ...], headers: Headers
+        self,
+        namespace: str,
+        exchange: str,
+        keys: tuple[str, ...],
+        headers: Headers,
+        record: LazyRecord = Record,
     ) -> Route | None:
-        """Returns None if the exchange is missing. Only a headers exchange calls `headers`.
+        """Returns None if the exchange is missing. The last two arguments are called on demand.
 
         Raises NotQuick if the route takes more work than may be done at once.
         """
         return self.cached(namespace, exchange, keys) or self._work.quickly(
-            self._route(namespace, exchange, keys, headers, math.inf)
+            self._route(namespace, exchange, keys, _Message(keys, headers, record), math.inf)
         )
 
     async def resolve(
@@ -130,10 +166,11 @@ class ExchangeRouter:
         keys: tuple[str, ...],
         headers: Headers,
         steps_max: float = math.inf,
+        record: LazyRecord = Record,
     ) -> Route | None:
         """Does the same for any route, as the work budget allows. Raises TooManySteps."""
         return self.cached(namespace, exchange, keys) or await self._work.run(
-            self._route(namespace, exchange, keys, headers, steps_max)
+            self._route(namespace, exchange, keys, _Message(keys, headers, record), steps_max)
         )
 
     def _route(
@@ -141,27 +178,18 @@ class ExchangeRouter:
         namespace: str,
         exchange: str,
         keys: tuple[str, ...],
-        headers: Headers,
+        message: _Message,
         steps_max: float,
     ) -> Steps[Route | None]:
         version = self._catalog.version
         if (first := self._catalog.exchange(namespace, exchange)) is None:
             return None
-        pairs: dict[Pair, None] | None = None
-
-        def header_pairs() -> dict[Pair, None]:
-            nonlocal pairs
-            if pairs is None:
-                pairs = pairs_of(headers())
-            return pairs
-
-        distinct = tuple(dict.fromkeys(keys))
-        queues = yield from self._walk(first, distinct, header_pairs, StepBudget(steps_max))
+        queues = yield from self._walk(first, message, StepBudget(steps_max))
         route = Route(first, queues)
         if version != self._catalog.version:
             return route
         # A reply address may never be used again.
-        if pairs is None and not any(target.is_mailbox for target in route.targets):
+        if message.is_cacheable and not any(target.is_mailbox for target in route.targets):
             items = len(keys) + len(route.destinations)
             if self._cached_items + items > CACHED_ITEMS_MAX:
                 self._forget()
@@ -182,20 +210,46 @@ class ExchangeRouter:
         self._routes.clear()
 
     def _walk(
-        self, first: StoredExchange, keys: Sequence[str], pairs: _Pairs, budget: StepBudget
+        self, first: StoredExchange, message: _Message, budget: StepBudget
     ) -> Steps[list[RoutedQueue]]:
-        """Visits each exchange once, which ends cycles, and lists each queue once."""
-        namespace, found = first.namespace, dict[str, RoutedQueue | None]()
-        exchanges, seen = [first], {first.name}
+        """Visits each exchange once, which ends cycles, and lists each queue once.
+
+        Delayed exchanges are left for last, so that a path without a delay takes precedence.
+        """
+        found, seen = dict[str, RoutedQueue | None](), {first.name}
+        postponed: list[StoredExchange] = []
+        yield from self._follow([first], message, budget, found, seen, postponed)
+        prompt = len(found)
+        yield from self._follow(postponed, message, budget, found, seen, None)
+        return [
+            queue if place < prompt else replace(queue, is_delayed=True)
+            for place, queue in enumerate(found.values())
+            if queue is not None
+        ]
+
+    def _follow(
+        self,
+        exchanges: list[StoredExchange],
+        message: _Message,
+        budget: StepBudget,
+        found: dict[str, RoutedQueue | None],
+        seen: set[str],
+        postponed: list[StoredExchange] | None,
+    ) -> Steps[None]:
+        """Adds to `found` the queues behind the exchanges, but for those that it postpones."""
         for exchange in exchanges:  # The list grows.
+            if exchange.is_delayed and postponed is not None:
+                postponed.append(exchange)
+                continue
+            namespace = exchange.namespace
             yield _EXCHANGE_US
             if exchange.name == DEFAULT_EXCHANGE:
-                for name in keys:
+                for name in message.keys:
                     key, queue = self._named(namespace, name)
                     found[key] = queue
                     yield _QUEUE_US
                 continue
-            bindings = yield from self._matching(exchange, keys, pairs, budget)
+            bindings = yield from self._matching(exchange, message, budget)
             following = [] if bindings else [*(exchange.alternate or exchange.default_alternate)]
             for number, binding in enumerate(bindings, 1):
                 if not binding.queue_key:
@@ -210,7 +264,6 @@ class ExchangeRouter:
                     seen.add(name)
                     exchanges.append(row)
                     yield 1
-        return [destination for destination in found.values() if destination is not None]
 
     def _named(self, namespace: str, name: str) -> tuple[str, RoutedQueue | None]:
         if (target := reply_target(name)) is not None:
@@ -222,7 +275,7 @@ class ExchangeRouter:
         return key, self.queue(key)
 
     def _matching(
-        self, exchange: StoredExchange, keys: Sequence[str], pairs: _Pairs, budget: StepBudget
+        self, exchange: StoredExchange, message: _Message, budget: StepBudget
     ) -> Steps[Sequence[StoredBinding]]:
         source = exchange.namespace, exchange.name
         bindings = self._catalog.bindings_from(*source)
@@ -235,8 +288,10 @@ class ExchangeRouter:
         assert isinstance(index, ExchangeIndex)
         matcher = yield from index.completed()
         if isinstance(matcher, HeadersMatcher):
-            return (yield from matcher.match(pairs()))
-        return (yield from matcher.match(keys, budget))
+            return (yield from matcher.match(message.pairs()))
+        if isinstance(matcher, HashMatcher):
+            return (yield from matcher.match(message.hashed_by(exchange)))
+        return (yield from matcher.match(message.keys, budget))
 
 
 def resource_of(namespace: str, name: str) -> str:

@@ -62,7 +62,9 @@ class RoutingCore:
         if not self.barrier.is_current():
             await self.barrier.catch_up(Deadline(HOLD_S))
         keys = (record.subject,)
-        route = await self.router.resolve(namespace, exchange, keys, lambda: record.headers)
+        route = await self.router.resolve(
+            namespace, exchange, keys, lambda: record.headers, record=lambda: record
+        )
         return () if route is None else route.destinations
 
     async def pace(self, cost_us: int) -> None:

@@ -28,6 +28,7 @@ from node.queues.replicated.views import BrokerCall
 from node.queues.transient.directory import TransientDirectory
 from node.routing.arguments import check_match_mode
 from node.routing.barrier import TopologyBarrier
+from node.routing.hashing import check_weight
 from node.rpc.call import HOLD_S, Call, Deadline
 from node.rpc.errors import RequestRefused
 
@@ -75,6 +76,8 @@ class RoutingTopology:
         """Returns whether the exchange is new."""
         if wanted.name == DEFAULT_EXCHANGE:
             raise default_exchange_refusal()
+        if wanted.is_delayed or wanted.kind is ExchangeKind.CONSISTENT_HASH:
+            await self._router.ensure_cluster_version(features.PLUGIN_EXCHANGES)
 
         def make() -> r.PutExchange | None:
             current = self._catalog.exchange(wanted.namespace, wanted.name)
@@ -216,8 +219,11 @@ class RoutingTopology:
         return count
 
     def _resolved(self, row: StoredBinding) -> StoredBinding:
-        if self._existing(row.namespace, row.source).kind is ExchangeKind.HEADERS:
+        kind = self._existing(row.namespace, row.source).kind
+        if kind is ExchangeKind.HEADERS:
             check_match_mode(row.arguments)
+        elif kind is ExchangeKind.CONSISTENT_HASH:
+            check_weight(row.routing_key)
         if not row.queue_key:
             self._existing(row.namespace, row.destination)
         elif (queue := self._queues.get(row.queue_key)) is not None:
@@ -263,5 +269,7 @@ def _refuse_other_settings(wanted: StoredExchange, current: StoredExchange) -> N
 def _shown(exchange: StoredExchange, setting: str) -> str:
     if setting == "alternate_exchange":
         return f"'{exchange.alternate[0]}'" if exchange.alternate else "none"
+    if setting.startswith("hash_"):
+        return f"'{name}'" if (name := getattr(exchange, setting)) else "none"
     value = exchange.kind.name if setting == "type" else getattr(exchange, f"is_{setting}")
     return f"'{value}'".lower()

@@ -19,9 +19,9 @@ build/jars/.copied: java/pom.xml
 	$(MAVEN) dependency:copy-dependencies -DoutputDirectory=$(CURDIR)/$(@D)
 	touch $@
 
-build/classes/AmqpChecks.class: build/jars/.copied java/src/AmqpChecks.java
+build/classes/AmqpChecks.class: build/jars/.copied $(wildcard java/src/*.java)
 	rm -rf $(@D)
-	javac -J-XX:TieredStopAtLevel=1 --release 17 -proc:none -Xlint:all,-path -Werror -cp 'build/jars/*' -d $(@D) java/src/AmqpChecks.java
+	javac -J-XX:TieredStopAtLevel=1 --release 17 -proc:none -Xlint:all,-path -Werror -cp 'build/jars/*' -d $(@D) java/src/*.java
 
 lint: $(INSTALLED)
 	cd javascript && $(BIN)/prettier --log-level warn --check . && $(BIN)/eslint --max-warnings 0 .

@@ -1,4 +1,4 @@
-"""Runs the checks that are written for amqplib and for the RabbitMQ Java client."""
+"""Runs the checks that are written for amqplib, the RabbitMQ Java client and Spring AMQP."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from tests.kafka.java_tools import JAVA
 from tests.kafka.programs import output_of
 
 _FOLDER = Path(__file__).parent
+_JAVA = (*JAVA, "-cp", f"{_FOLDER}/build/classes:{_FOLDER}/build/jars/*")
 
 
 def amqplib_passes(urls: list[str], name: str, **variables: str) -> int:
@@ -19,6 +20,9 @@ def amqplib_passes(urls: list[str], name: str, **variables: str) -> int:
 
 def java_passes(urls: list[str], name: str, **variables: str) -> list[str]:
     """Returns the names of the checks that passed."""
-    classes = f"{_FOLDER}/build/classes:{_FOLDER}/build/jars/*"
-    command = (*JAVA, "-cp", classes, "AmqpChecks", ",".join(urls), name)
-    return output_of(*command, **variables).splitlines()
+    return output_of(*_JAVA, "AmqpChecks", ",".join(urls), name, **variables).splitlines()
+
+
+def spring_receives(url: str, name: str) -> list[str]:
+    """Returns each body that a delayed exchange delivered, with its delay."""
+    return output_of(*_JAVA, "SpringChecks", url, name).splitlines()

@@ -15,13 +15,14 @@ from quorumq.records import Headers, encoded_header, header_pairs
 from quorumq.v1 import queues_pb2, records_pb2
 from quorumq.v1 import routing_pb2 as pb
 
-ExchangeKind = Literal["direct", "fanout", "topic", "headers"]
+ExchangeKind = Literal["direct", "fanout", "topic", "headers", "consistent-hash"]
 
 EXCHANGE_TYPES = {
     "direct": pb.EXCHANGE_TYPE_DIRECT,
     "fanout": pb.EXCHANGE_TYPE_FANOUT,
     "topic": pb.EXCHANGE_TYPE_TOPIC,
     "headers": pb.EXCHANGE_TYPE_HEADERS,
+    "consistent-hash": pb.EXCHANGE_TYPE_CONSISTENT_HASH,
 }
 OVERFLOWS = {
     "drop-head": queues_pb2.QUEUE_OVERFLOW_DROP_HEAD,
@@ -47,6 +48,9 @@ class Routing(ServiceCalls):
         internal: bool = False,
         alternate_exchange: str | None = None,
         default_alternate_exchange: str | None = None,
+        delayed: bool = False,
+        hash_header: str = "",
+        hash_property: str = "",
     ) -> pb.DeclareExchangeResponse:
         """Creates an exchange unless it exists. Raises AlreadyExists if it has other settings."""
         _check_choice("type", type, EXCHANGE_TYPES)
@@ -57,6 +61,9 @@ class Routing(ServiceCalls):
             internal=internal,
             alternate_exchange=alternate_exchange,
             default_alternate_exchange=default_alternate_exchange,
+            delayed=delayed,
+            hash_header=hash_header,
+            hash_property=hash_property,
         )
         request = pb.DeclareExchangeRequest(name=name, namespace=namespace, config=config)
         return await self._call(methods.DECLARE_EXCHANGE, request)

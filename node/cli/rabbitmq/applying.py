@@ -105,13 +105,14 @@ class TopologyImporter:
             present = as_dict(current)
             names = ExchangeConfig.DESCRIPTOR.fields_by_name
             differing = [name for name in names if wanted.get(name) != present.get(name)]
+            differing.sort(key="default_alternate_exchange".__eq__)
             if differing and differing[0] != "default_alternate_exchange":
                 self._conflict(item, namespace, differing[0])
                 return
             if not differing or differing[0] not in wanted:
                 self._report.count("exchange", "unchanged")
                 return
-        wanted["type"] = wanted["type"].lower()
+        wanted["type"] = wanted["type"].lower().replace("_", "-")
         declare = partial(self._routing.declare_exchange, item.name, namespace=namespace, **wanted)
         if await self._change(item, "created" if current is None else "updated", declare):
             self._usable.add(("exchange", namespace, item.name))

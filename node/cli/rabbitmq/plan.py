@@ -26,10 +26,6 @@ EDIT_ADVICE = "Correct it in the file and import again."
 
 _HARMLESS_ARGUMENTS = ("x-queue-type", *(f"x-{key}" for key in STORAGE_KEYS))
 _QUOTA_ADVICE = "`quorumq quota set` limits a principal's connections and a namespace's partitions."
-_PLUGIN_ADVICE = {
-    "x-delayed-message": "Delay messages in a queue with a TTL and a dead-letter exchange.",
-    "x-consistent-hash": "Use a topic with partitions, and give each record a key.",
-}
 
 
 class PlannedExchange(NamedTuple):
@@ -154,26 +150,26 @@ class ImportPlan:
         if not self._is_wanted(item, arguments):
             return
         kind = definition.get("type", str)
-        if kind not in amqp.EXCHANGE_TYPES:
-            advice = _PLUGIN_ADVICE.get(kind, f"Use one of {', '.join(amqp.EXCHANGE_TYPES)}.")
+        if kind not in amqp.DECLARABLE_TYPES:
+            advice = f"Use one of {', '.join(amqp.DECLARABLE_TYPES)}."
             self._report.skip(item, f"The exchange type {kind} is not supported.", advice)
             return
         by_policy = self._policies.alternate_exchange(item)
         try:
-            config = ExchangeConfig(
-                type=amqp.EXCHANGE_TYPES[kind],
+            config = amqp.exchange_config(
+                kind,
+                arguments,
                 durable=definition.get("durable", bool, True),
                 auto_delete=definition.get("auto_delete", bool, False),
                 internal=definition.get("internal", bool, False),
-                alternate_exchange=amqp.alternate_exchange(arguments),
-                default_alternate_exchange=amqp.alternate_exchange(
-                    {} if by_policy is None else {amqp.ALTERNATE_EXCHANGE: by_policy}
-                ),
             )
+            if by_policy is not None:
+                alternate = amqp.alternate_exchange({amqp.ALTERNATE_EXCHANGE: by_policy})
+                config.default_alternate_exchange = alternate or ""
         except amqp.InvalidArgument as error:
             self._report.skip(item, _invalid(error), EDIT_ADVICE)
             return
-        self._note_ignored(item, arguments.keys() - {amqp.ALTERNATE_EXCHANGE})
+        self._note_ignored(item, arguments.keys() - amqp.exchange_declaration(config)[1].keys())
         self.exchanges.append(PlannedExchange(item, namespace, config))
 
     def _add_queue(self, definition: Definition) -> None:

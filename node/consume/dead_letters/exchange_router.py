@@ -34,6 +34,7 @@ from node.partition.commands import DeadLetterOrigin
 from node.partition.offset_bits import offsets_of
 from node.produce.fan_out_window import FanOutWindow, is_wide
 from node.records.deaths import add_death, cycle_queues
+from node.records.delay_header import delayed_copy
 from node.records.headers import remove_headers
 from node.records.ingest import RESERVED_PREFIX
 from node.routing.origin import exchange_field, exchange_of, remove_exchange
@@ -155,18 +156,26 @@ class DeadLetterRouter:
     ) -> int:
         """Stores one batch in each partition, and returns how many copies were refused."""
         shares: dict[TargetPartition, int] = {}
+        prompt: dict[TargetPartition, int] = {}
         for (topic_id, addressee), bits in plan.topics.items():
             if (topic := self._router.catalog.topic_by_id(topic_id)) is not None:
                 new = bits & ~await self._stored_before_growth(topic, addressee, origin, bits)
-                shares |= split_by_partition(topic, addressee, letters, new, origin.partition)
+                parts = split_by_partition(topic, addressee, letters, new, origin.partition)
+                shares |= parts
+                prompt |= dict.fromkeys(parts, plan.prompt.get((topic_id, addressee), 0))
                 await self.spend(RECORD_US * (new.bit_count() if topic.partitions > 1 else 1))
-        header, latest = exchange_field(exchange), (0, b"")
+        header, latest = exchange_field(exchange), ((0, 0), b"")
         is_paced = is_wide(len(shares), (len(shares) - 1) * sum(map(len, records)))
 
         async def store(target: TargetPartition) -> int:
             nonlocal latest  # The queues of a fanout share one batch.
-            if latest[0] != (bits := shares[target]):
-                latest = bits, batch_of([records[place] + header for place in offsets_of(0, bits)])
+            bits = shares[target]
+            if latest[0] != (bits, delayed := bits & ~prompt[target]):
+                copies = [
+                    (delayed_copy(records[n]) if delayed >> n & 1 else records[n]) + header
+                    for n in offsets_of(0, bits)
+                ]
+                latest = (bits, delayed), batch_of(copies)
             batch = latest[1]
             await self.spend(_BATCH_US + RECORD_US * bits.bit_count() + len(batch) // BYTES_PER_US)
             place = self._window.passing(exchange, target.group_id, len(batch))

@@ -31,6 +31,9 @@ class ReceivingQueue(Protocol):
     @property
     def subscription(self) -> str | None: ...
 
+    @property
+    def is_delayed(self) -> bool: ...
+
 
 class LetterCopy(NamedTuple):
     """Is a record for the queues that take it as a published message, without an origin."""
@@ -71,10 +74,12 @@ class RoutePlan:
 
     `topics` is keyed by topic id and addressee. `copied` lists, by letter, the queues that are
     served by the publisher. `routed` has the letters that go anywhere, and `retried` those that go
-    only to delay queues.
+    only to delay queues. `prompt` has, by the keys of `topics`, those that reach the topic without
+    passing a delayed exchange.
     """
 
     topics: dict[tuple[str, str], int] = field(default_factory=dict)
+    prompt: dict[tuple[str, str], int] = field(default_factory=dict)
     copied: dict[int, list[ReceivingQueue]] = field(default_factory=dict)
     routed: int = 0
     retried: int = 0
@@ -126,11 +131,11 @@ class RoutePlanner:
             if topic is not None and topic.name in shared:
                 row = catalog.subscription_by_name(topic.number, queue.subscription or "")
                 if row is not None and self._is_upgraded:
-                    self._add_topic(topic, row.subscription_id, bits)
+                    self._add_topic(topic, row.subscription_id, bits, queue)
             elif topic is None or self._is_published(topic, has_key):
                 copied.append(queue)
             else:
-                self._add_topic(topic, "", bits)
+                self._add_topic(topic, "", bits, queue)
         if copied:
             plan.routed |= bits
             plan.copied.update(dict.fromkeys(offsets_of(0, bits), copied))
@@ -144,9 +149,11 @@ class RoutePlanner:
         row = self._catalog.subscription_by_name(topic.number, queue.subscription or "")
         return row is not None and queue_settings(row.settings).delay_ms is not None
 
-    def _add_topic(self, topic: Topic, addressee: str, bits: int) -> None:
+    def _add_topic(self, topic: Topic, addressee: str, bits: int, queue: ReceivingQueue) -> None:
         key = topic.topic_id, addressee
         self._plan.topics[key] = self._plan.topics.get(key, 0) | bits
+        if not queue.is_delayed:
+            self._plan.prompt[key] = self._plan.prompt.get(key, 0) | bits
         self._plan.routed |= bits
 
     def _is_published(self, topic: Topic, has_key: bool) -> bool:

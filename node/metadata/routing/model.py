@@ -28,6 +28,7 @@ class ExchangeKind(IntEnum):
     FANOUT = 2
     TOPIC = 3
     HEADERS = 4
+    CONSISTENT_HASH = 5
 
 
 # Every namespace has these exchanges, which are not stored.
@@ -67,6 +68,9 @@ class StoredExchange:
     is_internal: bool = False
     alternate: tuple[str, ...] = ()
     default_alternate: tuple[str, ...] = ()
+    is_delayed: bool = False
+    hash_header: str = ""
+    hash_property: str = ""
 
     def difference(self, other: StoredExchange) -> str:
         """Returns the public name of a setting that makes two declarations differ, if any."""
@@ -76,6 +80,9 @@ class StoredExchange:
             ("auto_delete", self.is_auto_delete, other.is_auto_delete),
             ("internal", self.is_internal, other.is_internal),
             ("alternate_exchange", self.alternate, other.alternate),
+            ("delayed", self.is_delayed, other.is_delayed),
+            ("hash_header", self.hash_header, other.hash_header),
+            ("hash_property", self.hash_property, other.hash_property),
         )
         return next((name for name, ours, theirs in settings if ours != theirs), "")
 

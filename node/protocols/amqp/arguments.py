@@ -19,7 +19,12 @@ EXCHANGE_TYPES = {
     "fanout": routing_pb2.EXCHANGE_TYPE_FANOUT,
     "topic": routing_pb2.EXCHANGE_TYPE_TOPIC,
     "headers": routing_pb2.EXCHANGE_TYPE_HEADERS,
+    "x-consistent-hash": routing_pb2.EXCHANGE_TYPE_CONSISTENT_HASH,
 }
+# An exchange of this type routes by the type that its argument DELAYED_TYPE names.
+DELAYED_EXCHANGE, DELAYED_TYPE = "x-delayed-message", "x-delayed-type"
+DECLARABLE_TYPES = (*EXCHANGE_TYPES, DELAYED_EXCHANGE)
+HASH_ARGUMENTS = {"hash_header": "hash-header", "hash_property": "hash-property"}
 _OVERFLOWS = {
     "drop-head": pb.QUEUE_OVERFLOW_DROP_HEAD,
     "reject-publish": pb.QUEUE_OVERFLOW_REJECT_PUBLISH,
@@ -120,6 +125,40 @@ def queue_config(
         raise InvalidArgument("x-dead-letter-routing-key", "routing_key_but_no_dlx_defined")
     fields["shows_delivery_count"] = arguments.get("x-queue-type") == "quorum"
     return pb.QueueConfig(durable=durable, auto_delete=auto_delete, **fields)
+
+
+def exchange_config(
+    kind: str, arguments: Mapping[str, object], *, durable: bool, auto_delete: bool, internal: bool
+) -> routing_pb2.ExchangeConfig:
+    """Returns the settings of an exchange of one of DECLARABLE_TYPES. Raises InvalidArgument."""
+    if is_delayed := kind == DELAYED_EXCHANGE:
+        known = partial(_keyword, known=(*EXCHANGE_TYPES,))
+        kind = str(_converted(DELAYED_TYPE, known, arguments.get(DELAYED_TYPE, "")))
+    config = routing_pb2.ExchangeConfig(
+        type=EXCHANGE_TYPES[kind],
+        durable=durable,
+        auto_delete=auto_delete,
+        internal=internal,
+        alternate_exchange=alternate_exchange(arguments),
+        delayed=is_delayed,
+    )
+    for field, name in HASH_ARGUMENTS.items():
+        if name in arguments and config.type == routing_pb2.EXCHANGE_TYPE_CONSISTENT_HASH:
+            setattr(config, field, _converted(name, _name, arguments[name]))
+    return config
+
+
+def exchange_declaration(config: routing_pb2.ExchangeConfig) -> tuple[str, dict[str, str]]:
+    """Returns the type and the arguments that declare an exchange with these settings."""
+    kind = next(name for name, number in EXCHANGE_TYPES.items() if number == config.type)
+    arguments = {
+        name: value for field, name in HASH_ARGUMENTS.items() if (value := getattr(config, field))
+    }
+    if config.HasField("alternate_exchange"):
+        arguments[ALTERNATE_EXCHANGE] = config.alternate_exchange
+    if config.delayed:
+        return DELAYED_EXCHANGE, arguments | {DELAYED_TYPE: kind}
+    return kind, arguments
 
 
 def alternate_exchange(arguments: Mapping[str, object]) -> str | None:

@@ -6,13 +6,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from node.api.named_queues import QueueLocked
-from node.protocols.amqp.arguments import ALTERNATE_EXCHANGE, ARGUMENT_OF_FIELD, InvalidArgument
+from node.protocols.amqp.arguments import (
+    ALTERNATE_EXCHANGE,
+    ARGUMENT_OF_FIELD,
+    HASH_ARGUMENTS,
+    InvalidArgument,
+)
 from node.protocols.amqp.errors import not_found, precondition_failed, queue_locked, resource
 from node.rpc.errors import RequestRefused
 
 RESERVED_PREFIX = "amq."
 REPLY_QUEUE = "amq.rabbitmq.reply-to"
-_ARGUMENTS = {**ARGUMENT_OF_FIELD, "alternate_exchange": ALTERNATE_EXCHANGE}
+_ARGUMENTS = {**ARGUMENT_OF_FIELD, **HASH_ARGUMENTS, "alternate_exchange": ALTERNATE_EXCHANGE}
 _CONDITIONS = {"if_unused": "in use", "if_empty": "not empty"}
 _MISSING = {"queue": "SUBSCRIPTION_NOT_FOUND", "exchange": "EXCHANGE_NOT_FOUND"}
 

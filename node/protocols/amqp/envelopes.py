@@ -52,6 +52,7 @@ class PublishEnvelope(NamedTuple):
     properties: bytes  # as consumers will receive them
     record_fields: bytes  # a serialized record without value
     headers: Callable[[], Iterable[pb.Header]]  # for headers exchanges
+    record: Callable[[], pb.Record]  # for consistent-hash exchanges
     asks_for_direct_reply: bool
 
 
@@ -90,6 +91,7 @@ def open_envelope(
         properties,
         record.SerializeToString(),
         lambda: headers_of(table),
+        lambda: record,
         asks_for_direct_reply,
     )
 

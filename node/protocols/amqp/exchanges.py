@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from node.protocols.amqp import methods as m
-from node.protocols.amqp.arguments import EXCHANGE_TYPES, alternate_exchange
+from node.protocols.amqp.arguments import DECLARABLE_TYPES, exchange_config
 from node.protocols.amqp.declarations import (
     REPLY_QUEUE,
     RESERVED_PREFIX,
@@ -34,7 +34,7 @@ class ExchangeMethods:
 
     async def declare(self, channel: ChannelLink, method: m.ExchangeDeclare) -> m.ExchangeDeclareOk:
         context, routing = channel.connection.new_context(), self._api.routing
-        if not (method.passive or method.type in EXCHANGE_TYPES):
+        if not (method.passive or method.type in DECLARABLE_TYPES):
             raise precondition_failed(f"unknown exchange type '{method.type}'")
         name = _named_exchange(method.exchange)
         with rabbitmq_texts("exchange", name, context.namespace):
@@ -43,12 +43,12 @@ class ExchangeMethods:
                 return m.ExchangeDeclareOk()
             if name.startswith(RESERVED_PREFIX) and not await self._exists(channel, name):
                 raise access_refused(reserved_text("exchange", name))
-            config = pb.ExchangeConfig(
-                type=EXCHANGE_TYPES[method.type],
+            config = exchange_config(
+                method.type,
+                method.arguments,
                 durable=method.durable,
                 auto_delete=method.auto_delete,
                 internal=method.internal,
-                alternate_exchange=alternate_exchange(method.arguments),
             )
             request = pb.DeclareExchangeRequest(name=name, config=config)
             await routing.declare_exchange(request, context)

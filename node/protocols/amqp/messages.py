@@ -6,7 +6,14 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from node.api.exchange_publishing import EXCHANGE_HEADER
-from node.api.records import DEATHS_HEADER, WireProtocol, deaths_of, payload_of
+from node.api.records import (
+    DEATHS_HEADER,
+    DELAY_HEADER,
+    WireProtocol,
+    deaths_of,
+    payload_of,
+    stated_delay_ms,
+)
 from node.protocols.amqp.options import FRAME_BYTES_MAX
 from node.protocols.amqp.properties import (
     SHORT_STRING_BYTES_MAX,
@@ -30,7 +37,7 @@ from node.protocols.amqp.tables import (
     raw_fields,
 )
 from quorumq.v1 import queues_pb2
-from quorumq.v1.records_pb2 import Record
+from quorumq.v1.records_pb2 import HEADER_TYPE_INT64, Record
 
 # The rest of a header frame is for the other properties, which take less than 3 KiB.
 _TABLE_BYTES_MAX = FRAME_BYTES_MAX - (3 << 10)
@@ -59,18 +66,20 @@ def outgoing(record: Record, *, delivery_count: int = 0, queue: str = "") -> Out
     A `delivery_count` above 1 adds `x-delivery-count`. `queue` is the routing key of a record that
     has neither a subject nor an exchange.
     """
-    exchange, history = b"", None
+    exchange, history, delay_ms = b"", None, 0
     for header in record.headers:
         if (name := header.name) == EXCHANGE_HEADER:
             exchange = _fitted(header.value)
         elif name == DEATHS_HEADER:
             history = deaths_of(record)
+        elif name == DELAY_HEADER and header.type == HEADER_TYPE_INT64:
+            delay_ms = stated_delay_ms(header)
     key = _fitted((record.subject or ("" if exchange else queue)).encode())
     properties = payload_of(record, WireProtocol.AMQP)
     if properties is None or not _is_valid(properties):
         properties = _foreign_properties(record)
-    if history is not None or delivery_count > 1:
-        properties = _annotated(properties, history, delivery_count)
+    if history is not None or delivery_count > 1 or delay_ms < 0:
+        properties = _annotated(properties, history, delivery_count, delay_ms)
     address = b"%c%b%c%b" % (len(exchange), exchange, len(key), key)
     return OutgoingMessage(address, properties, record.value)
 
@@ -133,7 +142,7 @@ def _within_frame(fields: list[bytes]) -> bytes:
 
 
 def _annotated(
-    properties: bytes, history: queues_pb2.DeathHistory | None, delivery_count: int
+    properties: bytes, history: queues_pb2.DeathHistory | None, delivery_count: int, delay_ms: int
 ) -> bytes:
     values = split_properties(properties)
     added: dict[str, FieldValue] = {}
@@ -141,6 +150,8 @@ def _annotated(
         added = _death_fields(history, values.pop(BasicProperty.EXPIRATION, None))
     if delivery_count > 1:
         added["x-delivery-count"] = delivery_count - 1
+    if delay_ms < 0:  # A delayed exchange has negated the record's header.
+        added[DELAY_HEADER] = delay_ms
     own = raw_fields(values.get(BasicProperty.HEADERS, b""))
     replaced = {name.encode() for name in added}
     fields = [raw for name, raw in own if name not in replaced]

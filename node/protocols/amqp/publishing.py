@@ -80,7 +80,9 @@ class ChannelPublishing:
             envelope = self._open(method, properties)
         publisher = self._publisher
         if publisher is not None and (self._collected or publisher.has_room):
-            route = publisher.route(envelope.exchange, envelope.routing_keys, envelope.headers)
+            route = publisher.route(
+                envelope.exchange, envelope.routing_keys, envelope.headers, envelope.record
+            )
             if route is not None:
                 self._accept(route, envelope, method, body)
                 return None
@@ -132,7 +134,7 @@ class ChannelPublishing:
         if self._publisher is None:
             self._publisher = await self._api.routing.open_publisher(connection.new_context())
         await self._room(self._publisher)
-        address = envelope.exchange, envelope.routing_keys, envelope.headers
+        address = envelope.exchange, envelope.routing_keys, envelope.headers, envelope.record
         try:
             if (route := self._publisher.route(*address)) is None:
                 route = await wait_as_blocked(connection, self._publisher.resolve(*address))

@@ -107,6 +107,7 @@ def _state_of(queue: InMemoryQueue) -> QueueInfo:
     return QueueInfo(
         config=queue.config,
         ready_messages=queue.message_count,
+        delayed_messages=queue.delayed_count,
         unacknowledged_messages=queue.unsettled_count,
         consumers=queue.consumer_count,
     )

@@ -12,7 +12,8 @@ from node.consume.push.rotation import ReceiverRotation
 from node.consume.push.source import ConsumerConflict, Disposition, PushReceiver, SourcedMessage
 from node.observability.counters import NodeCounters
 from node.queues.transient.backlog import HeldMessage, ReadyMessages, SpilledRun
-from node.queues.transient.budget import MESSAGE_OVERHEAD_BYTES, TransientBudget
+from node.queues.transient.budget import MESSAGE_OVERHEAD_BYTES, QUEUE_BYTES_MAX, TransientBudget
+from node.queues.transient.delayed import DelayedMessages
 from node.queues.transient.directory import TransientTarget
 from node.queues.transient.spill import SpillAccount, SpillPage, SpillStore
 from node.rpc.errors import RequestRefused
@@ -69,6 +70,7 @@ class InMemoryQueue:
         self._host = host
         self._loop = asyncio.get_running_loop()
         self._ready = ReadyMessages()
+        self._delayed = DelayedMessages(self._put_due)
         self._spilled = SpillAccount(target.name)
         self._dead_letters: deque[tuple[HeldMessage, pb.DeathReason]] = deque()
         self._resumed = asyncio.Event()
@@ -88,6 +90,10 @@ class InMemoryQueue:
         return len(self._ready)
 
     @property
+    def delayed_count(self) -> int:
+        return len(self._delayed)
+
+    @property
     def consumer_count(self) -> int:
         return len(self._consumers)
 
@@ -98,6 +104,8 @@ class InMemoryQueue:
     def put(self, data: bytes) -> RequestRefused | None:
         """Enqueues a serialized record, or returns why the queue refuses it."""
         now, record = self._loop.time(), Record.FromString(data)
+        if record.delay_ms > 0:
+            return self._delay(data, now + record.delay_ms / 1000)
         body_bytes = 0 if self._bytes_max == inf else len(record.value)
         receiver = None
         # A message that goes straight to a consumer never counts towards the length.
@@ -151,6 +159,7 @@ class InMemoryQueue:
             if timer is not None:
                 timer.cancel()
         self._ready.clear()
+        self._delayed.clear()
         self.unsettled_count = 0
         self._resume()
         self._host.queue_closed(self)
@@ -220,6 +229,27 @@ class InMemoryQueue:
     async def flush(self) -> None:
         if self.is_closed and not self.target.is_mailbox:
             await self._host.await_removals()
+
+    def _delay(self, data: bytes, due_at: float) -> RequestRefused | None:
+        size = len(data) + MESSAGE_OVERHEAD_BYTES
+        if not self._host.budget.take(size, self.used_bytes):
+            self._host.counters.transient_refused_messages += 1
+            text = f"queue {self.name} has no memory for another delayed message"
+            return RequestRefused("QUOTA", text, limit=("transient_delayed_bytes", QUEUE_BYTES_MAX))
+        self.used_bytes += size
+        self._delayed.add(data, due_at)
+        return None
+
+    def _put_due(self, data: bytes) -> None:
+        """Enqueues a delayed message as if it arrived now, so the queue may still refuse it."""
+        size = len(data) + MESSAGE_OVERHEAD_BYTES
+        self.used_bytes -= size
+        self._host.budget.release(size)
+        record = Record.FromString(data)
+        if record.ttl_ms:
+            record.ttl_ms = max(1, record.ttl_ms - record.delay_ms)
+        record.ClearField("due")
+        self.put(record.SerializeToString())
 
     def _spill(self, message: HeldMessage, priority: int) -> RequestRefused | None:
         entry = message.data, message.body_bytes, message.expires_at

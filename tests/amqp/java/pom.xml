@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Lists the jars of the RabbitMQ Java client, and lints the test program. -->
+<!-- Lists the jars of the RabbitMQ Java client and Spring AMQP, and lints the test programs. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>io.quorumq</groupId>
@@ -15,6 +15,11 @@
       <groupId>com.rabbitmq</groupId>
       <artifactId>amqp-client</artifactId>
       <version>5.38.0</version>
+    </dependency>
+    <dependency>
+      <groupId>org.springframework.amqp</groupId>
+      <artifactId>spring-rabbit</artifactId>
+      <version>3.2.8</version>
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>

@@ -1,9 +1,25 @@
 """Calls the routing API of one node of a simulated cluster."""
 
+from node.metadata.routing.model import StoredBinding
+from node.routing.hashing import HashMatcher
 from quorumq.v1 import queues_pb2
 from quorumq.v1 import routing_pb2 as pb
 from quorumq.v1.records_pb2 import Record
 from tests.simulation.api.adapters import ANYONE, api_of
+
+
+def hashed_queues(weights, values):
+    """Returns the queue that a consistent-hash exchange chooses for each value."""
+    matcher = HashMatcher()
+    for number, (name, weight) in enumerate(weights.items()):
+        ends = {"namespace": "default", "source": "x", "destination": name, "queue_key": name}
+        matcher.add(StoredBinding(number=number, routing_key=str(weight), **ends))
+
+    def match(value):
+        (binding,) = yield from matcher.match(value)
+        yield binding.destination
+
+    return [list(match(value))[-1] for value in values]
 
 
 class RoutingCaller:

@@ -24,6 +24,7 @@ async def test_exclusive_queues_are_listed_among_the_others_but_stay_locked(clus
     counted = pb.QueueInfo(
         config={"length_max": 5}, ready_messages=2, unacknowledged_messages=1, consumers=1
     )
+    counted.delayed_messages = 0
     counted.MergeFrom(described)
     first = await listed(caller, page_size=2)
     rest = await listed(caller, page_token=first.next_page_token)

@@ -3,6 +3,8 @@
 import json
 from dataclasses import dataclass, field
 
+from quorumq import QuorumqError
+from tests.simulation.routing.exchanges import hashed_queues
 from tests.simulation.sqs.harness import Sqs, arn
 
 SUBSCRIPTION = "queue"
@@ -79,6 +81,8 @@ class RoutePlan:
     exchange_type: str = ""
     indirection: str = ""  # A second exchange is reached by a "binding" or as the "alternate".
     has_full_subscriber: bool = False  # An exclusive queue with `reject-publish` is also bound.
+    is_delayed: bool = False  # The last exchange obeys the header `x-delay`.
+    weights: dict = field(default_factory=dict)  # These are the bindings of a hash exchange.
 
     @property
     def may_refuse(self):
@@ -109,6 +113,13 @@ class Layout:
             self.routes.append(RoutePlan(work, "order.paid", "events", kind, indirection))
         # Backups capture topics in the order of their creation.
         random.shuffle(self.queues)
+        if (route := self.routes[-1]).exchange:
+            route.is_delayed = random.random() < 0.5
+            if random.random() < 0.25:
+                route.exchange_type = "consistent-hash"
+                route.weights = {queue.name: random.randint(1, 5) for queue in work}
+                chosen = hashed_queues(route.weights, [route.key.encode()])
+                route.queues = [queue for queue in work if queue.name in chosen]
 
     def sources_of(self, queue):
         return [one for one in self.queues if queue in one.targets]
@@ -235,12 +246,18 @@ async def _subscribe(client, queue):
 
 async def _bind(routing, route):
     last = route.last_exchange
-    await routing.declare_exchange(last, route.exchange_type)
+    try:
+        await routing.declare_exchange(last, route.exchange_type, delayed=route.is_delayed)
+    except QuorumqError as error:
+        if error.reason != "FEATURE_NOT_ENABLED":
+            raise
+        route.exchange_type, route.is_delayed, route.weights = "fanout", False, {}
+        await routing.declare_exchange(last, "fanout")
     if route.indirection == "alternate":
         await routing.declare_exchange(route.exchange, "direct", alternate_exchange=last)
     elif route.indirection == "binding":
         await routing.declare_exchange(route.exchange, "fanout")
         await routing.bind(route.exchange, exchange=last)
     pattern = "order.*" if route.exchange_type == "topic" else route.key
-    for queue in route.queues:
-        await routing.bind(last, queue=queue.name, routing_key=pattern)
+    for name, key in (route.weights or {queue.name: pattern for queue in route.queues}).items():
+        await routing.bind(last, queue=name, routing_key=str(key))

@@ -126,7 +126,7 @@ def test_what_has_no_equivalent_is_listed_without_secrets():
                 {"name": "tagged", "arguments": {"x-team": "a"}},
                 {"name": "amq.gen-1"},
             ],
-            "exchanges": [{"name": "later", "type": "x-delayed-message"}],
+            "exchanges": [{"name": "later", "type": "x-local-random"}],
             "bindings": [
                 {"source": "amq.topic", "destination": "amq.gen-1", "destination_type": "queue"},
                 {"source": "amq.rabbitmq.log", "destination": "q", "destination_type": "queue"},

@@ -63,7 +63,14 @@ export function createExchange() {
           EXCHANGE_TYPE_TOPIC: "Topic: by pattern",
           EXCHANGE_TYPE_FANOUT: "Fanout: to every binding",
           EXCHANGE_TYPE_HEADERS: "Headers: by header values",
+          EXCHANGE_TYPE_CONSISTENT_HASH: "Consistent hash: to one binding, by weight",
         },
+      },
+      {
+        name: "hash_header",
+        label: "Hash header",
+        placeholder: "The routing key",
+        help: "What a consistent-hash exchange hashes. The routing keys of its bindings are weights.",
       },
       {
         name: "alternate_exchange",
@@ -74,6 +81,7 @@ export function createExchange() {
       DURABLE,
       switchField("auto_delete", "Auto-delete", "It is deleted with its last binding."),
       switchField("internal", "Internal", "It accepts messages only from other exchanges."),
+      switchField("delayed", "Delayed", "It delays messages by their header x-delay."),
     ],
     initial: { durable: true },
     submit: "Create",

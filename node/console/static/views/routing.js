@@ -65,6 +65,9 @@ function exchangeSettings({ config }) {
     !config.durable && "Transient",
     config.auto_delete && "Auto-delete",
     config.internal && "Internal",
+    config.delayed && "Delayed",
+    config.hash_header && `Hashes header ${config.hash_header}`,
+    config.hash_property && `Hashes ${config.hash_property}`,
     alternate !== undefined && `Alternate: ${exchangeLabel(alternate)}`,
   ];
   return html`<span class="wrapped">${settings.filter(Boolean).join(" · ") || NONE}</span>`;

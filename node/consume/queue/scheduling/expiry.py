@@ -7,9 +7,11 @@ from collections.abc import Sequence
 from heapq import heapify, heappop, heappush
 
 from node.consume.queue.scheduling.budget import ROW_US, WorkBudget
+from node.consume.queue.scheduling.delay import wall_times_ms
 from node.consume.queue.scheduling.policy import Invalidate
 from node.partition.queue import Queue
 from node.partition.queue_rows import Waiting
+from node.records.delay_header import DELAYED_TTL_MS_MIN
 from node.storage.record_index import RecordRow
 from node.v1.command_pb2 import Columns
 
@@ -23,13 +25,16 @@ def declared_expiries_ms(
 ) -> list[int]:
     """Returns when records of a declared queue expire, by their own TTL or the queue's; 0 = never.
 
-    Times are rounded up by at most a 32nd of the TTL, so that neighbours can share a row.
+    The queue's TTL begins when a record is due. Times are rounded up by at most a 32nd of the TTL,
+    so that neighbours can share a row.
     """
     appended_ms = stored.append_time_ms
 
-    def expiry_ms(at_ms: int, after_ms: int) -> int:
-        own_ms = at_ms - appended_ms if at_ms else after_ms or None
-        ttl_ms = min((ms for ms in (own_ms, queue_ttl_ms) if ms is not None), default=None)
+    def expiry_ms(at_ms: int, after_ms: int, due_ms: int) -> int:
+        own_ms, queue_ms = at_ms - appended_ms if at_ms else after_ms or None, queue_ttl_ms
+        if queue_ms is not None and due_ms > appended_ms:
+            queue_ms = due_ms - appended_ms + max(queue_ms, DELAYED_TTL_MS_MIN)
+        ttl_ms = min((ms for ms in (own_ms, queue_ms) if ms is not None), default=None)
         if ttl_ms is None:
             return 0
         if ttl_ms <= 1:  # A record cannot say 0.
@@ -38,7 +43,11 @@ def declared_expiries_ms(
         return -(-(appended_ms + ttl_ms) // tick_ms) * tick_ms
 
     at, after = columns.expires_at_ms, columns.ttl_ms
-    own = [(at[place] if at else 0, after[place] if after else 0) for place in places]
+    due = wall_times_ms(stored, columns.deliver_at_ms, columns.delay_ms, places)
+    own = [
+        (at[place] if at else 0, after[place] if after else 0, due_ms)
+        for place, due_ms in zip(places, due, strict=True)
+    ]
     expiries = {times: expiry_ms(*times) for times in dict.fromkeys(own)}
     return [expiries[times] for times in own]
 

@@ -24,8 +24,9 @@ async def open_channel(world, random):
 
 
 def _properties(message):
+    delay = {"x-delay": message.delay_ms} if message.delay_ms else {}
     values = {
-        BasicProperty.HEADERS: encode_fields({"x-key": message.key.decode()}),
+        BasicProperty.HEADERS: encode_fields({"x-key": message.key.decode(), **delay}),
         BasicProperty.PRIORITY: bytes([message.priority]),
     }
     if message.ttl_ms:
@@ -37,8 +38,8 @@ async def produce(world, random, route):
     with world.tolerating(ClosedByServer):
         async with open_channel(world, random) as channel:
             await channel.call(m.ConfirmSelect())
-            count = 0
-            for batch in world.batches(random, route, "AMQP", "priority", "ttl_ms"):
+            count, delays = 0, ["delay_ms"] * route.is_delayed
+            for batch in world.batches(random, route, "AMQP", "priority", "ttl_ms", *delays):
                 for one in batch:
                     properties = _properties(one)
                     channel.publish(
