@@ -10,7 +10,8 @@ from tests.simulation.whole.ledger import now
 
 
 async def operate(world, random):
-    routes = [route for route in world.layout.routes if route.exchange]
+    # A new binding of a consistent-hash exchange could take the route from its queue.
+    routes = [route for route in world.layout.routes if route.exchange and not route.weights]
     if not routes or random.random() < 0.5:
         return
     route = random.choice(routes)
@@ -37,13 +38,19 @@ async def _check(world, channel, name, route, bound_at):
         for message in world.ledger.messages.values()
         if message.route is route and bound_at < message.sent_at and message.confirmed_at < now()
     ]
+    asked_at = now()
     await channel.consume(name, no_ack=True)
     await asyncio.sleep(0.1)
     await channel.count(name)  # This raises if the queue has been lost with its node.
     counts = Counter(one.body for one in channel.pending())
     world.facts["delivered by an exclusive queue"] += counts.total()
     for message in owed:
-        count = counts[message.value]
+        count, is_due = (
+            counts[message.value],
+            message.confirmed_at + message.delay_ms / 1000 < asked_at,
+        )
+        if count and now() < message.sent_at + message.delay_ms / 1000:
+            world.violations.append(("exclusive queue", f"{message} arrived before it was due"))
         # Exclusive queues do not deduplicate, and clients repeat messages that have dedup ids.
-        if (count == 0 and not message.ttl_ms) or (count > 1 and not message.dedup_id):
+        if (count == 0 and is_due and not message.ttl_ms) or (count > 1 and not message.dedup_id):
             world.violations.append(("exclusive queue", f"{message} arrived {count} times"))
