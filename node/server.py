@@ -54,7 +54,6 @@ from node.observability.health import Health
 from node.partition.commands import NewerMachineVersion
 from node.produce.service import ProduceLimits
 from node.protocols.connection.descriptors import client_connections_max, raise_open_files_limit
-from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.connection.server import ServerParts
 from node.protocols.grpc.adapter import GrpcAdapter
 from node.protocols.grpc.binding import PrivateSocket, bind
@@ -115,7 +114,6 @@ class Node:
         self._spill: SpillFolder | None = None
         self.services: Services | None = None
         self.counters = NodeCounters()
-        self.connections = ConnectionRegistry()
         self.transport: TcpTransport
         self._peer_server: PeerServer
         self._health = Health()
@@ -265,7 +263,7 @@ class Node:
             version=version("quorumq-server"),
             api=services.api,
             counters=self.counters,
-            registry=self.connections,
+            registry=services.connections,
             cluster_id=lambda: self._grpc_adapter.cluster_id,
             wall_ms=self.clock.wall_ms,
             random_bytes=secrets.token_bytes,

@@ -10,11 +10,15 @@ from typing import Any
 
 from cluster.api import Cluster
 from cluster.tasks import TaskGroup
+from node.admin.connections.holdings import Holdings
+from node.admin.connections.local import LocalConnections
+from node.admin.connections.service import AdminConnections
 from node.admin.limits import LIMITS
 from node.admin.service import AdminService
 from node.api.admission import Admission
 from node.api.backup import BackupApi
 from node.api.broker import BrokerApi
+from node.api.connections import ConnectionApi
 from node.api.consuming import ConsumingApi
 from node.api.groups import GroupApi
 from node.api.log_reading import LogReadingApi
@@ -45,9 +49,11 @@ from node.produce.links import Links
 from node.produce.producers import ProducerService
 from node.produce.publisher import Publisher
 from node.produce.service import ProduceLimits, ProduceService
+from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.grpc.handlers import direct_origin, grpc_handlers
 from node.queues.refused_copies import RefusedCopies
 from node.queues.replicated.declarations import QueueDeclarations
+from node.queues.replicated.directory import QueueDirectory
 from node.queues.replicated.queue import ReplicatedServices
 from node.queues.replicated.views import QueueViews
 from node.queues.service import NamedQueues
@@ -94,6 +100,7 @@ class Services:
         options: ServiceOptions,
     ) -> None:
         self.draining = asyncio.Event()
+        self.connections = ConnectionRegistry()
         self._tasks = TaskGroup("services", on_failure=cluster.task_failed)
         self._links = Links(channels=channels, tasks=self._tasks)
         self._channels = SharedChannels(channels)  # of readers and consumers
@@ -251,11 +258,25 @@ class Services:
             groups=GroupApi(
                 GroupCoordinator(cluster, router, access, self._objects, self._tasks), admission
             ),
+            connections=ConnectionApi(self._connections(cluster, router, admin), admission),
             admission=admission,
             logins=logins,
             usage=usage,
             wall_ms=wall_ms,
         )
+
+    def _connections(
+        self, cluster: Cluster, router: PartitionRouter, admin: AdminService
+    ) -> AdminConnections:
+        local = LocalConnections(
+            router,
+            self.connections,
+            Holdings(router, admin.consumers.views, admin.consumers.groups),
+            queue_name=QueueDirectory(router.catalog).name_of,
+            started_at_ms=cluster.platform.clock.wall_ms(),
+            tasks=self._tasks,
+        )
+        return AdminConnections(cluster, router.catalog, local)
 
     def _admin(
         self,

@@ -41,8 +41,8 @@ class AdminConsumers:
     ) -> None:
         self._access = access
         self._router = router
-        self._views = views
-        self._groups = groups
+        self.views = views
+        self.groups = groups
 
     async def list_leases(self, request: pb.ListLeasesRequest, call: Call) -> pb.ListLeasesResponse:
         deadline, size = Deadline.of(call), page_size(request.page_size)
@@ -56,7 +56,7 @@ class AdminConsumers:
                 page_token=str(after),
             )
             group_id = topic.group_ids[partition]
-            answer = await self._router.ask(group_id, self._views.leases, wanted, deadline)
+            answer = await self._router.ask(group_id, self.views.leases, wanted, deadline)
             return list(answer.leases), int(answer.next_page_token or 0)
 
         found, token = await partition_page(
@@ -100,7 +100,7 @@ class AdminConsumers:
 
         async def ask(partition: int) -> pb.ReleaseLeasesResponse:
             group_id = topic.group_ids[partition]
-            return await self._router.ask(group_id, self._views.release, asked[partition], deadline)
+            return await self._router.ask(group_id, self.views.release, asked[partition], deadline)
 
         released = 0
         for answer in await ask_each(list(asked), ask):
@@ -121,13 +121,13 @@ class AdminConsumers:
         )
 
         async def ask(group_id: int) -> pb.ListSessionsResponse:
-            return await self._router.ask(group_id, self._views.sessions, wanted, deadline)
+            return await self._router.ask(group_id, self.views.sessions, wanted, deadline)
 
         known = {
             member.member_id: pb.SessionInfo(
                 session_id=member.member_id,
                 consumer_name=member.instance_id or member.client_id,
-                node_id=self._groups.known_node,
+                node_id=self.groups.known_node,
                 partitions=partitions,
                 session_timeout_ms=member.session_timeout_ms,
             )
@@ -152,7 +152,7 @@ class AdminConsumers:
         topic, row = await subscription_of(self._access, request, deadline)
         members = group_members(self._access.catalog, topic, row)
         if any(member.member_id == request.session_id for member, _ in members):
-            await self._groups.remove_member(row.name, request.session_id)
+            await self.groups.remove_member(row.name, request.session_id)
             return pb.KickSessionResponse()
         by = call.client_host() or "an unknown address"
         look = own.KickRequest(
@@ -165,9 +165,9 @@ class AdminConsumers:
         )
 
         async def ask(group_id: int) -> pb.KickSessionResponse:
-            there = await self._router.ask(group_id, self._views.kick, look, deadline)
+            there = await self._router.ask(group_id, self.views.kick, look, deadline)
             try:
-                return await self._router.ask(group_id, self._views.kick, kick, deadline)
+                return await self._router.ask(group_id, self.views.kick, kick, deadline)
             except RequestRefused as refused:
                 # It was there: a first try ended it, whose answer was lost.
                 if refused.reason != "SESSION_NOT_FOUND":

@@ -8,6 +8,7 @@ from functools import partial
 from node.admin.moves import sources_of
 from node.admin.service import AdminService
 from node.api.admission import Admission
+from node.api.connections import ConnectionApi
 from node.api.context import RequestContext
 from node.api.rules import ADMIN_CLUSTER, AUTHENTICATED, AccessRule
 from node.api.topology import TopologyApi
@@ -29,8 +30,14 @@ _REDRIVE_SOURCE = AccessRule(Action.ADMIN, "source_topic", "source_subscription"
 class AdminApi:
     """Offers each RPC of admin.proto as `await api.admin.rpc_name(request, context)`."""
 
-    def __init__(self, service: AdminService, admission: Admission) -> None:
+    def __init__(
+        self, service: AdminService, admission: Admission, connections: ConnectionApi
+    ) -> None:
         self._catalog = admission.catalog
+        self.list_connections = connections.list_connections
+        self.list_consumers = connections.list_consumers
+        self.describe_connection = connections.describe_connection
+        self.close_connection = connections.close_connection
         self.topology = TopologyApi(service.topology, admission)
         self._add_topic_calls(service, admission)
         self._add_subscription_calls(service, admission)

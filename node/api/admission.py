@@ -72,6 +72,7 @@ class Admission:
         except RequestRefused as refused:
             self._audit.denial(operation, self._claimed(context), origin.host, refused)
             raise
+        context.client.user = "" if context.principal is ANONYMOUS else context.principal.name
         context.authorizer = None if context.principal.is_unrestricted else self.authorizer
         self.quotas.enter(context.principal, origin.connection_id)
         ticket = Ticket(operation, context, origin, self._release)

@@ -12,6 +12,7 @@ from node.api.admin import AdminApi
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.backup import BackupApi
 from node.api.callers import CallerApi
+from node.api.connections import ConnectionApi
 from node.api.consuming import ConsumingApi
 from node.api.context import RequestContext
 from node.api.groups import GroupApi
@@ -66,6 +67,7 @@ class BrokerApi:
         routing: RoutingApi,
         consuming: ConsumingApi,
         groups: GroupApi,
+        connections: ConnectionApi,
         admission: Admission,
         logins: LoginStore,
         usage: NamespaceUsage,
@@ -76,7 +78,7 @@ class BrokerApi:
         self._admission = admission
         self._quotas = admission.quotas
         self._wall_ms = wall_ms
-        self.admin = AdminApi(admin, admission)
+        self.admin = AdminApi(admin, admission, connections)
         self.security = SecurityApi(security, admission)
         self.backup = backup
         self.publisher = publisher

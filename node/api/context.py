@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from node.admin.connections.activity import ClientActivity
 from node.auth.authorizer import Authorizer
 from node.auth.credentials import Credentials, Origin
 from node.auth.permissions import ANONYMOUS, Action, Permission, Principal
@@ -35,6 +36,8 @@ class RequestContext:
     credentials: Callable[[], Credentials | None] = _no_credentials
     # Admission sets this if the principal's rights are restricted.
     authorizer: Authorizer | None = None
+    # Calls record their traffic and consumers here. All calls of a connection share one.
+    client: ClientActivity = field(default_factory=ClientActivity)
 
     def time_remaining(self) -> float | None:
         """Returns the seconds until the deadline, or None if there is none."""

@@ -119,6 +119,7 @@ class _CommandLog(asyncio.Transport):
         pass
 
     publish = ack = nack = handle = _log
+    delivered_messages = 0
     stored = settled = resume = _ignore
     write = set_write_buffer_limits = pause_reading = resume_reading = close = abort = _ignore
 

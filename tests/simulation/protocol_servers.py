@@ -4,7 +4,6 @@ from pathlib import Path
 
 from node.config import NodeConfig
 from node.protocols.connection.listener import Port
-from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.connection.server import ServerParts
 
 # Simulated clients bypass the listener.
@@ -17,7 +16,7 @@ def server_parts(node, broker, **settings):
         version="1.0.0",
         api=node.services.api,
         counters=broker.counters,
-        registry=ConnectionRegistry(),
+        registry=node.services.connections,
         cluster_id=lambda: "simulated",
         wall_ms=node.clock.wall_ms,
         random_bytes=node.cluster.random.randbytes,

@@ -266,7 +266,7 @@ ROOMS = (
         "connection",
         ("node.protocols.connection",),
         (
-            *("node.protocols.connection", "node.api", "node.auth", "node.rpc"),
+            *("node.protocols.connection", "node.api", "node.auth", "node.rpc", "quorumq.v1"),
             *("node.config", "node.observability.counters", "cluster.tasks", *TLS),
         ),
     ),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from quorumq.channel import Kind, M, Method, N, method
 from quorumq.v1 import admin_pb2 as admin
+from quorumq.v1 import connections_pb2 as connections
 from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1 import routing_pb2 as routing
@@ -116,6 +117,14 @@ SUMMARIZE_DEAD_LETTERS = _repeatable(
 )
 TRACE_RECORD = _repeatable(admin.TraceRecordRequest, admin.TraceRecordResponse)
 GET_STATISTICS = _repeatable(admin.GetStatisticsRequest, admin.GetStatisticsResponse)
+LIST_CONNECTIONS = _repeatable(
+    connections.ListConnectionsRequest, connections.ListConnectionsResponse
+)
+LIST_CONSUMERS = _repeatable(connections.ListConsumersRequest, connections.ListConsumersResponse)
+DESCRIBE_CONNECTION = _repeatable(
+    connections.DescribeConnectionRequest, connections.DescribeConnectionResponse
+)
+CLOSE_CONNECTION = _once(connections.CloseConnectionRequest, connections.CloseConnectionResponse)
 GET_CLUSTER = _repeatable(admin.GetClusterRequest, admin.GetClusterResponse)
 ADD_NODE = _once(admin.AddNodeRequest, admin.AddNodeResponse)
 DRAIN_NODE = _once(admin.DrainNodeRequest, admin.DrainNodeResponse)

@@ -9,6 +9,7 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from quorumq.v1 import (
     admin_pb2,
+    connections_pb2,
     errors_pb2,
     messaging_pb2,
     queues_pb2,
@@ -17,7 +18,16 @@ from quorumq.v1 import (
     security_pb2,
 )
 
-_MODULES = admin_pb2, errors_pb2, messaging_pb2, queues_pb2, records_pb2, routing_pb2, security_pb2
+_MODULES = (
+    admin_pb2,
+    connections_pb2,
+    errors_pb2,
+    messaging_pb2,
+    queues_pb2,
+    records_pb2,
+    routing_pb2,
+    security_pb2,
+)
 _SCALARS = {
     FieldDescriptor.TYPE_BOOL: "boolean",
     FieldDescriptor.TYPE_BYTES: "string",

@@ -33,6 +33,7 @@ from node.protocols.amqp.method_codec import (
 from node.protocols.amqp.options import MESSAGE_BYTES_MAX
 from node.protocols.amqp.parts import ChannelHost, ConsumingSide, PublishingSide, Waiting
 from node.protocols.connection.reservations import LARGE_BODY_BYTES
+from quorumq.v1.connections_pb2 import ChannelInfo
 
 PUBLISH = struct.pack(">HH", *m.BasicPublish.IDS)
 _ACK, _NACK, _REJECT, _CLOSE = (
@@ -83,6 +84,18 @@ class AmqpChannel:
         if self._consuming is None:
             self._consuming = self.connection.modules.consuming.for_channel(self)
         return self._consuming
+
+    @property
+    def used_consuming(self) -> ConsumingSide | None:
+        """Returns the consuming side without creating it."""
+        return self._consuming
+
+    def describe(self) -> ChannelInfo:
+        info = ChannelInfo(number=self.number)
+        for side in (self._publishing, self._consuming):
+            if side is not None:
+                side.describe(info)
+        return info
 
     def send(self, frames: bytes) -> None:
         if self.is_open:

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from typing import Any
 
+from node.api.connections import ConsumerState, TrafficCounts
 from node.api.context import RequestContext
 from node.protocols.amqp import handshake, sasl
 from node.protocols.amqp import methods as m
@@ -26,17 +27,20 @@ from node.protocols.amqp.frame_input import FrameInput
 from node.protocols.amqp.frames import HEARTBEAT, HEARTBEAT_FRAME, METHOD_FRAME, PROTOCOL_HEADER
 from node.protocols.amqp.method_codec import AmqpMethod, decode_method, method_frame, method_ids
 from node.protocols.amqp.options import FRAME_BYTES_MIN, NODE_CHANNELS_MAX
-from node.protocols.amqp.parts import AmqpModules, AmqpParts, Waiting
+from node.protocols.amqp.parts import AmqpModules, AmqpParts, ConsumingSide, Waiting
 from node.protocols.amqp.vhosts import namespace_of
 from node.protocols.connection.client import ClientConnection
 from node.protocols.connection.heartbeats import HeartbeatTimer
 from node.protocols.connection.intake import InputTooLarge
 from node.protocols.connection.server import ProtocolServer
 from node.rpc.errors import RequestRefused
+from quorumq.v1.connections_pb2 import ChannelInfo, ConnectionInfo
 
 logger = logging.getLogger(__name__)
 
 HANDSHAKE_S_MAX = 10.0
+# A connection that an operator closes has this long for each step, such as storing its publishes.
+_EVICTION_STEP_S = 1.0
 _TRANSPORT_BYTES_HIGH = 16 << 10
 _CONTROL = "control"
 # The second header is that of AMQP 0-9, which RabbitMQ accepts too.
@@ -77,7 +81,9 @@ class AmqpConnection(ClientConnection):
         self._phase = _ConnectionPhase.HEADER
         self._channels: dict[int, AmqpChannel] = {}
         self._channels_max = 0
-        self._is_blocked = False
+        self._heartbeat_s = self._delivered_by_closed = 0
+        self._is_blocked = self._is_held_back = False
+        self._finishing: asyncio.Task[None] | None = None
         self._control: asyncio.Task[None] | None = None
         self.set_deadline(HANDSHAKE_S_MAX, partial(self.abort, "its handshake took too long"))
 
@@ -96,6 +102,7 @@ class AmqpConnection(ClientConnection):
         return self.login.new_context()
 
     def notify_blocked(self, reason: str | None) -> None:
+        self._is_held_back = reason is not None
         is_news = self._is_blocked != (reason is not None)
         if is_news and "connection.blocked" in self.capabilities and not self._closing.is_released:
             self._is_blocked = reason is not None
@@ -110,6 +117,8 @@ class AmqpConnection(ClientConnection):
         self._input.channels.pop(channel.number, None)
         if self._channels.pop(channel.number, None) is not None:
             self._shared.channels -= 1
+            if (side := channel.used_consuming) is not None:
+                self._delivered_by_closed += side.delivered_messages
 
     def resume_output(self) -> None:
         """Starts with the channels that did not get a turn the last time."""
@@ -127,6 +136,40 @@ class AmqpConnection(ClientConnection):
     def log_closing(self, why: str, what: str = "the connection") -> None:
         level = self.server.log_level()
         logger.log(level, "closing %s of the AMQP client at %s: %r", what, self.peer[0], why)
+
+    # --- what operators see
+
+    @property
+    def namespace(self) -> str:
+        return self.context.namespace
+
+    def traffic(self) -> TrafficCounts:
+        """Derives the deliveries from the channels' tags, so that none has to be counted."""
+        delivered = sum(side.delivered_messages for side in self._consuming_sides())
+        self.activity.delivered = self._delivered_by_closed + delivered
+        return super().traffic()
+
+    def add_details(self, info: ConnectionInfo) -> None:
+        super().add_details(info)
+        info.channel_count, info.heartbeat_ms = len(self._channels), 1000 * self._heartbeat_s
+        if self._phase is not _ConnectionPhase.RUNNING:
+            info.state = "closing" if self._phase is _ConnectionPhase.CLOSING else "starting"
+        elif self._is_held_back:
+            info.state = "blocked"
+
+    def channels(self) -> Iterable[ChannelInfo]:
+        return [self._channels[number].describe() for number in sorted(self._channels)]
+
+    def held_messages(self) -> int:
+        return sum(side.held_messages for side in self._consuming_sides())
+
+    def consumers(self) -> Iterator[ConsumerState]:
+        for number in sorted(self._channels):
+            if (side := self._channels[number].used_consuming) is not None:
+                yield from side.consumers()
+
+    def _consuming_sides(self) -> Iterator[ConsumingSide]:
+        return filter(None, (channel.used_consuming for channel in self._channels.values()))
 
     # --- input
 
@@ -202,11 +245,13 @@ class AmqpConnection(ClientConnection):
             self._begin_closing()
         elif isinstance(method, m.ConnectionStartOk) and phase is _ConnectionPhase.STARTING:
             self.capabilities = handshake.capabilities_of(method)
+            self.activity.name, self.activity.library = handshake.client_of(method)
             self._run_control(self._log_in, method)
         elif isinstance(method, m.ConnectionTuneOk) and phase is _ConnectionPhase.TUNING:
             handshake.check_tuning(method)
             self.frame_max = self._input.payload_bytes_max = method.frame_max
             self._channels_max, self._phase = method.channel_max, _ConnectionPhase.OPENING
+            self._heartbeat_s = method.heartbeat
             if method.heartbeat:
                 HeartbeatTimer(self, HEARTBEAT, method.heartbeat).start()
         elif isinstance(method, m.ConnectionOpen) and phase is _ConnectionPhase.OPENING:
@@ -285,6 +330,12 @@ class AmqpConnection(ClientConnection):
     def close(self, why: str) -> None:
         self.fail(AmqpError(ReplyCode.CONNECTION_FORCED, why))
 
+    async def evict(self, why: str) -> None:
+        self._closing.hurry(_EVICTION_STEP_S)
+        self.close(why)
+        if self._finishing is not None:
+            await asyncio.wait([self._finishing])
+
     def abort(self, why: str = "") -> None:
         self._closing.hurry(0.0)
         super().abort(why)
@@ -303,7 +354,7 @@ class AmqpConnection(ClientConnection):
         self._input.channels.clear()
         self.intake.stop_pausing()
         self.output.stop_deliveries()
-        self.parts.tasks.start(self._finish(), name="closing")
+        self._finishing = self.parts.tasks.start(self._finish(), name="closing")
 
     async def _finish(self) -> None:
         if self._control is not None:

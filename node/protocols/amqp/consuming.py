@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 from cluster.tasks import TaskGroupClosing
+from node.api.connections import ConsumerState
 from node.api.consuming import ConsumerConflict, Disposition, MessageSource
 from node.api.named_queues import QueueHandle
 from node.protocols.amqp import errors
@@ -26,6 +28,7 @@ from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
 from node.protocols.amqp.queue_lookup import find_queue, owner_of
 from node.protocols.amqp.stalls import watch_for_stall
 from node.rpc.errors import RequestRefused
+from quorumq.v1 import connections_pb2 as pb
 
 CONSUMERS_MAX = 10_000  # per connection
 _SETTLED_PER_TURN = 5_000
@@ -98,6 +101,59 @@ class ChannelConsuming:
         self.rollback()
         self._settle(self.ledger.take(0, True), Disposition.REQUEUE)
         return self._flush_if_possible() if self._unflushed else None
+
+    # --- what operators see ----------------------------------------------------------------------
+
+    @property
+    def delivered_messages(self) -> int:
+        return self.ledger.last_tag
+
+    @property
+    def held_messages(self) -> int:
+        """Includes those whose settlement waits for a transaction's commit."""
+        return len(self.ledger.outstanding) + sum(len(taken) for taken, _ in self._held or ())
+
+    def describe(self, info: pb.ChannelInfo) -> None:
+        info.consumer_prefetch = _limit(self.ledger.consumer_prefetch) or 0
+        info.channel_prefetch = self.ledger.channel_prefetch
+        info.consumer_count, info.held_messages = len(self._consumers), self.held_messages
+
+    def consumers(self) -> Iterator[ConsumerState]:
+        """Also yields a poller for each queue whose messages the channel holds without a
+        consumer, because they came from basic.get or their consumer was cancelled."""
+        running = self._consumers.values()
+        for one in running:
+            state = self._state(pb.CONSUMER_KIND_PUSH, one.queue)
+            state.name, state.is_exclusive = one.tag, one.is_exclusive
+            state.priority = max(0, min(one.priority, 255))
+            if not one.is_auto_ack:
+                state.held_messages = one.unacknowledged
+                state.prefetch = _limit(
+                    min(one.prefetch, self.ledger.channel_prefetch or one.prefetch)
+                )
+            yield state
+        if self.held_messages > sum(one.unacknowledged for one in running):
+            pollers: dict[str, ConsumerState] = {}
+            for holder, count in Counter(
+                one for one, _ in self.ledger.outstanding.values()
+            ).items():
+                if self._consumers.get(holder.tag) is not holder:
+                    if (poller := pollers.get(holder.queue.key)) is None:
+                        poller = self._state(pb.CONSUMER_KIND_POLL, holder.queue)
+                        pollers[holder.queue.key] = poller
+                    poller.held_messages = (poller.held_messages or 0) + count
+            yield from pollers.values()
+
+    def _state(self, kind: pb.ConsumerKind, queue: QueueHandle) -> ConsumerState:
+        is_stored = bool(queue.resource) and not queue.is_exclusive
+        return ConsumerState(
+            kind,
+            namespace=self.channel.connection.context.namespace,
+            queue=queue.name,
+            topic=queue.resource if is_stored else "",
+            subscription=queue.subscription if is_stored else "",
+            channel=self.channel.number,
+        )
 
     # --- settling --------------------------------------------------------------------------------
 
@@ -240,7 +296,7 @@ class ChannelConsuming:
         priority = _priority(method, name, connection.context.namespace)
         consumer = ChannelConsumer(self.channel, self.ledger, queue, tag, is_auto_ack=method.no_ack)
         consumer.priority, consumer.on_cancelled = priority, self._consumer_ended
-        consumer.on_many_held = self._watch
+        consumer.on_many_held, consumer.is_exclusive = self._watch, method.exclusive
         try:
             consumption = await self._parts.api.consuming.consume(
                 queue, consumer, connection.new_context(), is_exclusive=method.exclusive
@@ -355,6 +411,10 @@ class ChannelConsuming:
         if refused.reason in ("TOPIC_NOT_FOUND", "TOPIC_REPLACED", "SUBSCRIPTION_NOT_FOUND"):
             return errors.not_found("queue", name, namespace)
         return refused
+
+
+def _limit(prefetch: int) -> int | None:
+    return None if prefetch == NO_PREFETCH_LIMIT else prefetch
 
 
 def _priority(method: m.BasicConsume, name: str, namespace: str) -> int:

@@ -113,6 +113,7 @@ class ChannelConsumer:
         self.queue = queue
         self.tag = tag
         self.is_auto_ack = is_auto_ack
+        self.is_exclusive = False
         self.priority = self.unacknowledged = self.settled = 0
         self.prefetch = self.first_prefetch = ledger.consumer_prefetch
         self.on_many_held: Callable[[ChannelConsumer], None] | None = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from node.api.connections import client_text
 from node.protocols.amqp import methods as m
 from node.protocols.amqp.errors import not_allowed
 from node.protocols.amqp.options import CHANNELS_MAX, FRAME_BYTES_MAX, FRAME_BYTES_MIN, HEARTBEAT_S
@@ -44,6 +45,17 @@ def capabilities_of(method: m.ConnectionStartOk) -> frozenset[str]:
     if not isinstance(announced, Mapping):
         return frozenset()
     return frozenset(name for name in CAPABILITIES if announced.get(name) is True)
+
+
+def client_of(method: m.ConnectionStartOk) -> tuple[str, str]:
+    """Returns the name that the application has given its connection, and its library."""
+
+    def text(name: str) -> str:
+        value = method.client_properties.get(name)
+        value = value.decode(errors="replace") if isinstance(value, bytes) else value
+        return client_text(value) if isinstance(value, str) else ""
+
+    return text("connection_name"), f"{text('product')} {text('version')}".strip()
 
 
 def check_tuning(method: m.ConnectionTuneOk) -> None:

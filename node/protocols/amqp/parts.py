@@ -8,12 +8,13 @@ connection; see `errors.error_of`.
 from __future__ import annotations
 
 import base64
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from cluster.tasks import TaskGroup
 from node.api.broker import BrokerApi
+from node.api.connections import ConsumerState
 from node.api.context import RequestContext
 from node.observability.counters import ProtocolCounters
 from node.protocols.amqp.errors import AmqpError
@@ -21,6 +22,7 @@ from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.connection.intake import Intake
 from node.protocols.connection.output import Output
 from node.protocols.connection.server import ServerParts
+from quorumq.v1.connections_pb2 import ChannelInfo
 
 Waiting = Awaitable[None] | None
 
@@ -134,9 +136,21 @@ class PublishingSide(Protocol):
     def close(self) -> None:
         """Releases the channel's state. It is the last call, and normally follows `stored`."""
 
+    def describe(self, info: ChannelInfo) -> None: ...
+
 
 class ConsumingSide(Protocol):
     """Handles the consumers and the deliveries of one channel."""
+
+    @property
+    def delivered_messages(self) -> int: ...
+
+    @property
+    def held_messages(self) -> int: ...
+
+    def describe(self, info: ChannelInfo) -> None: ...
+
+    def consumers(self) -> Iterator[ConsumerState]: ...
 
     def ack(self, tag: int, multiple: bool) -> Waiting: ...
 

@@ -17,6 +17,7 @@ from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
 from node.protocols.amqp.transactions import OpenTransaction, TransactionBudget
 from node.rpc.errors import RequestRefused
+from quorumq.v1.connections_pb2 import ChannelInfo
 from quorumq.v1.records_pb2 import Record
 
 # A channel submits what it has collected at the end of a turn of the event loop, or at these sizes.
@@ -59,6 +60,7 @@ class ChannelPublishing:
     def __init__(self, parts: AmqpParts, channel: ChannelLink, budget: TransactionBudget) -> None:
         self._api = parts.api
         self._channel = channel
+        self._client = channel.connection.context.client
         self._budget = budget
         self._publisher: ExchangePublisher | None = None
         self._confirms: ConfirmSequence | None = None
@@ -113,6 +115,10 @@ class ChannelPublishing:
             self._transaction.end()
         if self._publisher is not None:
             self._publisher.close()
+
+    def describe(self, info: ChannelInfo) -> None:
+        info.is_confirming = self._confirms is not None
+        info.is_transactional = self._transaction is not None
 
     def _open(self, method: bytes, properties: bytes) -> PublishEnvelope:
         channel = self._channel
@@ -182,6 +188,7 @@ class ChannelPublishing:
         messages, self._collected, self._collected_bytes = self._collected, [], 0
         first = None if self._confirms is None else self._confirms.take(len(messages))
         self._unanswered += 1
+        self._client.published += len(messages)
         returnable, self._returnable = self._returnable, {}
         self._publisher.submit(messages, partial(self._answer, first, returnable))
 
@@ -245,6 +252,7 @@ class ChannelPublishing:
 
     async def _store(self, messages: list[RoutedMessage]) -> None:
         assert self._publisher is not None
+        self._client.published += len(messages)
         if refusals := _own_refusals(await self._publisher.store(messages)):
             raise precondition_failed(f"partial tx completion: {refusals[0].error.message}")
 

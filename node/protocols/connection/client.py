@@ -11,16 +11,19 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import cast
 
+from cluster.tls_stream import TlsStream
+from node.api.connections import LiveConnection, TrafficCounts
 from node.auth.credentials import Origin
 from node.protocols.connection.certificates import client_certificate
 from node.protocols.connection.intake import Intake, Parser
 from node.protocols.connection.login import Login
 from node.protocols.connection.output import Output
 from node.protocols.connection.server import ProtocolServer
+from quorumq.v1.connections_pb2 import ConnectionInfo
 
 
-class ClientConnection(asyncio.Protocol, ABC):
-    """Joins a socket to a login, an intake and an output. It implements `LiveConnection`.
+class ClientConnection(asyncio.Protocol, LiveConnection, ABC):
+    """Joins a socket to a login, an intake and an output.
 
     A connection ends in two steps. First its socket closes, which sets `is_lost`. The subclass
     then finishes the work that it has accepted and calls `release`, which completes `closed`.
@@ -33,6 +36,7 @@ class ClientConnection(asyncio.Protocol, ABC):
         self.login = Login(
             server.node.api.callers, login_operation, lambda: self._origin, self.on_revoked
         )
+        self.activity = self.login.context.client
         self.is_lost = False
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._parser = parser
@@ -46,6 +50,19 @@ class ClientConnection(asyncio.Protocol, ABC):
     def is_writable(self) -> bool:
         """Deliveries must stop while this is false. `resume_output` is called afterwards."""
         return self.output.has_room and not self.budget.is_congested
+
+    def traffic(self) -> TrafficCounts:
+        done = self.activity
+        return TrafficCounts(
+            done.published, done.delivered, self.intake.received_bytes, self.output.sent_bytes
+        )
+
+    def add_details(self, info: ConnectionInfo) -> None:
+        info.is_encrypted = isinstance(self.transport, TlsStream) and self.transport.is_encrypted
+        if not self.login.is_complete:
+            info.state = "starting"
+        elif self.output.is_paused:
+            info.state = "unread"
 
     # --- what a protocol provides
 
@@ -81,7 +98,7 @@ class ClientConnection(asyncio.Protocol, ABC):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         host, port, *_ = transport.get_extra_info("peername") or ("", 0)
-        self.peer: tuple[str, int] = host, port
+        self.peer = host, port
         self.intake = Intake(self.transport, self, self.budget, self._parser)
         self.output = Output(self.transport, self, self.budget)
         self.server.connections[self] = self.budget.connections[self] = None

@@ -62,7 +62,11 @@ class Login:
         """Returns a copy of `context` that the caller may change."""
         known = self.context
         return RequestContext(
-            known.principal, known.namespace, origin=known.origin, authorizer=known.authorizer
+            known.principal,
+            known.namespace,
+            origin=known.origin,
+            authorizer=known.authorizer,
+            client=known.client,
         )
 
     async def complete(self, credentials: Credentials | None) -> None:
@@ -107,7 +111,9 @@ class Login:
         self._ticket.close()
 
     def _context_for(self, credentials: Credentials | None) -> RequestContext:
-        return RequestContext(origin=self.context.origin, credentials=lambda: credentials)
+        return RequestContext(
+            origin=self.context.origin, credentials=lambda: credentials, client=self.context.client
+        )
 
 
 def credentials_of(user: str, password: str) -> BearerToken | Password:

@@ -22,6 +22,7 @@ class Output:
     ) -> None:
         self.has_room = True
         self.has_written = False  # The heartbeat timer resets this.
+        self.sent_bytes = 0
         self._transport = transport
         self._connection = connection
         self._budget = budget
@@ -29,6 +30,11 @@ class Output:
         self._size = self._held_bytes = 0
         self._is_paused = self._has_ended = False
         self._delivers = True
+
+    @property
+    def is_paused(self) -> bool:
+        """Returns whether the socket takes no more, because the client does not read."""
+        return self._is_paused
 
     def send(self, frames: bytes) -> None:
         """Collects frames. All those of one turn of the event loop leave in one write."""
@@ -51,15 +57,18 @@ class Output:
             return
         self.has_written = True
         self._transport.writelines(parts)
+        size = sum(map(len, parts))
+        self.sent_bytes += size
         if self._is_paused:  # The transport keeps whole parts, however much of them it has sent.
-            self._hold(self._held_bytes + sum(map(len, parts)))
+            self._hold(self._held_bytes + size)
 
     def flush(self) -> None:
-        frames, self._frames, self._size = self._frames, [], 0
+        frames, size, self._frames, self._size = self._frames, self._size, [], 0
         if self._has_ended or self._transport.is_closing():
             return
         if frames:
             self.has_written = True
+            self.sent_bytes += size
             self._transport.write(b"".join(frames))
         if self._is_paused or self._held_bytes:
             self._hold_unsent()

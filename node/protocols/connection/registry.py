@@ -1,42 +1,78 @@
-"""Lists the live client connections of a node, across protocols."""
+"""Lists the live client connections of a node, across protocols, and measures their rates."""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from itertools import count
-from typing import Protocol
+
+from node.api.connections import LiveConnection, TrafficCounts
+
+SAMPLE_S = 5.0
+_SAMPLES_PER_TURN = 1_000
+_RATE_S_MIN = 1.0  # The handshake of a new connection would otherwise look like a high rate.
+
+_Sample = tuple[float, TrafficCounts]  # with the event loop's time
 
 
-class LiveConnection(Protocol):
-    """Describes a connection to an operator."""
-
-    protocol: str
-    peer: tuple[str, int]  # host and port
-    since_ms: int
-
-    @property
-    def user(self) -> str:
-        """Returns the name under which the client has logged in, or an empty string before."""
-
-    def close(self, why: str) -> None:
-        """Disconnects the client, and sends it the reason if the protocol can."""
+@dataclass(slots=True)
+class _Entry:
+    connection: LiveConnection
+    older: _Sample
+    newer: _Sample
 
 
 class ConnectionRegistry:
-    """Holds each connection while its socket is open. It does no work per message."""
+    """Holds each connection while its socket is open. It does no work per message.
+
+    It implements `ConnectionTable`. A protocol that is not told when its connections end adds a
+    function to `sweeps`, which removes them.
+    """
 
     def __init__(self) -> None:
-        self._connections: dict[int, LiveConnection] = {}
+        self.sweeps: list[Callable[[], Awaitable[None]]] = []
+        self._entries: dict[int, _Entry] = {}
         self._ids = count(1)
+        self._timer: asyncio.TimerHandle | None = None
 
     def add(self, connection: LiveConnection) -> int:
-        """Returns the connection's id, which this registry never assigns again."""
-        connection_id = next(self._ids)
-        self._connections[connection_id] = connection
-        return connection_id
+        """Returns the connection's number, which this registry never assigns again."""
+        loop, number = asyncio.get_running_loop(), next(self._ids)
+        start = loop.time(), TrafficCounts()
+        self._entries[number] = _Entry(connection, start, start)
+        if self._timer is None:
+            self._timer = loop.call_later(SAMPLE_S, self._sample, [])
+        return number
 
-    def remove(self, connection_id: int) -> None:
-        del self._connections[connection_id]
+    def remove(self, number: int) -> None:
+        del self._entries[number]
+        if not self._entries and self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def snapshot(self) -> dict[int, LiveConnection]:
-        """Returns the connections by id, oldest first."""
-        return dict(self._connections)
+        """Returns the connections by number, oldest first."""
+        return {number: entry.connection for number, entry in self._entries.items()}
+
+    def rates(self, number: int) -> TrafficCounts:
+        """Returns the traffic per second since the last sample but one."""
+        if (entry := self._entries.get(number)) is None:
+            return TrafficCounts()
+        since, before = entry.older
+        elapsed_s = max(asyncio.get_running_loop().time() - since, _RATE_S_MIN)
+        pairs = zip(entry.connection.traffic(), before, strict=True)
+        return TrafficCounts(*(round((now - then) / elapsed_s, 2) for now, then in pairs))
+
+    async def refresh(self) -> None:
+        for sweep in self.sweeps:
+            await sweep()
+
+    def _sample(self, due: list[_Entry]) -> None:
+        """Samples some of the entries that are due. An empty list begins a new round."""
+        loop = asyncio.get_running_loop()
+        due, now = due or list(self._entries.values()), loop.time()
+        for entry in due[:_SAMPLES_PER_TURN]:
+            entry.older, entry.newer = entry.newer, (now, entry.connection.traffic())
+        rest = due[_SAMPLES_PER_TURN:]
+        self._timer = loop.call_later(0 if rest else SAMPLE_S, self._sample, rest)

@@ -90,6 +90,12 @@ class QueueDirectory:
         queue = self.of_subscription(subscription_id)
         return None if queue is None else (namespace_of(queue.key), queue.name)
 
+    def name_of(self, topic: str, subscription: str) -> str:
+        """Returns the name of the subscription's queue, or an empty string if it is none."""
+        return next(
+            (one.name for one in self.of_topic(topic) if one.subscription == subscription), ""
+        )
+
     def _build(self, key: str) -> NamedQueue | None:
         catalog = self._catalog
         stored = catalog.object_by_name(QUEUE_KIND, key)

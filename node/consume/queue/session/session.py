@@ -133,6 +133,15 @@ class ConsumeSession:
                 self._credit.stop()
                 tasks.cancel()
 
+    @property
+    def window_records(self) -> int:
+        return self._window.records
+
+    @property
+    def held_records(self) -> int:
+        """Returns how many records the leaders last reported as leased to the session."""
+        return self._window.held_records
+
     # --- an owner in this process, which calls these in place of sending requests ----------------
 
     @property

@@ -1,0 +1,1 @@
+"""Lists and closes the connections of clients, across protocols and nodes."""

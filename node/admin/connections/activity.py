@@ -1,0 +1,126 @@
+"""Records what a client does through one connection. The broker API updates it once per batch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from node.consume.consumer_stream import SessionRequest
+from node.consume.queue.receipts import subscription_of
+from node.consume.queue.session.session import ConsumeSession
+from node.v1 import wire_pb2 as wire
+
+# A connection remembers this many of the sources that it polls, of its groups, and of its pulls.
+REMEMBERED_MAX = 100
+POLLER_LISTED_S = 60.0
+
+
+@dataclass(slots=True, eq=False)
+class PolledSource:
+    """Represents a subscription that a client pulls from, or without one a topic that it reads.
+
+    A `with` block marks a call that is in progress.
+    """
+
+    topic: str
+    subscription: str
+    used_at: float = 0.0
+    calls: int = 0
+
+    def __enter__(self) -> PolledSource:
+        self.calls += 1
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self.calls -= 1
+        self.used_at = asyncio.get_running_loop().time()
+
+
+@dataclass(slots=True, eq=False)
+class PulledLease:
+    """Names the lease of one pull. Any connection may settle it, so only its leader knows whether
+    it still exists. `held` is the leader's last answer."""
+
+    source: PolledSource
+    subscription_id: str
+    partition: int
+    lease_id: int
+    held: int
+
+
+class OpenStream(NamedTuple):
+    """Describes a Consume stream. `queue` is None if its subscription is of kind STREAM."""
+
+    request: SessionRequest
+    queue: ConsumeSession | None
+
+
+class ClientActivity:
+    """Belongs to one connection, and reaches the API in the context of each of its calls."""
+
+    __slots__ = (
+        "delivered",
+        "groups",
+        "leases",
+        "library",
+        "name",
+        "published",
+        "received_bytes",
+        "sent_bytes",
+        "sources",
+        "streams",
+        "user",
+    )
+
+    def __init__(self) -> None:
+        self.user = self.name = self.library = ""
+        self.published = self.delivered = 0
+        self.received_bytes = self.sent_bytes = 0
+        self.streams: list[OpenStream] = []
+        self.groups: dict[str, str] = {}  # The values are member ids.
+        self.sources: dict[tuple[str, str], PolledSource] = {}  # least recently used first
+        self.leases: deque[PulledLease] | None = None  # An empty deque takes 760 bytes.
+
+    def poll(self, topic: str, subscription: str = "") -> PolledSource:
+        key = topic, subscription
+        source = self.sources.pop(key, None) or PolledSource(topic, subscription)
+        source.used_at = asyncio.get_running_loop().time()
+        self.sources[key] = source
+        if len(self.sources) > REMEMBERED_MAX:
+            del self.sources[next(iter(self.sources))]
+        return source
+
+    def pulled(self, source: PolledSource, delivery: wire.Delivery) -> None:
+        if not (count := len(delivery.receipts)):
+            return
+        self.delivered += count
+        if self.leases is None:
+            self.leases = deque(maxlen=REMEMBERED_MAX)
+        subscription_id = subscription_of(delivery.receipts[0], "receipts")
+        self.leases.append(
+            PulledLease(source, subscription_id, delivery.partition, delivery.lease_id, count)
+        )
+
+    def joined(self, group: str, member_id: str) -> None:
+        if group in self.groups or len(self.groups) < REMEMBERED_MAX:
+            self.groups[group] = member_id
+
+    def held_leases(self) -> list[PulledLease]:
+        """Returns each lease once, although a repeated pull has received it again."""
+        held = (one for one in self.leases or () if one.held)
+        return list(
+            {(one.subscription_id, one.partition, one.lease_id): one for one in held}.values()
+        )
+
+    def current_sources(self) -> Iterator[tuple[PolledSource, int]]:
+        """Yields the sources that are in use, each with the messages that it holds."""
+        held = dict.fromkeys(self.sources.values(), 0)
+        for lease in self.held_leases():
+            held[lease.source] = held.get(lease.source, 0) + lease.held
+        since = asyncio.get_running_loop().time() - POLLER_LISTED_S
+        for source, count in held.items():
+            if count or source.calls or source.used_at > since:
+                yield source, count
