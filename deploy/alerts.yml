@@ -107,8 +107,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses requests: more is asked of it than it can do."
       - alert: QuorumqNobodyConsumes
-        # A delay queue needs no consumer.
-        expr: sum by (job, topic, subscription) (quorumq_subscription_backlog_records) > 0 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0 unless max by (job, topic, subscription) (quorumq_subscription_delay_seconds)
+        # A delay queue needs no consumer, and one that pulls has no session between its pulls.
+        expr: sum by (job, topic, subscription) (quorumq_subscription_backlog_records) > 0 and max by (job, topic, subscription) (quorumq_subscription_consumers) == 0 unless max by (job, topic, subscription) (quorumq_subscription_delay_seconds or quorumq_subscription_polled)
         for: 10m
         labels: {severity: ticket}
         annotations:

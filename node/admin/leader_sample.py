@@ -96,6 +96,7 @@ class LeaderSampler:
         """Adds a queue's figures and returns the number of rows that it visited."""
         next_offset = local.store.machine.next_offset
         sums.consumers = max(sums.consumers, len(queue.sessions))
+        sums.polled_partitions += local.is_polled(queue.subscription_id)
         sums.given_up_records += queue.next_dead_letter - 1
         sums.retention_dropped_records += queue.dropped.retention
         sums.expired_records += queue.dropped.ttl

@@ -8,12 +8,14 @@ from node.admin.partition_pages import place_of, place_token
 from node.admin.record_views import RecordViews
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Topic
+from node.read.offsets import Offsets, check_start
 from node.rpc.call import Call, Deadline
-from node.rpc.errors import bad_request
+from node.rpc.errors import RequestRefused, bad_request
 from node.rpc.fan_out import ask_each
 from node.rpc.paging import page_size
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND
+from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND, TIME_BY_APPENDED, StartPosition
 
 CANCELS_MAX = 1_000
 BROWSE_S = 1.0
@@ -21,10 +23,16 @@ BROWSE_S = 1.0
 
 class AdminRecords:
     def __init__(
-        self, *, access: CatalogAccess, router: PartitionRouter, views: RecordViews
+        self,
+        *,
+        access: CatalogAccess,
+        router: PartitionRouter,
+        offsets: Offsets,
+        views: RecordViews,
     ) -> None:
         self._access = access
         self._router = router
+        self._offsets = offsets
         self._views = views
 
     async def browse_records(
@@ -34,6 +42,8 @@ class AdminRecords:
         RequestRefused."""
         deadline, size = Deadline.of(call), page_size(request.page_size)
         within = Deadline(BROWSE_S)
+        if request.HasField("start"):
+            check_start("start", request.start)
         first, offset = place_of(request.page_token)
         topic, row = await queue_subscription(self._access, request, deadline)
         last = topic.partitions - 1
@@ -42,10 +52,13 @@ class AdminRecords:
             first, last = max(first, request.partition), request.partition
         wanted = pb.BrowseRecordsRequest()
         wanted.CopyFrom(request)
+        wanted.ClearField("start")
         wanted.subscription = row.subscription_id
         response = pb.BrowseRecordsResponse()
         for partition in range(first, last + 1):
             wanted.page_size = size - len(response.records)
+            if not offset and request.HasField("start"):
+                offset = await self._offset_of(request.start, topic, partition, deadline)
             wanted.page_token = str(offset)
             group_id = topic.group_ids[partition]
             answer = await self._router.ask(group_id, self._views.browse, wanted, deadline)
@@ -59,6 +72,17 @@ class AdminRecords:
                 response.next_page_token = place_token(partition + 1, 0)
                 break
         return response
+
+    async def _offset_of(
+        self, start: StartPosition, topic: Topic, partition: int, deadline: Deadline
+    ) -> int:
+        if start.HasField("offset"):
+            return start.offset
+        query = pb.OffsetQuery(partition=partition, start=start)
+        (result,) = await self._offsets.of_topic(topic, [query], TIME_BY_APPENDED, deadline)
+        if result.HasField("error"):
+            raise RequestRefused.from_error(result.error)
+        return result.offset
 
     async def cancel_records(
         self, request: pb.CancelRecordsRequest, call: Call

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from cluster.api import Cluster
 from cluster.tasks import TaskGroup
 from node.admin.cluster import AdminCluster
+from node.admin.consumer_groups import AdminConsumerGroups
 from node.admin.consumer_views import ConsumerViews
 from node.admin.consumers import AdminConsumers
 from node.admin.dead_letter_summary import DeadLetterSummaries
@@ -83,7 +84,7 @@ class AdminService:
             groups=CoordinatorLocator(cluster, router),
         )
         self.records = AdminRecords(
-            access=access, router=router, views=RecordViews(router, find_queue)
+            access=access, router=router, offsets=offsets, views=RecordViews(router, find_queue)
         )
         wall_ms = cluster.platform.clock.wall_ms
         self.traces = AdminTraces(
@@ -96,3 +97,4 @@ class AdminService:
         self.statistics = AdminStatistics(
             cluster, router, counters=counters, disk=disk, tasks=tasks
         )
+        self.groups = AdminConsumerGroups(access, self.subscriptions, self.statistics)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, fields
 from typing import TypeVar
 
@@ -124,6 +124,18 @@ class AdminStatistics:
                 answer for answer in answers if isinstance(answer, pb.UnreachableNode)
             )
         return response
+
+    async def subscriptions_named(
+        self, names: Container[str], call: Call
+    ) -> list[pb.SubscriptionStatistics]:
+        """Returns the sampled subscriptions of these names in all topics, whatever the caller's
+        rights."""
+        node_ids = sorted(member.node_id for member in self._router.catalog.members())
+        cached = await self._sample(list(filter(self._is_up, node_ids)), Deadline.of(call))
+        return await _kept(cached.sample.subscriptions, lambda one: one.name in names)
+
+    def _is_up(self, node_id: int) -> bool:
+        return node_id == self._cluster.node_id or self._cluster.is_alive(node_id)
 
     async def _counters_of(self, node_id: int) -> pb.NodeStatistics | pb.UnreachableNode:
         if node_id == self._cluster.node_id:

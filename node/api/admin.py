@@ -138,6 +138,13 @@ class AdminApi:
         self.trace_record = admission.download(
             "TraceRecord", trace_record, AccessRule(None), trace_rule
         )
+        groups = service.groups
+        self.list_consumer_groups = admission.query(
+            "ListConsumerGroups", groups.list_groups, AUTHENTICATED
+        )
+        self.describe_consumer_group = admission.query(
+            "DescribeConsumerGroup", groups.describe_group, AUTHENTICATED
+        )
         self.get_statistics = admission.query(
             "GetStatistics", service.statistics.get_statistics, AccessRule(None, "topics")
         )

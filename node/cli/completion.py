@@ -10,8 +10,10 @@ import uvloop
 from click.shell_completion import get_completion_class
 
 from node.cli.failures import CommandFailed
+from node.cli.given_names import topic_candidates
 from node.cli.session import settings_of
 from node.cli.target import resolve
+from node.rpc.readable_names import readable
 from quorumq import Client, QuorumqError
 
 _LOOKUP_TIMEOUT_S = 2.0
@@ -24,7 +26,7 @@ def command(ctx: click.Context, shell: str) -> None:
     """Print a shell completion script.
 
     It completes commands, options, and the names of topics, subscriptions, exchanges, queues,
-    users and contexts. To enable it, add one of these lines to the shell's startup file:
+    groups, users and contexts. To enable it, add one of these lines to the shell's startup file:
 
     \b
       eval "$(quorumq completion bash)"
@@ -39,7 +41,8 @@ def command(ctx: click.Context, shell: str) -> None:
 def complete_topic(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
     async def names(client: Client) -> list[str]:
         prefix = "" if "/" in incomplete else "default/"
-        return [topic.name.removeprefix(prefix) for topic in await client.admin.list_topics()]
+        found = await client.admin.list_topics()
+        return [_as_typed(topic.name).removeprefix(prefix) for topic in found]
 
     return _matching(ctx, names, incomplete)
 
@@ -47,10 +50,24 @@ def complete_topic(ctx: click.Context, _: click.Parameter, incomplete: str) -> l
 def complete_subscription(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
     async def names(client: Client) -> list[str]:
         topic = ctx.params.get("topic")
-        found = await client.admin.list_subscriptions(topic if isinstance(topic, str) else "")
-        return [subscription.name for subscription in found]
+        stored = topic_candidates(topic)[0] if isinstance(topic, str) else ""
+        return [_as_typed(one.name) for one in await client.admin.list_subscriptions(stored)]
 
     return _matching(ctx, names, incomplete)
+
+
+def complete_group(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    async def names(client: Client) -> list[str]:
+        found = await client.admin.list_consumer_groups(name_contains=incomplete)
+        return [group.name for group in found]
+
+    return _matching(ctx, names, incomplete)
+
+
+def _as_typed(name: str) -> str:
+    """Keeps the stored name where the given one would be abbreviated or quoted."""
+    given = readable(name)
+    return given if name in topic_candidates(given) else name
 
 
 def complete_exchange(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:

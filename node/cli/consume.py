@@ -13,7 +13,7 @@ from node.cli.numbers import Seconds
 from node.cli.read import MESSAGE_BYTES_MAX, VALUE, Printer
 from node.cli.record_process import execute, execute_and_diagnose, may_overflow_arguments
 from node.cli.session import failed, run, settings_of
-from node.cli.subscriptions import subscription_arguments
+from node.cli.subscriptions import queue_or_subscription_arguments
 from quorumq import Client, ConsumedRecord, Consumer, QuorumqError
 from quorumq.errors import FeatureNotEnabled, from_message
 from quorumq.v1 import admin_pb2 as pb
@@ -28,7 +28,7 @@ _PROCESSING_MS_MAX = 7 * 86_400_000  # `timeout` limits a command that must not 
 
 
 @click.command("consume")
-@subscription_arguments
+@queue_or_subscription_arguments
 @click.option(
     "--ack",
     type=click.Choice(["auto", "none"]),

@@ -7,7 +7,7 @@ import click
 from node.cli.groups import CommandGroup
 from node.cli.output import Output, as_dict
 from node.cli.session import run, settings_of
-from node.cli.subscriptions import subscription_arguments
+from node.cli.subscriptions import queue_or_subscription_arguments, subscription_arguments
 from quorumq import Client
 
 _COLUMNS = (
@@ -16,8 +16,8 @@ _COLUMNS = (
     ("node", "node_id"),
     ("partitions", "partitions"),
     ("leased", "leased_records"),
-    ("silent ms", "silent_ms"),
-    ("timeout ms", "session_timeout_ms"),
+    ("silent", "silent_ms"),
+    ("timeout", "session_timeout_ms"),
 )
 
 
@@ -27,7 +27,7 @@ def command() -> None:
 
 
 @command.command("list")
-@subscription_arguments
+@queue_or_subscription_arguments
 @click.pass_context
 def list_sessions(ctx: click.Context, topic: str, subscription: str) -> None:
     """List the consumer sessions of a subscription.

@@ -17,6 +17,8 @@ import contextlib
 import sys
 from typing import NoReturn
 
+from node.rpc.readable_names import readable
+
 OK = 0
 OTHER = 1
 USAGE = 2
@@ -67,13 +69,13 @@ def bad_input(message: str) -> CommandFailed:
 def tell(reason: str, message: str) -> None:
     """One line on standard error, whatever the message holds."""
     with contextlib.suppress(OSError):  # of a full disk: the exit code still tells
-        print(f"error: {reason}: {' '.join(message.split())}", file=sys.stderr)
+        print(f"error: {reason}: {' '.join(readable(message).split())}", file=sys.stderr)
 
 
 def warn(message: str) -> None:
     """What was asked is done, but perhaps it is not what was meant."""
     with contextlib.suppress(OSError):
-        print(f"warning: {message}", file=sys.stderr)
+        print(f"warning: {readable(message)}", file=sys.stderr)
 
 
 def fail(reason: str, message: str, exit_code: int) -> NoReturn:

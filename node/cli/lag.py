@@ -18,7 +18,7 @@ _DROPPED = ("retention_dropped_records", "ttl_dropped_records", "attempt_limit_d
 _TOPIC_COLUMNS = (
     ("subscription", "subscription"),
     *((heading, key) for heading, key in PARTITION_COLUMNS if key in _SUMS),
-    ("oldest ms", "oldest_unsettled_ms"),
+    ("oldest", "oldest_unsettled_ms"),
     ("partitions unknown", "partitions_unknown"),
     *((heading, key) for heading, key in PARTITION_COLUMNS if key in _DROPPED),
 )
@@ -32,7 +32,7 @@ def command(ctx: click.Context, topic: str, subscription: str) -> None:
     """Show the backlog of SUBSCRIPTION by partition.
 
     Without SUBSCRIPTION, show totals for each subscription of TOPIC. The backlog includes delayed
-    records and excludes leased ones. `oldest ms` is the age of the oldest unsettled record.
+    records and excludes leased ones. `oldest` is the age of the oldest unsettled record.
 
     `trimmed`, `expired` and `exhausted` count the unsettled records that retention, a TTL and the
     attempt limit have removed from a queue, including those that became dead letters.

@@ -9,7 +9,7 @@ import click
 from node.cli.groups import CommandGroup
 from node.cli.output import Output, as_dict
 from node.cli.session import parse_place, run, settings_of
-from node.cli.subscriptions import subscription_arguments
+from node.cli.subscriptions import queue_or_subscription_arguments, subscription_arguments
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 
@@ -20,7 +20,7 @@ _COLUMNS = (
     ("offsets", "offsets"),
     ("deliveries", "deliveries"),
     ("failures", "failures"),
-    ("ends in ms", "remaining_ms"),
+    ("ends in", "remaining_ms"),
 )
 _RANGES_SHOWN_MAX = 5
 
@@ -31,7 +31,7 @@ def command() -> None:
 
 
 @command.command("list")
-@subscription_arguments
+@queue_or_subscription_arguments
 @click.option("--partition", type=click.IntRange(0), help="Show only this partition.")
 @click.option("--session", "session_id", default="", help="Show only this session.")
 @click.pass_context

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import click
 
 from node.cli import failures
-from node.cli.output import Output, as_dict, enum_name, shown, shown_time
+from node.cli.output import Output, as_dict, enum_name, shown, shown_name, shown_time
 from node.cli.session import run, settings_of
 from quorumq import Client
 from quorumq.errors import ConnectionLost, RequestTimeout, Unavailable
@@ -40,7 +40,7 @@ def operate(
         async for operation in _news(client, last.operation_id):
             last, told = operation, _told(operation)
             if told != said:
-                print(told, file=sys.stderr)
+                print(shown_name(told), file=sys.stderr)
             said = told
         return last
 

@@ -9,20 +9,36 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import datetime
 from math import isfinite
 from typing import Any, Generic, TypeVar
 
+import click
 from google.protobuf.descriptor import EnumDescriptor
 from google.protobuf.message import Message
 
+from node.cli.quantities import shown_bytes as shown_bytes
+from node.cli.quantities import shown_quantity
+from node.cli.quantities import shown_time as shown_time
+from node.rpc.readable_names import readable
 from quorumq.consumed import ConsumedRecord
 from quorumq.records import Header, Record
 from quorumq.v1 import records_pb2
 
 T = TypeVar("T")
+
+# The key, in the `meta` of the command's context, of a function that looks up hashed names.
+FIND_HASHED_NAME = "quorumq.find_hashed_name"
+
+# These fields hold topics, subscriptions or namespaces, or text of the broker that names them.
+_NAME_ENDINGS = ("topic", "topics", "subscription", "subscriptions", "namespace", "resource")
+_TEXT_FIELDS = ("error", "progress", "last_refusal")
+# The `name` of an item with one of these fields is that of a topic or subscription.
+_STORED_NAME_MARKS = ("topic_id", "subscription_id", "partitions")
+_FIGURE_WIDTH_MAX = 15
+_PIPE_WIDTH = 100_000
 
 
 def as_dict(message: Message) -> dict[str, Any]:
@@ -148,7 +164,7 @@ class Output:
                 self.line(item)
         else:
             table(
-                [[shown(item.get(key)) for _, key in columns] for item in items],
+                [[shown_field(item, key) for _, key in columns] for item in items],
                 [heading for heading, _ in columns],
                 title=title,
             )
@@ -160,9 +176,11 @@ class Output:
         elif self.form == "jsonl":
             self.line(item)
         else:
-            width = max((len(key) for key in item), default=0)
-            for key, value in item.items():
-                print(f"{key:<{width}}  {shown(value)}")
+            # Some items have a time both as a number and as text.
+            keys = [key for key in item if _without_unit(key) not in item.keys() - {key}]
+            width = max(map(len, keys), default=0)
+            for key in keys:
+                print(f"{key:<{width}}  {shown_field(item, key)}")
 
     def line(self, item: Mapping[str, Any]) -> None:
         print(json_line(item))
@@ -204,19 +222,48 @@ def table(rows: Iterable[Sequence[str]], headings: Sequence[str], *, title: str 
 
     out = Table(box=box.SIMPLE_HEAD, title=title or None, title_justify="left", pad_edge=False)
     rows = list(rows)
+    # In a pipe, the table is as wide as it needs to be, so that grep finds whole lines.
+    width = None if sys.stdout.isatty() else _PIPE_WIDTH
     for i, heading in enumerate(headings):
         numeric = bool(rows) and all(_is_number(row[i]) for row in rows)
-        out.add_column(heading, justify="right" if numeric else "left", overflow="fold")
+        longest = max((len(row[i]) for row in rows), default=0)
+        # Long names are folded, so that figures stay on one line and within the terminal.
+        is_short = 0 < longest <= _FIGURE_WIDTH_MAX
+        out.add_column(
+            heading,
+            justify="right" if numeric else "left",
+            overflow="fold",
+            no_wrap=is_short and (len(heading) <= longest or " " not in heading),
+        )
     for row in rows:
         out.add_row(*row)
-    # Into a pipe it is as wide as it needs to be: nobody wants lines cut for grep.
-    width = None if sys.stdout.isatty() else 400
     console = Console(file=sys.stdout, width=width, markup=False, emoji=False)
     console.print(out, crop=False)
 
 
 def _is_number(text: str) -> bool:
-    return text == "-" or text.replace(",", "").replace(".", "").isdigit()
+    return re.fullmatch(r"-|-?[0-9][0-9,.]*(ms|[smhd]| [KMGT]?i?B(/s)?)?", text) is not None
+
+
+def _without_unit(key: str) -> str:
+    return key.removesuffix("_ms").removesuffix("_at") if key.endswith("_ms") else key
+
+
+def shown_field(item: Mapping[str, Any], key: str) -> str:
+    """Shows a quantity with its unit, and a name as its user gave it."""
+    value = item.get(key)
+    if type(value) is int:
+        return shown_quantity(key, value) or shown(value)
+    is_name = key.endswith(_NAME_ENDINGS) or key in _TEXT_FIELDS
+    if is_name or (key == "name" and any(mark in item for mark in _STORED_NAME_MARKS)):
+        return shown_name(shown(value))
+    return shown(value)
+
+
+def shown_name(text: str) -> str:
+    """Restores the escaped names in a text."""
+    ctx = click.get_current_context(silent=True)
+    return readable(text, ctx.meta.get(FIND_HASHED_NAME) if ctx else None)
 
 
 def shown(value: object) -> str:
@@ -230,7 +277,7 @@ def shown(value: object) -> str:
     if isinstance(value, list | tuple):
         return ", ".join(map(shown, value))
     if isinstance(value, Mapping):
-        return ", ".join(f"{key} {shown(inner)}" for key, inner in value.items())
+        return ", ".join(f"{key} {shown_field({str(key): value[key]}, str(key))}" for key in value)
     if isinstance(value, bytes):
         return _shown_data(value)
     return _printable(str(value))
@@ -249,23 +296,3 @@ def _printable(text: str) -> str:
         return text
     quoted = json.dumps(text, ensure_ascii=False)  # leaves some control characters as they are
     return "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in quoted)
-
-
-def shown_time(ms: int) -> str:
-    """Local time; "-" for 0. Producers may give any number: one that is no time stays a number."""
-    if not ms:
-        return "-"
-    try:
-        moment = datetime.fromtimestamp(ms / 1000).astimezone()
-    except (ValueError, OverflowError, OSError):
-        return str(ms)
-    return moment.isoformat(sep=" ", timespec="milliseconds")
-
-
-def shown_bytes(count: int) -> str:
-    size = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if size < 1024:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1024
-    return f"{size:.1f} TiB"

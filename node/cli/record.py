@@ -11,9 +11,10 @@ from node.cli import failures
 from node.cli.completion import complete_topic
 from node.cli.groups import CommandGroup
 from node.cli.output import Output, as_dict, record_dict, shown_time
+from node.cli.read import parse_start
 from node.cli.session import parse_place, run, settings_of
-from node.cli.subscriptions import subscription_arguments
-from quorumq import Client
+from node.cli.subscriptions import queue_or_subscription_arguments, subscription_arguments
+from quorumq import Client, Start
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1.messaging_pb2 import SETTLEMENT_OUTCOME_NOT_FOUND
 
@@ -68,7 +69,7 @@ def get(ctx: click.Context, topic: str, partition: int, offset: int, value_only:
 
 
 @command.command("browse")
-@subscription_arguments
+@queue_or_subscription_arguments
 @click.option("--partition", type=click.IntRange(0), help="Show only this partition.")
 @click.option(
     "--state",
@@ -76,6 +77,14 @@ def get(ctx: click.Context, topic: str, partition: int, offset: int, value_only:
     type=click.Choice(list(_STATES)),
     multiple=True,
     help="Show only records in this state. Can be repeated.",
+)
+@click.option(
+    "--from",
+    "start",
+    callback=parse_start,
+    default="earliest",
+    metavar="START",
+    help="Begin at an offset, an ISO 8601 time, or a relative time such as -1h.",
 )
 @click.option("--key", help="Show only records with this key.")
 @click.option("--header", metavar="NAME[=VALUE]", help="Show only records with this header.")
@@ -94,6 +103,7 @@ def browse(
     subscription: str,
     partition: int | None,
     states: tuple[str, ...],
+    start: Start,
     key: str | None,
     header: str | None,
     count: int,
@@ -113,6 +123,7 @@ def browse(
             topic,
             subscription,
             partition=partition,
+            start=start,
             states=[_STATES[state] for state in states],
             key=None if key is None else key.encode(),
             header=(name, value.encode() if equals else None) if header else None,

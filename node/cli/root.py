@@ -32,6 +32,7 @@ COMMANDS = {
     "subscription": ("node.cli.subscriptions", "Create, inspect and manage subscriptions."),
     "exchange": ("node.cli.exchanges", "Manage exchanges and publish through them."),
     "queue": ("node.cli.queues", "Create, list, describe, purge and delete queues."),
+    "group": ("node.cli.consumer_groups", "List, describe and seek Kafka consumer groups."),
     "binding": ("node.cli.bindings", "Route from exchanges to queues and other exchanges."),
     "dlq": ("node.cli.dlq", "List, summarize, redrive and purge dead letters."),
     "trace": ("node.cli.trace", "Show where a record is and what became of it."),
@@ -67,7 +68,10 @@ class LazyCommands(CommandGroup):
         command = importlib.import_module(COMMANDS[cmd_name][0]).command
         assert isinstance(command, click.Command)
         if cmd_name not in _LOCAL_COMMANDS:
+            from node.cli.given_names import accept_given_names  # It imports gRPC.
+
             add_global_options(command)
+            accept_given_names(command)
         return command
 
     def resolve_command(

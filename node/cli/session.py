@@ -15,6 +15,7 @@ import uvloop
 
 from node.cli import failures, signals
 from node.cli.global_options import GlobalOptions
+from node.cli.output import shown_name
 from node.cli.target import ClusterTarget, resolve, with_flags
 from quorumq import Client
 from quorumq.errors import ACCESS_ERRORS, QuorumqError, TlsMismatch, Unavailable
@@ -125,7 +126,7 @@ def confirm(yes: bool, doing: str, question: str) -> None:
     if not yes:
         if not sys.stdin.isatty():
             raise click.UsageError(f"{doing} without a terminal needs --yes")
-        click.confirm(question, abort=True, err=True)
+        click.confirm(shown_name(question), abort=True, err=True)
 
 
 def parse_pairs(pairs: tuple[str, ...], *, option: str) -> list[tuple[str, str]]:

@@ -11,6 +11,7 @@ import click
 from node.cli import failures
 from node.cli.completion import complete_subscription, complete_topic
 from node.cli.configs import changes_given, config_option, reset_option, settings_given
+from node.cli.given_names import QUEUE_SUBSCRIPTION
 from node.cli.groups import CommandGroup
 from node.cli.numbers import Milliseconds
 from node.cli.output import Output, as_dict, shown_time
@@ -33,7 +34,7 @@ PARTITION_COLUMNS = (
     ("leased", "leased_records"),
     ("delayed", "delayed_records"),
     ("to dead letters", "dead_lettering_records"),
-    ("oldest ms", "oldest_unsettled_ms"),
+    ("oldest", "oldest_unsettled_ms"),
     ("settled below", "ack_floor"),
     ("trimmed", "retention_dropped_records"),
     ("expired", "ttl_dropped_records"),
@@ -45,6 +46,13 @@ PARTITION_COLUMNS = (
 subscription_arguments = options(
     click.argument("topic", shell_complete=complete_topic),
     click.argument("subscription", shell_complete=complete_subscription),
+)
+# A command that takes no further argument accepts a queue's name alone.
+queue_or_subscription_arguments = options(
+    click.argument("topic", shell_complete=complete_topic),
+    click.argument(
+        "subscription", shell_complete=complete_subscription, default=QUEUE_SUBSCRIPTION
+    ),
 )
 _with_settings = options(
     click.option(
@@ -72,7 +80,7 @@ _with_settings = options(
     ),
     config_option(pb.SubscriptionConfig),
 )
-_only_partitions = click.option(
+only_partitions = click.option(
     "--partition",
     "partitions",
     type=click.IntRange(0),
@@ -143,7 +151,7 @@ def list_subscriptions(ctx: click.Context, topic: str) -> None:
 
 
 @command.command("describe")
-@subscription_arguments
+@queue_or_subscription_arguments
 @click.pass_context
 def describe(ctx: click.Context, topic: str, subscription: str) -> None:
     """Show the settings of a subscription and its progress."""
@@ -158,7 +166,7 @@ def describe(ctx: click.Context, topic: str, subscription: str) -> None:
 
 
 @command.command("alter")
-@subscription_arguments
+@queue_or_subscription_arguments
 @_with_settings
 @reset_option
 @click.pass_context
@@ -182,7 +190,7 @@ def alter(
     Output(settings_of(ctx).output).one(_subscription_dict(run(ctx, work, changes=True)))
 
 
-class _SeekCommand(click.Command):
+class SeekCommand(click.Command):
     """Accepts a relative time such as -1h, which click would parse as the options -1 and -h."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -191,10 +199,10 @@ class _SeekCommand(click.Command):
         return super().parse_args(ctx, rewritten[:end] + args[end:])
 
 
-@command.command("seek", cls=_SeekCommand)
+@command.command("seek", cls=SeekCommand)
 @subscription_arguments
 @click.argument("start", callback=parse_start)
-@_only_partitions
+@only_partitions
 @click.pass_context
 def seek(
     ctx: click.Context, topic: str, subscription: str, start: Start, partitions: tuple[int, ...]
@@ -218,8 +226,8 @@ def seek(
 
 
 @command.command("purge")
-@subscription_arguments
-@_only_partitions
+@queue_or_subscription_arguments
+@only_partitions
 @click.option("--keep-sessions", is_flag=True, help="Keep the consumers of a queue connected.")
 @yes_option
 @click.pass_context

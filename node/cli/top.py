@@ -34,7 +34,7 @@ _COLUMNS = (
     ("done/s", "settled_per_s"),
     ("backlog", "backlog_records"),
     ("held", "leased_records"),
-    ("oldest ms", "oldest_unsettled_ms"),
+    ("oldest", "oldest_unsettled_ms"),
     ("stored", "stored"),
     ("no answer", "partitions_unknown"),
 )

@@ -11,7 +11,7 @@ from node.cli.completion import complete_topic
 from node.cli.configs import changes_given, config_option, reset_option, settings_given
 from node.cli.groups import CommandGroup
 from node.cli.numbers import Milliseconds
-from node.cli.output import Output, as_dict, shown_time, table
+from node.cli.output import Output, as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.session import confirm, options, run, settings_of, yes_option
 from node.metadata.topics.model import REPLICATION_FACTOR
 from quorumq import Client
@@ -21,8 +21,8 @@ _LIST_COLUMNS = (
     ("topic", "name"),
     ("partitions", "partitions"),
     ("replicas", "replication_factor"),
-    ("retention bytes", "retention_bytes"),
-    ("retention ms", "retention_ms"),
+    ("retention size", "retention_bytes"),
+    ("retention time", "retention_ms"),
     ("created", "created"),
     ("id", "topic_id"),
 )
@@ -33,7 +33,7 @@ _PARTITION_COLUMNS = (
     ("earliest", "earliest_offset"),
     ("latest", "latest_offset"),
     ("records", "record_count"),
-    ("bytes", "stored_bytes"),
+    ("size", "stored_bytes"),
     ("producers", "producer_count"),
     ("error", "error"),
 )
@@ -125,7 +125,7 @@ def describe(ctx: click.Context, name: str) -> None:
             print(f"partition {partition.partition} lost its majority, and was recovered {when}:")
             print("  acknowledged records from before may be missing")
     if described.subscriptions:
-        print(f"subscriptions: {', '.join(described.subscriptions)}")
+        print(f"subscriptions: {shown_name(', '.join(described.subscriptions))}")
 
 
 @command.command("alter")
@@ -247,17 +247,17 @@ def partition_row(partition: pb.PartitionDescription) -> list[str]:
         learner = "~" if replica.role == pb.REPLICA_ROLE_LEARNER else ""
         marks.append(f"{learner}{replica.node_id}{'*' if replica.in_sync else ''}")
     numbers = (
-        partition.earliest_offset,
-        partition.latest_offset,
-        partition.record_count,
-        partition.stored_bytes,
-        partition.producer_count,
+        f"{partition.earliest_offset:,}",
+        f"{partition.latest_offset:,}",
+        f"{partition.record_count:,}",
+        shown_bytes(partition.stored_bytes),
+        f"{partition.producer_count:,}",
     )
     is_known = not partition.HasField("error")
     return [
         str(partition.partition),
         str(partition.leader.node_id) if partition.HasField("leader") else "-",
         " ".join(marks),
-        *(f"{number:,}" if is_known else "-" for number in numbers),
+        *(number if is_known else "-" for number in numbers),
         "-" if is_known else partition.error.message,
     ]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from node.cli.output import enum_name, shown, shown_bytes, shown_time
+from node.cli.output import enum_name, shown, shown_bytes, shown_name, shown_time
+from node.cli.quantities import shown_duration
 from quorumq.v1 import admin_pb2 as pb
 
 _RANGES_MAX = 10
@@ -43,7 +44,7 @@ def _field(name: str, text: str, *, depth: int = 1) -> str:
 
 def _record(trace: pb.RecordTrace, title: str) -> Iterator[str]:
     partial = " (partial answer)" if trace.is_partial else ""
-    yield f"{title} {trace.topic} {trace.partition}:{trace.offset}{partial}"
+    yield f"{title} {shown_name(trace.topic)} {trace.partition}:{trace.offset}{partial}"
     if trace.presence in _ABSENCES:
         yield _field("state", _ABSENCES[trace.presence])
     if trace.append_time_ms:
@@ -61,8 +62,8 @@ def _record(trace: pb.RecordTrace, title: str) -> Iterator[str]:
     if trace.HasField("value_bytes"):
         yield _field("value", shown_bytes(trace.value_bytes))
     if trace.HasField("origin"):
-        yield _field("origin", _origin(trace.origin))
-    yield from (_field("note", shown(note)) for note in trace.notes)
+        yield _field("origin", shown_name(_origin(trace.origin)))
+    yield from (_field("note", shown_name(shown(note))) for note in trace.notes)
     for subscription in trace.subscriptions:
         yield ""
         yield from _subscription(trace, subscription)
@@ -85,7 +86,7 @@ def _subscription(trace: pb.RecordTrace, subscription: pb.SubscriptionTrace) -> 
     state = _STATES.get(subscription.deliveries[-1].state, "not known")
     redrives = len(subscription.deliveries) - 1
     after = f", after {redrives} redrive{'s' * (redrives > 1)}" if redrives else ""
-    yield f"  {subscription.name} ({kind}): {state}{after}"
+    yield f"  {shown_name(subscription.name)} ({kind}): {state}{after}"
     for number, delivery in enumerate(subscription.deliveries):
         if number:
             at = f"{shown_time(delivery.append_time_ms)}  " if delivery.append_time_ms else ""
@@ -103,9 +104,12 @@ def _delivery(delivery: pb.DeliveryTrace) -> Iterator[tuple[str, str]]:
         yield "given up", f"{shown_time(letter.at_ms)}  {shown(letter.reason)}"
         if letter.HasField("position"):
             position = letter.position
-            yield "dead letter", f"{letter.topic} {position.partition}:{position.offset}"
+            yield (
+                "dead letter",
+                f"{shown_name(letter.topic)} {position.partition}:{position.offset}",
+            )
         elif letter.topic:
-            yield "bound for", letter.topic
+            yield "bound for", shown_name(letter.topic)
     if delivery.delivery_count:
         yield "deliveries", shown(delivery.delivery_count)
     if delivery.HasField("position"):
@@ -114,8 +118,8 @@ def _delivery(delivery: pb.DeliveryTrace) -> Iterator[tuple[str, str]]:
         yield "owner" if delivery.HasField("position") else "held by", _holder(delivery.holder)
     for wait in delivery.waits:
         until = f" Due at {shown_time(wait.until_ms)}." if wait.HasField("until_ms") else ""
-        yield "why", shown(wait.message) + until
-    yield from (("note", shown(note)) for note in delivery.notes)
+        yield "why", shown_name(shown(wait.message)) + until
+    yield from (("note", shown_name(shown(note))) for note in delivery.notes)
 
 
 def _holder(holder: pb.TracedHolder) -> str:
@@ -123,7 +127,7 @@ def _holder(holder: pb.TracedHolder) -> str:
     if holder.lease_id:
         parts.append(f"lease {holder.lease_id}")
     if holder.HasField("remaining_ms"):
-        parts.append(f"{holder.remaining_ms / 1000:.1f} s left")
+        parts.append(f"{shown_duration(holder.remaining_ms)} left")
     return f"{shown(holder.consumer_name or 'unnamed consumer')} ({', '.join(parts)})"
 
 

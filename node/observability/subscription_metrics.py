@@ -61,7 +61,7 @@ _CONSUMERS = (
     "Consumers of the subscription, in the partition led by this node that has most of them; those"
     " of a stream have a partition each."
 )
-
+_POLLED = "Is 1 if a partition led by this node has served a pull from the queue within 5 minutes."
 _OLDEST = "Age of the oldest record that is not settled, in partitions led by this node."
 _DELAY = "Message TTL of a queue that has a dead-letter exchange and is led by this node."
 
@@ -77,6 +77,7 @@ class SubscriptionSums:
         self._consumers: dict[Names, int] = {}
         self._oldest_ms: dict[Names, int] = {}
         self._delay_ms: dict[Names, int] = {}
+        self._polled: dict[Names, None] = {}
         self._places = 0
 
     def add(self, local: LocalReplica) -> int:
@@ -103,6 +104,8 @@ class SubscriptionSums:
             for i, (name, _) in enumerate(_SUMS):
                 known[i] += getattr(told, name)
             self._oldest_ms[names] = max(self._oldest_ms.get(names, 0), told.oldest_unsettled_ms)
+            if local.is_polled(row.subscription_id):
+                self._polled[names] = None
             count = _consumers(machine, row.subscription_id)
             if not count and local.partition == 0:
                 count = len(group_members(self._catalog, topic, row)) or count
@@ -117,6 +120,7 @@ class SubscriptionSums:
             self._consumers.clear()
             self._oldest_ms.clear()
             self._delay_ms.clear()
+            self._polled.clear()
         labels = ["topic", "subscription"]
         for i, (name, meaning) in enumerate(_SUMS):
             family = GaugeMetricFamily(f"quorumq_subscription_{name}", meaning, labels=labels)
@@ -131,6 +135,10 @@ class SubscriptionSums:
         family = GaugeMetricFamily("quorumq_subscription_delay_seconds", _DELAY, labels=labels)
         for names, delay_ms in self._delay_ms.items():
             family.add_metric(names, delay_ms / 1000)
+        yield family
+        family = GaugeMetricFamily("quorumq_subscription_polled", _POLLED, labels=labels)
+        for names in self._polled:
+            family.add_metric(names, 1)
         yield family
         family = GaugeMetricFamily("quorumq_subscription_consumers", _CONSUMERS, labels=labels)
         for names, count in self._consumers.items():

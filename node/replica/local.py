@@ -21,7 +21,7 @@ import contextlib
 import logging
 import struct
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from cluster.api import OF_ONE_GROUP, Changes, Cluster, ControllerUnavailable, Group
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
@@ -37,6 +37,7 @@ logger = logging.getLogger(__name__)
 
 _IDENTITY = struct.Struct("<Q?")  # replica id, whether it was deleted
 _GROUPS_PER_YIELD = 256
+_POLLED_S = 300.0  # A queue counts as polled for this long after a pull.
 
 
 @dataclass(slots=True)
@@ -52,10 +53,22 @@ class LocalReplica:
     partition: int
     moved_index: int = 0
     letters_held_until: float = 0.0  # loop time; until then a backup keeps dead letters out
+    _pulled_at: dict[str, float] = field(default_factory=dict)  # loop time, by subscription id
 
     @property
     def group_id(self) -> int:
         return self.group.group_id
+
+    def note_pull(self, subscription_id: str) -> None:
+        """Notes a pull, which leaves no session behind once its records are settled."""
+        if subscription_id not in self._pulled_at:
+            self._pulled_at = {k: at for k, at in self._pulled_at.items() if self.is_polled(k)}
+        self._pulled_at[subscription_id] = asyncio.get_running_loop().time()
+
+    def is_polled(self, subscription_id: str) -> bool:
+        """Returns whether this replica has recently served a pull from the queue."""
+        at = self._pulled_at.get(subscription_id)
+        return at is not None and asyncio.get_running_loop().time() - at < _POLLED_S
 
     def moves_back(self) -> None:
         """Notes that the next proposal may move a subscription back."""

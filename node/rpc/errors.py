@@ -22,6 +22,7 @@ from cluster.interfaces import StorageError
 from cluster.tasks import TaskGroupClosing
 from node.partition import commands
 from node.records.ingest import BatchRefused
+from node.rpc.readable_names import readable
 from quorumq.channel import CallFailed
 from quorumq.errors import BY_REASON, QuorumqError
 from quorumq.v1 import errors_pb2 as pb
@@ -61,6 +62,7 @@ class RequestRefused(Exception):
         feature: str = "",
         violations: Iterable[tuple[str, str]] = (),
     ) -> None:
+        message = readable(message)
         super().__init__(f"{reason}: {message}")
         policy = KIND_OF[reason]
         self.error = error = pb.Error(

@@ -76,6 +76,8 @@ RULES = {
     "ListSessions": (DESCRIBE_QUEUE, QUEUE),
     "KickSession": (ADMIN_QUEUE, QUEUE),
     "Seek": (ADMIN_QUEUE, QUEUE),
+    "ListConsumerGroups": (EVERYONE, {}),
+    "DescribeConsumerGroup": (EVERYONE, {"name": "unknown"}),
     "Purge": (ADMIN_QUEUE, QUEUE),
     "BrowseRecords": (CONSUME_QUEUE, QUEUE),
     "CancelRecords": (ADMIN_QUEUE, QUEUE),

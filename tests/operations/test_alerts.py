@@ -193,7 +193,7 @@ def waiting_for_hours(delay, consumers):
     return AlertCase(5, series, SUBSCRIPTION, "2h 0m 0s")
 
 
-# A healthy delay queue is the quiet scenario of each case.
+# A healthy delay queue, or a polled one, is the quiet scenario of each case.
 DELAY_CASES = [
     (
         "QuorumqNobodyConsumes",
@@ -203,6 +203,19 @@ DELAY_CASES = [
                 of_queue("backlog_records", "9x200", "9x200"),
                 of_queue("consumers", "0x200", "0x200"),
                 of_queue("delay_seconds", "_", "60x200"),
+            ],
+            SUBSCRIPTION,
+            "9",
+        ),
+    ),
+    (
+        "QuorumqNobodyConsumes",
+        AlertCase(
+            10,
+            [
+                of_queue("backlog_records", "9x200", "9x200"),
+                of_queue("consumers", "0x200", "0x200"),
+                of_queue("polled", "_", "1x200"),
             ],
             SUBSCRIPTION,
             "9",

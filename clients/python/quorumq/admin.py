@@ -258,6 +258,19 @@ class Admin(ServiceCalls):
         pages = self._pages(methods.LIST_SUBSCRIPTIONS, request)
         return [found async for page in pages for found in page.subscriptions]
 
+    async def list_consumer_groups(
+        self, *, name_contains: str = "", with_lag: bool = False
+    ) -> list[pb.ConsumerGroupInfo]:
+        """Returns the Kafka consumer groups that the caller may see."""
+        request = pb.ListConsumerGroupsRequest(name_contains=name_contains, with_lag=with_lag)
+        pages = self._pages(methods.LIST_CONSUMER_GROUPS, request)
+        return [found async for page in pages for found in page.groups]
+
+    async def describe_consumer_group(self, name: str) -> pb.DescribeConsumerGroupResponse:
+        """Returns a group's members, their partitions and its lag. Raises SubscriptionNotFound."""
+        request = pb.DescribeConsumerGroupRequest(name=name)
+        return await self._call(methods.DESCRIBE_CONSUMER_GROUP, request)
+
     async def seek(
         self, topic: str, subscription: str, start: Start | Mapping[int, Start]
     ) -> dict[int, int]:
@@ -296,10 +309,11 @@ class Admin(ServiceCalls):
         states: Sequence[int] = (),
         key: bytes | None = None,
         header: tuple[str, bytes | None] | None = None,
+        start: Start = "earliest",
     ) -> AsyncIterator[pb.BrowsedRecord]:
         """What a queue subscription has not settled, by partition and offset: those in one of
         `states` (RecordState), with this key, with a header of this name and, unless None, this
-        value. Nothing is delivered by that."""
+        value. It begins at `start` in each partition, and delivers nothing."""
         name, value = header or ("", None)
         request = pb.BrowseRecordsRequest(
             topic=topic,
@@ -309,6 +323,7 @@ class Admin(ServiceCalls):
             key=key,
             header_name=name,
             header_value=value,
+            start=None if start == "earliest" else start_position(start),
         )
         async for page in self._pages(methods.BROWSE_RECORDS, request):
             for record in page.records:

@@ -92,6 +92,8 @@ class BlockingAdmin(_BlockingService[Admin]):
     delete_subscription = waiting(Admin.delete_subscription)
     describe_subscription = waiting(Admin.describe_subscription)
     list_subscriptions = waiting(Admin.list_subscriptions)
+    list_consumer_groups = waiting(Admin.list_consumer_groups)
+    describe_consumer_group = waiting(Admin.describe_consumer_group)
     seek = waiting(Admin.seek)
     purge = waiting(Admin.purge)
     cancel_records = waiting(Admin.cancel_records)

@@ -98,6 +98,12 @@ DESCRIBE_SUBSCRIPTION = _repeatable(
     admin.DescribeSubscriptionRequest, admin.DescribeSubscriptionResponse
 )
 LIST_SUBSCRIPTIONS = _repeatable(admin.ListSubscriptionsRequest, admin.ListSubscriptionsResponse)
+LIST_CONSUMER_GROUPS = _repeatable(
+    admin.ListConsumerGroupsRequest, admin.ListConsumerGroupsResponse
+)
+DESCRIBE_CONSUMER_GROUP = _repeatable(
+    admin.DescribeConsumerGroupRequest, admin.DescribeConsumerGroupResponse
+)
 GET_METADATA = _repeatable(admin.GetMetadataRequest, admin.GetMetadataResponse)
 LIST_OFFSETS = _repeatable(admin.ListOffsetsRequest, admin.ListOffsetsResponse)
 GET_RECORD = _repeatable(admin.GetRecordRequest, admin.GetRecordResponse)

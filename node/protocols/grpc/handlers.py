@@ -66,6 +66,8 @@ def _admin(admin: AdminApi) -> _Table:
         (methods.DELETE_SUBSCRIPTION, admin.delete_subscription),
         (methods.DESCRIBE_SUBSCRIPTION, admin.describe_subscription),
         (methods.LIST_SUBSCRIPTIONS, admin.list_subscriptions),
+        (methods.LIST_CONSUMER_GROUPS, admin.list_consumer_groups),
+        (methods.DESCRIBE_CONSUMER_GROUP, admin.describe_consumer_group),
         (methods.GET_METADATA, admin.get_metadata),
         (methods.LIST_OFFSETS, admin.list_offsets),
         (methods.GET_RECORD, admin.get_record),

@@ -27,6 +27,7 @@ from node.queues.replicated.views import BrokerCall, QueueViews
 from node.queues.spec import QueueChange, QueueSpec
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused
+from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.channel import Q, R
 from quorumq.v1 import queues_pb2 as pb
 
@@ -94,9 +95,13 @@ class ReplicatedQueue:
         """Describes the queue without its counts."""
         return _info_of(self._row)
 
-    async def count(self, call: Call, deadline: Deadline, *, renew: bool) -> pb.QueueInfo | None:
+    async def count(
+        self, call: Call, deadline: Deadline, *, renew: bool, is_poll: bool = False
+    ) -> pb.QueueInfo | None:
         """Asks the leaders, which first delete the queue if it is no longer wanted."""
-        request = pb.GetQueueRequest(name=self._row.subscription_id, renew=renew)
+        request = CountQueueRequest(
+            subscription_id=self._row.subscription_id, renew=renew, is_poll=is_poll
+        )
         counts = await self._ask(self._services.views.count, request, call, deadline)
         return None if counts is None else _with_counts(self._row, counts)
 
@@ -162,7 +167,7 @@ class ReplicatedQueue:
 
     async def _review(
         self,
-        operation: PartitionOperation[pb.GetQueueRequest, pb.QueueInfo],
+        operation: PartitionOperation[CountQueueRequest, pb.QueueInfo],
         call: Call,
         *,
         renew: bool,
@@ -172,7 +177,7 @@ class ReplicatedQueue:
         is_known = services.router.catalog.counters.machine_version >= features.CLAIMS
         if not (is_known and self._row.subscription_config.declared.auto_delete):
             operation = services.views.count
-        request = pb.GetQueueRequest(name=self._row.subscription_id, renew=renew)
+        request = CountQueueRequest(subscription_id=self._row.subscription_id, renew=renew)
         if (counts := await self._ask(operation, request, call, Deadline.of(call))) is None:
             await services.spread()
             return None
@@ -190,7 +195,7 @@ class ReplicatedQueue:
     async def _count_ready(self) -> int:
         """Returns the number of ready messages for a consumer, which is a use of the queue."""
         call = BrokerCall()
-        if (info := await self.count(call, Deadline.of(call), renew=True)) is None:
+        if (info := await self.count(call, Deadline.of(call), renew=True, is_poll=True)) is None:
             raise RequestRefused("SUBSCRIPTION_NOT_FOUND", f"there is no queue {self.key}")
         return info.ready_messages
 
@@ -201,7 +206,7 @@ class ReplicatedQueue:
                 await self._quiesce()
         except TimeoutError:
             raise RequestRefused("NO_LEADER", "the queue's leader has not answered") from None
-        request = pb.GetQueueRequest(name=self._row.subscription_id)
+        request = CountQueueRequest(subscription_id=self._row.subscription_id)
         counts = await self._ask(self._services.views.finish, request, call, deadline)
         return None if counts is None else _with_counts(self._row, counts)
 

@@ -19,6 +19,7 @@ from node.produce.overflow import records_in
 from node.queues.replicated.declarations import QueueDeclarations
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
+from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.v1 import queues_pb2 as pb
 
 logger = logging.getLogger(__name__)
@@ -44,7 +45,7 @@ class BrokerCall:
 class QueueViews:
     """Counts and purges queues, deletes abandoned ones, and guards full ones.
 
-    The `name` in a request is the id of the queue's subscription.
+    The `name` in a purge request is the id of the queue's subscription.
     """
 
     def __init__(
@@ -61,12 +62,10 @@ class QueueViews:
         self._dead_letters = dead_letters
         self._tasks = tasks
         self._deleting: set[str] = set()  # subscription ids
-        self.count = router.offer("queue.count", pb.GetQueueRequest, pb.QueueInfo, self._count)
-        self.claim = router.offer("queue.claim", pb.GetQueueRequest, pb.QueueInfo, self._claim)
-        self.release = router.offer(
-            "queue.unclaim", pb.GetQueueRequest, pb.QueueInfo, self._release
-        )
-        self.finish = router.offer("queue.finish", pb.GetQueueRequest, pb.QueueInfo, self._finish)
+        self.count = router.offer("queue.count", CountQueueRequest, pb.QueueInfo, self._count)
+        self.claim = router.offer("queue.claim", CountQueueRequest, pb.QueueInfo, self._claim)
+        self.release = router.offer("queue.unclaim", CountQueueRequest, pb.QueueInfo, self._release)
+        self.finish = router.offer("queue.finish", CountQueueRequest, pb.QueueInfo, self._finish)
         self.purge = router.offer(
             "queue.purge", pb.PurgeQueueRequest, pb.PurgeQueueResponse, self._purge, changes=True
         )
@@ -116,26 +115,28 @@ class QueueViews:
             raise abandoned()
         return leader
 
-    async def _count(self, local: LocalReplica, request: pb.GetQueueRequest) -> pb.QueueInfo:
-        leader = await self._leader(local, request.name)
+    async def _count(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
+        leader = await self._leader(local, request.subscription_id)
+        if request.is_poll:
+            local.note_pull(request.subscription_id)
         if request.renew:
             leader.lifetime.renew()
         return _counts(leader)
 
-    async def _claim(self, local: LocalReplica, request: pb.GetQueueRequest) -> pb.QueueInfo:
-        leader = await self._leader(local, request.name)
+    async def _claim(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
+        leader = await self._leader(local, request.subscription_id)
         leader.lifetime.claim()
         if request.renew:
             leader.lifetime.renew()
         return _counts(leader)
 
-    async def _release(self, local: LocalReplica, request: pb.GetQueueRequest) -> pb.QueueInfo:
-        (await self._leader(local, request.name)).lifetime.release()
+    async def _release(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
+        (await self._leader(local, request.subscription_id)).lifetime.release()
         return await self._count(local, request)
 
-    async def _finish(self, local: LocalReplica, request: pb.GetQueueRequest) -> pb.QueueInfo:
+    async def _finish(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         """Counts a queue that is about to be deleted. Its delayed messages count as ready."""
-        leader = await self._leader(local, request.name)
+        leader = await self._leader(local, request.subscription_id)
         await _route_dead_letters(leader)
         info = await self._count(local, request)
         info.ready_messages = leader.queue.backlog_records(local.store.machine.next_offset)

@@ -273,7 +273,7 @@ def test_a_partition_without_a_leader_does_not_look_empty() -> None:
     )
     error = errors_pb2.Error(message="the partition has no leader")
     leaderless = pb.PartitionDescription(partition=1, replicas=[replica], error=error)
-    assert partition_row(led) == ["0", "2", "2", "0", "7,000", "0", "0", "0", "-"]
+    assert partition_row(led) == ["0", "2", "2", "0", "7,000", "0", "0 B", "0", "-"]
     assert partition_row(leaderless) == ["1", "-", "2", *"-----", error.message]
     first, second = partition_dicts(pb.DescribeTopicResponse(partitions=[led, leaderless]))
     assert first["latest_offset"] == 7_000

@@ -322,6 +322,7 @@ class PullService:
     ) -> own.PullLookResponse:
         _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         leader.lifetime.pull_count += 1
+        local.note_pull(request.subscription_id)
         holds = request.session_id in leader.queue.session_numbers
         if not holds:
             await _refresh_supply(local, leader)
@@ -365,6 +366,7 @@ class PullService:
         _, leader = self._dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
         is_repeat = session_id in leader.queue.session_numbers
         leader.lifetime.pull_count += 1
+        local.note_pull(request.consumer.subscription_id)
         if not is_repeat and not await _may_find_records(local, leader, request):
             return own.PullPartitionResponse()
         changed = asyncio.Event()

@@ -1,0 +1,67 @@
+"""Formats times, durations and sizes for people, by the names of their fields."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+_DURATION_UNITS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1))
+_SIZE_UNITS = (
+    *(("TiB", 1 << 40), ("TB", 10**12), ("GiB", 1 << 30), ("GB", 10**9)),
+    *(("MiB", 1 << 20), ("MB", 10**6), ("KiB", 1 << 10)),
+)
+_TIME_ENDINGS = ("_at_ms", "timestamp_ms", "_time_ms", "until_ms", "now_ms")
+# These fields are measured, so they are rounded. Other durations are settings.
+_MEASURED = frozenset(("oldest", "silent", "remaining", "age", "skew", "uptime"))
+
+
+def shown_quantity(field: str, value: int) -> str | None:
+    """Returns None if the field's name has no unit."""
+    words = field.split("_")
+    if field.endswith(_TIME_ENDINGS):
+        return shown_time(value)
+    if "ms" in words:
+        return shown_duration(value, is_exact=_MEASURED.isdisjoint(words))
+    if "bytes" in words:
+        return _shown_size(value) + ("/s" if "per" in words else "")
+    return None
+
+
+def shown_duration(ms: int, *, is_exact: bool = False) -> str:
+    """Returns text such as `7d`. An exact duration can be passed to an option again."""
+    if not ms:
+        return "0"
+    for unit, factor in _DURATION_UNITS:
+        if is_exact and ms % factor == 0:
+            return f"{ms // factor}{unit}"
+        if not is_exact and abs(ms) >= factor:
+            return f"{ms / factor:.1f}".removesuffix(".0") + unit
+    raise AssertionError("every duration is a number of milliseconds")
+
+
+def shown_time(ms: int) -> str:
+    """Returns the local time, or "-" for 0. A number that is no time, which producers may send,
+    stays a number."""
+    if not ms:
+        return "-"
+    try:
+        moment = datetime.fromtimestamp(ms / 1000).astimezone()
+    except (ValueError, OverflowError, OSError):
+        return str(ms)
+    return moment.isoformat(sep=" ", timespec="milliseconds")
+
+
+def shown_bytes(count: int) -> str:
+    size = float(count)
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size < 1024:
+            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
+        size /= 1024
+    return f"{size:.1f} TiB"
+
+
+def _shown_size(count: int) -> str:
+    """Keeps the unit in which a limit was probably given."""
+    for unit, factor in _SIZE_UNITS:
+        if count % factor == 0 and 0 < count // factor < 1024:
+            return f"{count // factor} {unit}"
+    return shown_bytes(count)
