@@ -19,7 +19,7 @@ GENERATOR := clients/python/hatch_build.py
 .DEFAULT_GOAL := setup
 .PHONY: help setup proto generate lint released format test test-integration test-in-process test-all \
   stress test-install test-compatibility \
-  stress-simulated stress-real jepsen fuzz adapters test-clients test-languages test-operations \
+  stress-simulated stress-real jepsen jepsen-install fuzz adapters lint-programs test-clients test-languages test-operations \
   test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-benchmarks \
   soak demo cluster wheels lock clean
 
@@ -98,8 +98,8 @@ test-in-process: setup
 	nice $(PYTEST_IN_PROCESS) -m '$(QUICK)' $(IN_PROCESS_TESTS)
 
 test-all: ## Run every test, including more seeds, parity, fuzzing and all fault runs (takes hours)
-	$(MAKE) --no-print-directory EXHAUSTIVE=1 test stress test-install test-compatibility test-operations \
-	  test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-clients test-languages \
+	$(MAKE) --no-print-directory EXHAUSTIVE=1 test stress lint-programs test-install test-compatibility \
+	  test-operations test-sqs test-kafka test-kafka-parity test-amqp test-amqp-parity test-clients test-languages \
 	  test-benchmarks fuzz jepsen
 
 # These tests mostly wait.
@@ -130,6 +130,10 @@ test-compatibility: setup ## Test data and programs of earlier releases (needs t
 jepsen: setup ## Inject faults into a five-node cluster (needs root)
 	$(PY) -m jepsen suite $(if $(EXHAUSTIVE),full,ci)
 
+# A fault run does this itself if necessary.
+jepsen-install: setup
+	$(PY) -c 'from jepsen.installation import install; install()'
+
 # atheris has wheels for few platforms, so it is kept out of the lock and of the environment.
 .venv/fuzz/atheris: | $(PY)
 	$(PY) -m pip install --quiet --disable-pip-version-check --target .venv/fuzz 'atheris>=3,<4'
@@ -146,8 +150,13 @@ in_libraries = printf '%s\n' $(LIBRARIES) | xargs -P 2 -I % $(MAKE) --no-print-d
 adapters: setup ## Build the conformance adapters of the Go, Java and TypeScript libraries
 	$(call in_libraries,adapter)
 
-test-clients: setup ## Lint and unit-test the Go, Java and TypeScript libraries (needs their toolchains)
-	$(call in_libraries,lint test)
+lint-programs: adapters ## Lint the console, those libraries and the suites' client programs, and build the latter
+	$(MAKE) --no-print-directory -C node/console lint
+	$(call in_libraries,lint)
+	for suite in sqs kafka amqp; do $(MAKE) --no-print-directory -C tests/$$suite lint programs || exit; done
+
+test-clients: setup ## Unit-test the Go, Java and TypeScript libraries (needs their toolchains)
+	$(call in_libraries,test)
 
 # Some of these tests are bound by the CPU and have deadlines, so nothing else may run beside them.
 test-languages: CLUSTERS = 2
@@ -155,18 +164,17 @@ test-languages: adapters ## Run the conformance suite of all client libraries (n
 	$(PYTEST_REAL_NODES) tests/languages
 
 # Prometheus, Helm, Kubernetes and SeaweedFS are installed from conda-forge into .cache/programs.
-test-operations: setup ## Test the console, deployment files and backups (needs Chromium, Node.js and micromamba)
-	$(MAKE) --no-print-directory -C node/console lint
+test-operations: setup ## Test the console, deployment files and backups (needs Chromium and micromamba)
 	$(PYTEST_REAL_NODES) tests/operations
 
 test-sqs: CLUSTERS = 2
 test-sqs: setup ## Test the SQS protocol with AWS SDKs and Celery (needs Go and Node.js)
-	$(MAKE) --no-print-directory -C tests/sqs lint programs
+	$(MAKE) --no-print-directory -C tests/sqs programs
 	$(PYTEST_REAL_NODES) tests/sqs
 
 test-kafka: CLUSTERS = 2
 test-kafka: setup ## Test the Kafka protocol with real clients and tools (needs Go, Java, Maven and kcat)
-	$(MAKE) --no-print-directory -C tests/kafka lint programs
+	$(MAKE) --no-print-directory -C tests/kafka programs
 	$(PYTEST_REAL_NODES) --ignore tests/kafka/parity tests/kafka
 
 # Apache Kafka is installed from Maven Central into .cache/programs.
@@ -175,7 +183,7 @@ test-kafka-parity: setup ## Compare responses with those of Apache Kafka (needs 
 
 test-amqp: CLUSTERS = 2
 test-amqp: setup ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Maven and Node.js)
-	$(MAKE) --no-print-directory -C tests/amqp lint programs
+	$(MAKE) --no-print-directory -C tests/amqp programs
 	$(PYTEST_REAL_NODES) --ignore tests/amqp/parity tests/amqp
 
 # RabbitMQ is installed from conda-forge into .cache/programs.
