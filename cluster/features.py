@@ -55,3 +55,7 @@ MANY_CAPTURES: Final = 10  # A node keeps hundreds of backup captures open.
 
 IMPORTED_PASSWORDS: Final = 11  # A user can have a password hash from RabbitMQ.
 PLUGIN_EXCHANGES: Final = 11  # Delayed and consistent-hash exchanges.
+
+MANY_GROUPS: Final = 11  # Stream subscriptions have limits of their own.
+IDLE_MARKS: Final = 11  # The catalog records since when a subscription has been unused.
+KAFKA_SECURITY: Final = 11  # The ACL actions of Kafka's bindings, and single SCRAM credentials.

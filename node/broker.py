@@ -21,7 +21,6 @@ from node.config import default_of
 from node.metadata.catalog import TopicCatalog
 from node.metadata.catalog_codec import CATALOG_CODEC
 from node.metadata.partition_router import PartitionRouter
-from node.metadata.topics.model import SubscriptionKind
 from node.metadata.topics.topic_settings import settings_of_number
 from node.observability.counters import NodeCounters
 from node.replica.compactor import KeyCompactor
@@ -92,6 +91,7 @@ class Broker:
                 row.subscription_id for row in catalog.subscriptions_of(topic)
             ],
             is_deleted=catalog.is_deleted,
+            deletions=lambda: catalog.deleted_subscription_count,
             is_nameless=lambda producer_id: catalog.producer_by_id(producer_id) is None,
             machine_version=lambda: catalog.counters.machine_version,
             damaged=self._repair,
@@ -112,11 +112,7 @@ class Broker:
         compactor = KeyCompactor(
             self.replicas,
             settings_of=lambda topic: settings_of_number(catalog, topic),
-            queues_of=lambda topic: [
-                row.subscription_id
-                for row in catalog.subscriptions_of(topic)
-                if row.kind is SubscriptionKind.QUEUE
-            ],
+            queues_of=lambda topic: [row.subscription_id for row in catalog.queues_of(topic)],
             damaged=self._repair,
             interval_ms=interval_ms,
         )

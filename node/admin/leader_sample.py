@@ -11,6 +11,7 @@ from cluster.api import Cluster
 from cluster.interfaces import CorruptRow
 from node.consume.dead_letters.pending import PendingLetters
 from node.metadata.objects.group_records import group_members
+from node.metadata.objects.group_summary import monitored_subscriptions
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Subscription, Topic
 from node.partition.machine import PartitionMachine
@@ -42,7 +43,7 @@ class LeaderSampler:
             await self._step()
             if not led:
                 continue
-            rows = self._router.catalog.subscriptions_of(topic.number)
+            rows = monitored_subscriptions(self._router.catalog, topic)
             if self._places + len(led) * len(rows) > PLACES_MAX:
                 rows = []
             self._places += len(led) * len(rows)

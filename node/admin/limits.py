@@ -56,6 +56,8 @@ LIMITS = {
     "replication_factor_max": model.REPLICATION_FACTOR_MAX,
     "subscriptions_max": topic_model.SUBSCRIPTIONS_MAX,
     "subscriptions_per_topic_max": topic_model.SUBSCRIPTIONS_PER_TOPIC_MAX,
+    "streams_max": topic_model.STREAMS_MAX,
+    "streams_per_topic_max": topic_model.STREAMS_PER_TOPIC_MAX,
     "named_producers_max": topic_model.NAMED_PRODUCERS_MAX,
     "consumer_groups_max": groups.GROUPS_MAX,
     "members_per_group_max": groups.GROUP_MEMBERS_MAX,

@@ -74,7 +74,6 @@ def sources_of(catalog: TopicCatalog, dead_letter_topic: str) -> list[str]:
         topic.name
         for topic in catalog.topics()
         if any(
-            dead_letter_topic in finder.targets_of(row)
-            for row in catalog.subscriptions_of(topic.number)
+            dead_letter_topic in finder.targets_of(row) for row in catalog.queues_of(topic.number)
         )
     ]

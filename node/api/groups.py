@@ -1,7 +1,7 @@
 """Defines the calls of consumer groups, each with the rights that it needs.
 
-A group has no ACL entries of its own. A right on a group is that right on the subscription of the
-group's name, in every topic that the group uses.
+A right on a group is that right on the subscription of the group's name, in the topics that the
+group uses. `node.api.group_rights` decides which of those topics count.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from collections.abc import (
     Awaitable,
     Callable,
     Iterable,
-    Iterator,
     Mapping,
     Sequence,
 )
@@ -23,8 +22,9 @@ from typing import TypeVar
 from node.api.admission import Admission
 from node.api.changes import admitted_change
 from node.api.context import RequestContext
+from node.api.group_rights import may_delete, may_join, may_use, topic_rights
 from node.api.rules import denied, missing_right
-from node.auth.permissions import Action, Permission
+from node.auth.permissions import Action
 from node.consume.groups.commits import Failure, Failures
 from node.consume.groups.coordinator import GroupCoordinator
 from node.consume.groups.hosted import HostedGroup
@@ -94,8 +94,8 @@ class GroupApi:
 
     async def join(self, name: str, request: GroupJoin, context: RequestContext) -> GroupJoined:
         """Returns when the rebalance has chosen the members of the next generation."""
-        async with self._open("JoinGroup", name, context, Action.CONSUME) as (term, group):
-            self._require("JoinGroup", context, _rights(Action.CONSUME, group, request.topics))
+        async with self._open("JoinGroup", name, context, None) as (term, group):
+            self._require("JoinGroup", context, may_join(group, request, context))
             if not request.topics and not self._may_consume_anything(context):
                 raise self._denial("JoinGroup", context, denied("the caller may consume nothing"))
             principal = context.principal.name
@@ -103,17 +103,20 @@ class GroupApi:
 
     async def sync(self, name: str, request: GroupSync, context: RequestContext) -> GroupSynced:
         """Returns when the leader's assignment is replicated."""
-        async with self._open("SyncGroup", name, context, Action.CONSUME) as (term, group):
+        async with self._open("SyncGroup", name, context, Action.CONSUME, [request.claim]) as (
+            term,
+            group,
+        ):
             return await self._coordinator.membership.sync(term, group, request)
 
     async def heartbeat(self, name: str, claim: MemberClaim, context: RequestContext) -> None:
-        async with self._open("Heartbeat", name, context, Action.CONSUME) as (term, group):
+        async with self._open("Heartbeat", name, context, Action.CONSUME, [claim]) as (term, group):
             group.machine.heartbeat(claim, term.now_ms)
 
     async def leave(
         self, name: str, claims: Sequence[MemberClaim], context: RequestContext
     ) -> list[GroupError | None]:
-        async with self._open("LeaveGroup", name, context, Action.CONSUME) as (term, group):
+        async with self._open("LeaveGroup", name, context, Action.CONSUME, claims) as (term, group):
             return await self._coordinator.membership.leave(term, group, claims)
 
     async def commit(
@@ -123,7 +126,10 @@ class GroupApi:
         offsets: Mapping[PartitionName, CommittedOffset],
         context: RequestContext,
     ) -> Failures:
-        async with self._open("OffsetCommit", name, context, Action.CONSUME) as (term, group):
+        async with self._open("OffsetCommit", name, context, Action.CONSUME, [claim]) as (
+            term,
+            group,
+        ):
             failures = self._forbidden("OffsetCommit", context, Action.CONSUME, group, offsets)
             allowed = {key: offset for key, offset in offsets.items() if key not in failures}
             commits, principal = self._coordinator.commits, context.principal.name
@@ -132,13 +138,17 @@ class GroupApi:
     async def fetch_offsets(
         self, name: str, partitions: Sequence[PartitionName] | None, context: RequestContext
     ) -> tuple[dict[PartitionName, CommittedOffset], Failures]:
-        """Returns the offsets that exist. None stands for all partitions of the group's topics."""
+        """Returns the offsets that exist. None stands for all that the caller may describe."""
         action = Action.DESCRIBE if partitions is None else None
         async with self._open("OffsetFetch", name, context, action) as (term, group):
-            asked = partitions or ()
-            failures = self._forbidden("OffsetFetch", context, Action.DESCRIBE, group, asked)
-            allowed = None if partitions is None else [one for one in asked if one not in failures]
-            return await self._coordinator.commits.fetch(term, group, allowed), failures
+            commits = self._coordinator.commits
+            if partitions is None:
+                rights = topic_rights(Action.DESCRIBE, group, sorted(group.topics))
+                topics = [right.topic for right in rights if right.topic and context.has(right)]
+                return await commits.fetch(term, group, commits.partitions_of(topics)), {}
+            failures = self._forbidden("OffsetFetch", context, Action.DESCRIBE, group, partitions)
+            allowed = [one for one in partitions if one not in failures]
+            return await commits.fetch(term, group, allowed), failures
 
     async def describe(self, name: str, context: RequestContext) -> GroupDescription:
         async with self._open("DescribeGroup", name, context, Action.DESCRIBE) as (_, group):
@@ -148,8 +158,8 @@ class GroupApi:
 
     async def allowed_actions(self, name: str, context: RequestContext) -> Sequence[Action]:
         async with self._open("DescribeGroup", name, context, Action.DESCRIBE) as (_, group):
-            actions = (Action.DESCRIBE, Action.CONSUME, Action.ADMIN)
-            return [a for a in actions if all(map(context.has, _group_rights(a, group, context)))]
+            actions = [a for a in (Action.DESCRIBE, Action.CONSUME) if may_use(a, group, context)]
+            return [*actions, Action.ADMIN] if may_delete(group, context) else actions
 
     async def list_groups(self, context: RequestContext) -> Sequence[GroupDescription]:
         """Returns the visible groups without their members. Only the coordinator has any."""
@@ -165,8 +175,7 @@ class GroupApi:
             found = []
             for number, key in enumerate(stored_keys(self._admission.catalog), 1):
                 with suppress(GroupRefused), term.open(key) as group:
-                    rights = _group_rights(Action.DESCRIBE, group, context)
-                    if group.exists and all(map(context.has, rights)):
+                    if group.exists and may_use(Action.DESCRIBE, group, context):
                         found.append(replace(group.machine.describe(group.name), members=()))
                 if number % _GROUPS_PER_TURN == 0:
                     await asyncio.sleep(0)
@@ -176,7 +185,8 @@ class GroupApi:
 
     async def delete(self, name: str, context: RequestContext) -> None:
         """Deletes a group without members, together with its subscriptions."""
-        async with self._open("DeleteGroup", name, context, Action.ADMIN) as (term, group):
+        async with self._open("DeleteGroup", name, context, None) as (term, group):
+            self._require("DeleteGroup", context, may_delete(group, context))
             removal = self._coordinator.removal
             await self._audited(
                 "DeleteGroup", group, context, lambda: removal.delete_group(term, group)
@@ -195,7 +205,12 @@ class GroupApi:
 
     @asynccontextmanager
     async def _open(
-        self, operation: str, name: str, context: RequestContext, action: Action | None
+        self,
+        operation: str,
+        name: str,
+        context: RequestContext,
+        action: Action | None,
+        claims: Sequence[MemberClaim] = (),
     ) -> AsyncIterator[tuple[CoordinatorTerm, HostedGroup]]:
         """The block begins in the same turn as the check, so the group cannot gain a topic in
         between. The coordinator leads the controller, so its ACL entries are current."""
@@ -207,7 +222,7 @@ class GroupApi:
             term = self._coordinator.term()
             with term.open(key, name) as group:
                 if action is not None:
-                    self._require(operation, context, _group_rights(action, group, context))
+                    self._require(operation, context, may_use(action, group, context, claims))
                 yield term, group
 
     async def _audited(
@@ -233,10 +248,8 @@ class GroupApi:
                 raise refused.__cause__ from None
             raise
 
-    def _require(
-        self, operation: str, context: RequestContext, permissions: Iterable[Permission]
-    ) -> None:
-        if context.authorizer is not None and not all(map(context.has, permissions)):
+    def _require(self, operation: str, context: RequestContext, is_allowed: bool) -> None:
+        if not is_allowed:
             # The denial does not name the topic, which the caller may not know.
             text = f"{context.principal.name} lacks a right on a topic of the consumer group"
             raise self._denial(operation, context, denied(text))
@@ -250,7 +263,7 @@ class GroupApi:
         partitions: Iterable[PartitionName],
     ) -> Failures:
         partitions = list(partitions)
-        rights = _rights(action, group, dict.fromkeys(topic for topic, _ in partitions))
+        rights = topic_rights(action, group, dict.fromkeys(topic for topic, _ in partitions))
         lacking = [right for right in rights if not context.has(right)]
         if lacking:
             self._denial(operation, context, missing_right(context, lacking[0]))
@@ -267,19 +280,3 @@ class GroupApi:
             rule.action in (Action.CONSUME, Action.ADMIN)
             for rule in context.authorizer.rules_of(context.principal)
         )
-
-
-def _rights(action: Action, group: HostedGroup, topics: Iterable[str]) -> Iterator[Permission]:
-    return (Permission(action, topic, group.key) for topic in topics)
-
-
-def _group_rights(
-    action: Action, group: HostedGroup, context: RequestContext
-) -> Iterator[Permission]:
-    """A group without topics belongs to its creator, but any consumer may take an empty one."""
-    if topics := group.guarded_topics():
-        yield from _rights(action, group, sorted(topics))
-    elif group.owner != context.principal.name and (
-        group.machine.members or (group.exists and action is not Action.CONSUME)
-    ):
-        yield Permission(action)

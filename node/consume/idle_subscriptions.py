@@ -1,53 +1,81 @@
 """Deletes subscriptions that have been unused for `idle_expiry_ms`.
 
-The leader of partition 0 polls all partitions for the sessions, owners and commits in their logs.
-It thus sees consumers of other partitions, even those that are cut off from partition 0 or came and
-went between two polls. Only the clock is not replicated. It restarts at a new leader, and when a
-partition does not answer.
+The leader of partition 0 polls the subscription's use a few times per expiry period, and measures
+how long it has stayed the same. It stores the beginning of that time in the catalog, once, so that
+the next leader continues from there. Between polls, the work does not depend on the number of
+subscriptions.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from cluster import features
 from cluster.controller import commands as c
 from cluster.tasks import TaskGroup
 from node.consume.passing_time import passing_ms
 from node.consume.queue.leader.registry import DispatcherRegistry
+from node.consume.subscription_use import IN_USE, SubscriptionUseProbe
 from node.metadata.catalog_access import CatalogAccess
-from node.metadata.objects.group_records import active_group, empty_generation
+from node.metadata.objects.group_records import active_group
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics import commands as t
-from node.metadata.topics.model import Subscription, Topic
-from node.metadata.topics.subscription_settings import IDLE_EXPIRY_MS_MAX, idle_expiry_ms
-from node.replica.local import LocalReplica
+from node.metadata.topics.model import IdleMark, Subscription, Topic
+from node.metadata.topics.subscription_settings import idle_expiry_ms
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_all
-from node.v1 import consume_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
+# After an election or an outage, consumers have this long to return. A shorter period starts again.
+GRACE_MS = 10_000
 _TICK_S = 1.0
 _POLLS = 4  # per expiry period; each one wakes all partitions
+_RECENT_POLL_MS = 3_600_000  # The end of a use is noticed within this time.
+_RETRY_MS = 5_000
 _ASK_S = 5.0
+_ROWS_PER_POLL = 200
+_PLACES_PER_POLL = 5_000  # A place is one subscription in one partition.
 
 
 @dataclass(slots=True)
 class _Clock:
-    """Holds how long a subscription had been unused at the last poll, which returned `seen`."""
+    """Measures the idleness of one subscription, in the time that this node has run."""
 
-    idle_ms: int = 0
-    since_poll_ms: int = IDLE_EXPIRY_MS_MAX  # The first poll is due at once.
-    seen: Sequence[pb.SubscriptionUse] = ()
-    group_generation: int = 0
+    row: Subscription
+    poll_at_ms: int = 0
+    mark: IdleMark | None = None  # None until the first poll
+    idle_from_ms: int = 0
+    spared_until_ms: int | None = None  # None until all partitions have answered
+    # The idle time includes the wall time that had passed before this node took over.
+    is_inherited: bool = False
+
+
+@dataclass(slots=True)
+class _TopicClocks:
+    rows: Sequence[Subscription] = ()
+    clocks: list[_Clock] = field(default_factory=list)
+    poll_at_ms: int = 0
     is_polling: bool = False
+
+    def follow(self, rows: Sequence[Subscription]) -> None:
+        """Keeps the clocks of known subscriptions. New and altered ones are due at once."""
+        known = {clock.row.number: clock for clock in self.clocks}
+        self.rows, self.clocks = rows, [known.get(row.number) or _Clock(row) for row in rows]
+        for clock, row in zip(self.clocks, rows, strict=True):
+            if clock.row is not row:
+                clock.row, clock.poll_at_ms = row, 0
+        self.schedule()
+
+    def schedule(self) -> None:
+        self.poll_at_ms = min(clock.poll_at_ms for clock in self.clocks)
 
 
 class IdleSubscriptions:
-    """Polls the subscriptions whose partition 0 this node leads, and answers such polls."""
+    """Expires the subscriptions of the topics whose partition 0 this node leads."""
 
     def __init__(
         self,
@@ -58,63 +86,115 @@ class IdleSubscriptions:
     ) -> None:
         self._router = router
         self._access = access
-        self._dispatchers = dispatchers
+        self._catalog = access.catalog
         self._tasks = tasks
-        self._clocks: dict[str, _Clock] = {}  # by subscription id
-        self._use = router.offer(
-            "subscription.use", pb.SubscriptionUseRequest, pb.SubscriptionUse, self._use_here
-        )
+        self._probe = SubscriptionUseProbe(router, dispatchers)
+        self._now_ms = 0
         tasks.start(self._watch(), name="idle subscriptions")
 
     async def _watch(self) -> None:
-        seen_version, expiring = 0, list[Subscription]()
+        catalog, seen_changes = self._catalog, 0
+        expiring: dict[int, list[Subscription]] = {}  # by topic number
+        led: dict[int, _TopicClocks] = {}
         async for elapsed_ms in passing_ms(_TICK_S):
-            catalog, clocks = self._access.catalog, self._clocks
-            if catalog.version != seen_version:
-                seen_version = catalog.version
-                expiring = [row for row in catalog.subscriptions() if idle_expiry_ms(row.settings)]
-            self._clocks = {}
-            for row in expiring:
-                topic = catalog.topic(row.topic)
-                if topic is None or self._router.led_here(topic.group_ids[0]) is None:
+            self._now_ms += elapsed_ms
+            if catalog.subscription_changes != seen_changes:
+                seen_changes, expiring = catalog.subscription_changes, {}
+                for row in catalog.subscriptions(with_hidden=True):
+                    if idle_expiry_ms(row.settings):
+                        expiring.setdefault(row.topic, []).append(row)
+            known, led = led, {}
+            for number, rows in expiring.items():
+                topic = catalog.topic(number)
+                if not topic or topic.is_hidden or not self._router.led_here(topic.group_ids[0]):
                     continue
-                clock = clocks.get(row.subscription_id, _Clock())
-                self._clocks[row.subscription_id] = clock
-                clock.since_poll_ms += elapsed_ms
-                is_due = clock.since_poll_ms * _POLLS >= idle_expiry_ms(row.settings)
-                if is_due and not clock.is_polling:
-                    clock.is_polling = True
-                    name = f"poll {row.subscription_id}"
-                    self._tasks.start(self._poll(topic, row, clock), name=name)
+                clocks = led[number] = known.get(number) or _TopicClocks()
+                if clocks.is_polling:
+                    continue
+                if clocks.rows is not rows:
+                    clocks.follow(rows)
+                if clocks.poll_at_ms <= self._now_ms:
+                    clocks.is_polling = True
+                    self._tasks.start(self._poll_due(topic, clocks), name=f"poll {topic.name}")
 
-    async def _poll(self, topic: Topic, row: Subscription, clock: _Clock) -> None:
-        elapsed_ms, clock.since_poll_ms = clock.since_poll_ms, 0
-        request = pb.SubscriptionUseRequest(subscription_id=row.subscription_id)
-        deadline = Deadline(_ASK_S)
+    async def _poll_due(self, topic: Topic, clocks: _TopicClocks) -> None:
+        due = [clock for clock in clocks.clocks if clock.poll_at_ms <= self._now_ms]
+        size = min(_ROWS_PER_POLL, _PLACES_PER_POLL // topic.partitions)
+        for at in range(0, len(due), size):
+            try:
+                await self._poll(topic, due[at : at + size])
+            except RequestRefused as refused:
+                logger.debug("the use of the subscriptions of %s is open: %s", topic.name, refused)
+                for clock in due[at:]:
+                    clock.poll_at_ms, clock.spared_until_ms = self._now_ms + _RETRY_MS, None
+                break
+        clocks.schedule()
+        clocks.is_polling = False
 
-        async def ask(group_id: int) -> pb.SubscriptionUse:
-            return await self._router.ask(group_id, self._use, request, deadline)
+    async def _poll(self, topic: Topic, clocks: Sequence[_Clock]) -> None:
+        """Raises RequestRefused if a partition or the controller does not answer."""
+        rows = [clock.row for clock in clocks]
+        digests = await self._probe.digests(topic, rows, Deadline(_ASK_S))
+        if (local := self._router.led_here(topic.group_ids[0])) is None:
+            raise RequestRefused("NO_LEADER", "another node leads partition 0")
+        wall_ms = local.store.stamp().wall_time_ms
+        marks, expired = [], []
+        for clock, digest in zip(clocks, digests, strict=True):
+            mark = self._observe(clock, digest, wall_ms)
+            if self._schedule(clock, wall_ms):
+                expired.append(clock.row)
+            elif self._is_news(mark, clock.row):
+                marks.append(mark)
+        await ask_all(expired, lambda row: self._delete(topic, row))
+        if marks:
+            command = t.SetIdleMarks(marks=tuple(marks))
+            await self._access.command(lambda: command, c.Done, Deadline(_ASK_S))
 
-        answers = await ask_all(topic.group_ids, ask)
-        seen = [answer for answer in answers if isinstance(answer, pb.SubscriptionUse)]
-        is_idle = seen == clock.seen and not any(answer.is_used for answer in seen)
-        # The members of a consumer group leave no trace in the partitions unless they commit.
-        catalog = self._access.catalog
-        generation = empty_generation(catalog, topic, row)
-        is_idle &= generation == clock.group_generation and not active_group(catalog, topic, row)
-        clock.group_generation = generation
-        clock.idle_ms = clock.idle_ms + elapsed_ms if is_idle else 0
-        clock.seen = seen if len(seen) == topic.partitions else ()
-        if clock.idle_ms >= idle_expiry_ms(row.settings):
-            await self._delete(topic, row)
-        clock.is_polling = False
+    def _observe(self, clock: _Clock, digest: bytes, wall_ms: int) -> IdleMark:
+        """Applies the result of a poll. Returns the mark that the catalog should have."""
+        number, last = clock.row.number, clock.mark
+        stored = self._catalog.idle_marks.get(number)
+        if last is None and stored and stored.digest == digest and stored.since_ms <= wall_ms:
+            clock.mark, clock.is_inherited = stored, True
+            clock.idle_from_ms = self._now_ms - (wall_ms - stored.since_ms)
+        elif last is None or last.digest != digest or digest == IN_USE:
+            clock.mark = IdleMark(subscription=number, digest=digest, since_ms=wall_ms)
+            clock.idle_from_ms, clock.is_inherited = self._now_ms, False
+            if last is not None:  # A busy subscription must not cause a write at every poll.
+                return IdleMark(subscription=number)
+        assert clock.mark is not None
+        return clock.mark
+
+    def _schedule(self, clock: _Clock, wall_ms: int) -> bool:
+        """Sets the time of the next poll. Returns whether the subscription has expired."""
+        now_ms, period_ms = self._now_ms, idle_expiry_ms(clock.row.settings)
+        if clock.spared_until_ms is None:
+            clock.spared_until_ms = now_ms + min(period_ms, GRACE_MS)
+        idle_ms = now_ms - clock.idle_from_ms
+        if clock.is_inherited and clock.mark and wall_ms - clock.mark.since_ms < idle_ms - GRACE_MS:
+            # The wall clock was ahead when this node took over.
+            idle_ms = max(0, wall_ms - clock.mark.since_ms)
+            clock.idle_from_ms = now_ms - idle_ms
+        left_ms = max(period_ms - idle_ms, clock.spared_until_ms - now_ms)
+        step_ms = period_ms // _POLLS if idle_ms else min(period_ms // _POLLS, _RECENT_POLL_MS)
+        clock.poll_at_ms = now_ms + (min(step_ms, left_ms) if left_ms > 0 else _RETRY_MS)
+        return left_ms <= 0
+
+    def _is_news(self, mark: IdleMark, row: Subscription) -> bool:
+        stored = self._catalog.idle_marks.get(row.number)
+        if not mark.digest:
+            return stored is not None
+        is_enabled = self._catalog.counters.machine_version >= features.IDLE_MARKS
+        return is_enabled and mark != stored and idle_expiry_ms(row.settings) > GRACE_MS
 
     async def _delete(self, topic: Topic, row: Subscription) -> None:
         """Deletes it unless it was altered meanwhile. Each partition then drops its own state."""
 
         def command() -> t.DeleteSubscription:
-            if self._access.catalog.subscription_by_id(row.subscription_id) != row:
+            if self._catalog.subscription_by_id(row.subscription_id) != row:
                 raise RequestRefused("SUBSCRIPTION_NOT_FOUND", "it was altered or deleted")
+            if active_group(self._catalog, topic, row):
+                raise RequestRefused("OPERATION_CONFLICT", "its group has members again")
             return t.DeleteSubscription(subscription_id=row.subscription_id)
 
         try:
@@ -123,22 +203,3 @@ class IdleSubscriptions:
             logger.info("subscription %s of %s stays for now: %s", row.name, topic.name, refused)
         else:
             logger.info("subscription %s of %s was idle and is deleted", row.name, topic.name)
-
-    async def _use_here(
-        self, local: LocalReplica, request: pb.SubscriptionUseRequest
-    ) -> pb.SubscriptionUse:
-        await local.group.read_index()
-        machine, subscription_id = local.store.machine, request.subscription_id
-        if (queue := machine.queues.get(subscription_id)) is not None:
-            _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
-            # Pulls that found nothing are known to one leader only.
-            marks = local.store.leader_term, leader.lifetime.pull_count, queue.next_session
-            return pb.SubscriptionUse(
-                is_used=bool(queue.sessions or leader.supply.watchers), marks=marks
-            )
-        if (position := machine.positions.get(subscription_id)) is None:
-            return pb.SubscriptionUse()
-        return pb.SubscriptionUse(
-            is_used=subscription_id in machine.positions.owners,
-            marks=(position.generation, position.log_time_ms),
-        )

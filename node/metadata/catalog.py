@@ -33,6 +33,7 @@ class TopicCatalog(RoutingTables, Catalog):
         t.CreateSubscription: apply_topics.create_subscription,
         t.AlterSubscription: apply_topics.alter_subscription,
         t.DeleteSubscription: apply_topics.delete_subscription,
+        t.SetIdleMarks: apply_topics.set_idle_marks,
         t.AllocateProducerIds: apply_topics.allocate_producer_ids,
         t.AdvanceVersion: apply_topics.advance_version,
         t.OpenNamedProducer: apply_topics.open_named_producer,

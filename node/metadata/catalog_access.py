@@ -24,10 +24,9 @@ from node.metadata.partition_router import full_name, require_topic
 from node.metadata.routing import commands as x
 from node.metadata.routing.apply import full_routing_limit
 from node.metadata.topics import commands as t
+from node.metadata.topics.apply import subscription_limits
 from node.metadata.topics.model import (
     GROWTHS_MAX,
-    SUBSCRIPTIONS_MAX,
-    SUBSCRIPTIONS_PER_TOPIC_MAX,
     TOPICS_MAX,
     Subscription,
     Topic,
@@ -208,11 +207,8 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
             limits += _operation_limits(catalog)
         case t.CreateSubscription():
             topic = catalog.topic_by_id(command.topic_id)
-            of_topic = len(catalog.subscriptions_of(topic.number)) if topic is not None else 0
-            limits = [
-                ("subscriptions_per_topic", SUBSCRIPTIONS_PER_TOPIC_MAX, of_topic + 1),
-                ("subscriptions", SUBSCRIPTIONS_MAX, catalog.subscription_count + 1),
-            ]
+            used = subscription_limits(catalog, topic.number if topic else 0, command.kind)
+            limits = [(name, limit, count + 1) for name, limit, count in used]
         case o.PutObject():
             old = catalog.objects.get((command.kind, command.name))
             size = catalog.object_bytes + len(command.value) - len(old.value if old else b"")

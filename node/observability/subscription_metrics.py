@@ -15,6 +15,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from cluster.interfaces import CorruptRow
 from node.metadata.catalog import TopicCatalog
 from node.metadata.objects.group_records import group_members
+from node.metadata.objects.group_summary import monitored_subscriptions
 from node.metadata.topics.model import SubscriptionKind
 from node.metadata.topics.subscription_settings import queue_settings
 from node.partition.machine import PartitionMachine
@@ -83,7 +84,7 @@ class SubscriptionSums:
     def add(self, local: LocalReplica) -> int:
         """How many subscriptions it has looked at."""
         topic = self._catalog.topic(local.topic) if local.store.leader_term else None
-        rows = self._catalog.subscriptions_of(topic.number) if topic else ()
+        rows = monitored_subscriptions(self._catalog, topic) if topic else ()
         self._places += len(rows)
         if topic is None or self._places > PLACES_MAX:
             return 0

@@ -18,6 +18,8 @@ from node.partition.commands import (
     ADDRESSED,
     CANCELLED_MAX,
     EXPIRE_PRODUCERS_MAX,
+    OLD_POSITIONS_MAX,
+    POSITIONS_MAX,
     Append,
     Appended,
     AppendedInPart,
@@ -229,7 +231,10 @@ class PartitionMachine:
                 reply = self._commit_positions(command)
             case AssignPartition():
                 reply = self.positions.assign(
-                    command, first_offset=self.first_offset, log_time_ms=self.log_time_ms
+                    command,
+                    first_offset=self.first_offset,
+                    log_time_ms=self.log_time_ms,
+                    count_max=self._positions_max,
                 )
             case DropPositions():
                 reply = self._drop_subscriptions(command.subscription_ids)
@@ -540,11 +545,18 @@ class PartitionMachine:
         self.origins.drop(subscription_ids)
         return PositionsDropped(dropped + sum(map(self.queues.drop, subscription_ids)))
 
+    @property
+    def _positions_max(self) -> int:
+        return POSITIONS_MAX if self.machine_version >= features.MANY_GROUPS else OLD_POSITIONS_MAX
+
     def _commit_positions(self, command: CommitPositions) -> PositionsCommitted:
         return PositionsCommitted(
             tuple(
                 self.positions.commit(
-                    commit, next_offset=self.next_offset, log_time_ms=self.log_time_ms
+                    commit,
+                    next_offset=self.next_offset,
+                    log_time_ms=self.log_time_ms,
+                    count_max=self._positions_max,
                 )
                 for commit in command.commits
             )

@@ -61,7 +61,7 @@ class Owner(NamedTuple):
 
 
 class Positions(BucketTable[str, Position]):
-    """Maps subscription ids to positions, and refuses more than POSITIONS_MAX with QUOTA. `owners`
+    """Maps subscription ids to positions, and refuses more than `count_max` with QUOTA. `owners`
     lists the subscriptions whose partition is assigned; callers must not modify it."""
 
     def __init__(self) -> None:
@@ -73,7 +73,12 @@ class Positions(BucketTable[str, Position]):
         return self._rows(subscription_bucket(subscription_id)).get(subscription_id)
 
     def commit(
-        self, commit: PositionCommit, *, next_offset: int, log_time_ms: int
+        self,
+        commit: PositionCommit,
+        *,
+        next_offset: int,
+        log_time_ms: int,
+        count_max: int = POSITIONS_MAX,
     ) -> PositionCommitted | CommandRefused:
         known = self.get(commit.subscription_id)
         generation = known.generation if known is not None else 0
@@ -84,7 +89,7 @@ class Positions(BucketTable[str, Position]):
                 return answer
             at = min(commit.position, next_offset)
             marked = Position(at, generation, log_time_ms, commit.metadata, commit.mark)
-            return self._put(commit.subscription_id, marked) or PositionCommitted(at)
+            return self._put(commit.subscription_id, marked, count_max) or PositionCommitted(at)
         if commit.generation is not None and commit.generation != generation:
             return CommandRefused(
                 Reason.STALE_GENERATION,
@@ -106,7 +111,8 @@ class Positions(BucketTable[str, Position]):
         # The mark stays, so that a late commit of a group cannot undo this one.
         mark = replace(known.mark, offset=commit.position) if known and known.mark else None
         position = Position(commit.position, generation, log_time_ms, commit.metadata, mark)
-        return self._put(commit.subscription_id, position) or PositionCommitted(commit.position)
+        refused = self._put(commit.subscription_id, position, count_max)
+        return refused or PositionCommitted(commit.position)
 
     def _answer_if_superseded(
         self, commit: PositionCommit, mark: GroupMark, known: Position
@@ -123,7 +129,12 @@ class Positions(BucketTable[str, Position]):
         return None
 
     def assign(
-        self, command: AssignPartition, *, first_offset: int, log_time_ms: int
+        self,
+        command: AssignPartition,
+        *,
+        first_offset: int,
+        log_time_ms: int,
+        count_max: int = POSITIONS_MAX,
     ) -> PartitionAssigned | CommandRefused:
         """Applies AssignPartition. The current owner keeps its generation if it claims the
         partition again, because no other session has had it meanwhile."""
@@ -139,7 +150,7 @@ class Positions(BucketTable[str, Position]):
             )
         if owner is None or owner.session_id != session_id:
             known, stream = known._replace(generation=known.generation + 1), 0
-            if refused := self._put(subscription_id, known):
+            if refused := self._put(subscription_id, known, count_max):
                 return refused
         if session_id:
             stream += 1
@@ -149,13 +160,15 @@ class Positions(BucketTable[str, Position]):
         self._owners_changed = True
         return PartitionAssigned(known.generation, stream, known.position)
 
-    def _put(self, subscription_id: str, position: Position) -> CommandRefused | None:
+    def _put(
+        self, subscription_id: str, position: Position, count_max: int
+    ) -> CommandRefused | None:
         bucket = subscription_bucket(subscription_id)
-        if subscription_id not in self._rows(bucket) and self.count >= POSITIONS_MAX:
+        if subscription_id not in self._rows(bucket) and self.count >= count_max:
             return CommandRefused(
                 Reason.QUOTA,
-                f"the partition has {POSITIONS_MAX} positions, the maximum",
-                limit=("positions_per_partition", POSITIONS_MAX),
+                f"the partition has {count_max} positions, the maximum",
+                limit=("positions_per_partition", count_max),
             )
         self._change(bucket)[subscription_id] = position
         return None

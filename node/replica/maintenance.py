@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from itertools import filterfalse
 from typing import Protocol
 
@@ -22,6 +23,7 @@ logger = logging.getLogger(__name__)
 
 _PARTITIONS_PER_YIELD = 32
 _TRIM_STEPS_MAX, _TRIM_PAUSE_S = 100, 0.01  # per partition and interval
+_DROP_SCANS = 4  # So many calls of `due_drop` cover all positions.
 
 
 class MaintenanceSettings(Protocol):
@@ -38,14 +40,23 @@ class MaintenanceSettings(Protocol):
     def machine(self) -> Settings: ...
 
 
+@dataclass(slots=True)
+class _Findings:
+    """Spares a partition the scans of its subscriptions while their result cannot change."""
+
+    drop_inputs: tuple[int, ...] = ()
+    fruitless_drop_scans: int = 0
+    slowest_stream: str = ""
+
+
 class LeaderMaintenance:
     """Proposes trims, expiries, settings and version upgrades.
 
     `settings_of` and `subscriptions_of` take a topic number; the former returns None for a deleted
-    topic. Subscriptions are named by id. Only producers that are `is_nameless` expire, because the
-    next process of a named one resumes from its stored state. `machine_version` returns the newest
-    version that every member can apply. `damaged` starts the repair of a replica whose index cannot
-    be read.
+    topic. Subscriptions are named by id, and `deletions` counts those ever deleted. Only producers
+    that are `is_nameless` expire, because the next process of a named one resumes from its stored
+    state. `machine_version` returns the newest version that every member can apply. `damaged`
+    starts the repair of a replica whose index cannot be read.
     """
 
     def __init__(
@@ -55,6 +66,7 @@ class LeaderMaintenance:
         settings_of: Callable[[int], MaintenanceSettings | None],
         subscriptions_of: Callable[[int], Sequence[str]],
         is_deleted: Callable[[str], bool],
+        deletions: Callable[[], int],
         is_nameless: Callable[[int], bool],
         machine_version: Callable[[], int],
         damaged: Callable[[LocalReplica, CorruptRow], None],
@@ -64,6 +76,8 @@ class LeaderMaintenance:
         self._settings_of = settings_of
         self._subscriptions_of = subscriptions_of
         self._is_deleted = is_deleted
+        self._deletions = deletions
+        self._findings: dict[int, _Findings] = {}  # by group
         self._is_nameless = is_nameless
         self._machine_version = machine_version
         self._damaged = damaged
@@ -72,7 +86,10 @@ class LeaderMaintenance:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(self._interval_s)
-            for number, local in enumerate(self._replicas.led()):
+            led = self._replicas.led()
+            for group_id in self._findings.keys() - {local.group_id for local in led}:
+                del self._findings[group_id]
+            for number, local in enumerate(led):
                 if local.group.is_leader:
                     self.look_at(local)
                     await self._finish_trim(local)
@@ -104,7 +121,20 @@ class LeaderMaintenance:
         if has_retention or store.machine.redrives.is_used:
             self._trim(local, settings)
         self._propose(local, store.due_expiry(self._is_nameless))
-        self._propose(local, store.due_drop(self._is_deleted))
+        self._drop(local)
+
+    def _drop(self, local: LocalReplica) -> None:
+        """Looks for the state of deleted subscriptions, unless nothing has been deleted or added
+        since the last full scan."""
+        store, found = local.store, self._findings.setdefault(local.group_id, _Findings())
+        sizes = store.machine.positions.count, store.machine.origins.count
+        inputs = store.leader_term, self._deletions(), len(store.machine.queues), *sizes
+        if inputs != found.drop_inputs:
+            found.drop_inputs, found.fruitless_drop_scans = inputs, 0
+        if found.fruitless_drop_scans < _DROP_SCANS:
+            command = store.due_drop(self._is_deleted)
+            found.fruitless_drop_scans = 0 if command else found.fruitless_drop_scans + 1
+            self._propose(local, command)
 
     def _trim(self, local: LocalReplica, settings: MaintenanceSettings) -> None:
         is_consumed_known = settings.retention_consumed and not local.is_moving_back
@@ -120,11 +150,17 @@ class LeaderMaintenance:
         self._propose(local, trim)
 
     def _consumed_by(self, local: LocalReplica) -> Sequence[str]:
-        """Returns the subscriptions, including any that began before this node learned of them."""
-        machine = local.store.machine
-        begun = [*machine.positions.ids(), *(queue.subscription_id for queue in machine.queues)]
-        known = (*self._subscriptions_of(local.topic), *filterfalse(self._is_deleted, begun))
-        return tuple(dict.fromkeys(known))
+        """Returns the subscriptions, including any that began before this node learned of them.
+        A stream that still needs the first record stands for all, because none can be trimmed."""
+        machine, found = local.store.machine, self._findings.setdefault(local.group_id, _Findings())
+        slowest = found.slowest_stream
+        is_known = slowest and not self._is_deleted(slowest)
+        if is_known and machine.done_below(slowest) <= machine.first_offset:
+            return (slowest,)
+        streams = list(filterfalse(self._is_deleted, machine.positions.ids()))
+        found.slowest_stream = min(streams, key=machine.done_below, default="")
+        queues = filterfalse(self._is_deleted, (queue.subscription_id for queue in machine.queues))
+        return tuple(dict.fromkeys((*self._subscriptions_of(local.topic), *streams, *queues)))
 
     def _propose(self, local: LocalReplica, command: Command | None) -> None:
         """Proposes without waiting. If the command is lost, it is due again at the next check."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from node.consume.dead_letters.targets import named_subscriptions
 from node.metadata.catalog import TopicCatalog
-from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
+from node.metadata.topics.model import Subscription, Topic
 from node.metadata.topics.subscription_settings import queue_settings
 from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN
 from node.partition.offset_bits import bits_at, run_bits
@@ -87,10 +87,8 @@ class PendingLetters:
 def _deciding_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscription]:
     return named_subscriptions(catalog, topic) or [
         row
-        for row in catalog.subscriptions_of(topic.number)
-        if row.kind is SubscriptionKind.QUEUE
-        and not (settings := queue_settings(row.settings)).filter
-        and not settings.subject_filter
+        for row in catalog.queues_of(topic.number)
+        if not (settings := queue_settings(row.settings)).filter and not settings.subject_filter
     ]
 
 

@@ -56,9 +56,8 @@ def named_subscriptions(catalog: TopicCatalog, topic: Topic) -> list[Subscriptio
     ids = {stored.subscription_id for stored in objects if stored.kind == QUEUE_KIND}
     return [
         row
-        for row in catalog.subscriptions_of(topic.number)
-        if row.kind is SubscriptionKind.QUEUE
-        and (row.name == _OWN_SUBSCRIPTION or row.subscription_id in ids)
+        for row in catalog.queues_of(topic.number)
+        if row.name == _OWN_SUBSCRIPTION or row.subscription_id in ids
     ]
 
 

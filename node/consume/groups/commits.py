@@ -58,6 +58,7 @@ class GroupCommits:
         topics = list(dict.fromkeys(topic for topic, _ in valid))
         with group.claim(topics, principal):
             group.use(topics)
+            group.committed_topics.update(name[0] for name in valid if valid[name].offset >= 0)
             return failures | await self.write(term, group, valid)
 
     async def write(
@@ -92,16 +93,13 @@ class GroupCommits:
         return {name: why for name, why in results if not isinstance(why, GroupOffset)}
 
     async def fetch(
-        self, term: CoordinatorTerm, group: HostedGroup, names: Sequence[PartitionName] | None
+        self, term: CoordinatorTerm, group: HostedGroup, names: Sequence[PartitionName]
     ) -> dict[PartitionName, CommittedOffset]:
-        """Returns the offsets that exist, of these partitions or of all topics of the group."""
+        """Returns the offsets that exist."""
         if group.commits:
             # A partition's new owner must see what its previous owner was allowed to commit.
             await asyncio.wait(list(group.commits))
         deadline = Deadline(STEP_S)
-        if names is None:
-            topics = map(self._router.catalog.topic_by_name, sorted(group.topics))
-            names = [(topic.name, n) for topic in topics if topic for n in range(topic.partitions)]
 
         async def read(name: PartitionName) -> CommittedOffset:
             found = self._offsets.find(group.key, name[0])
@@ -122,6 +120,10 @@ class GroupCommits:
         # A deposed coordinator may not know a subscription, and would report no offsets.
         await term.confirm(deadline)
         return offsets
+
+    def partitions_of(self, names: Iterable[str]) -> list[PartitionName]:
+        topics = map(self._router.catalog.topic_by_name, names)
+        return [(topic.name, n) for topic in topics if topic for n in range(topic.partitions)]
 
     def unknown_partitions(self, names: Iterable[PartitionName]) -> Failures:
         unknown, catalog = GroupRefused(GroupError.UNKNOWN_TOPIC_OR_PARTITION), self._router.catalog

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import suppress
 
 from google.protobuf.empty_pb2 import Empty
@@ -20,7 +21,7 @@ from node.consume.groups.term import CoordinatorTerm
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.objects.access import ObjectStore
 from node.metadata.objects.endpoints import endpoints_of
-from node.metadata.objects.group_records import stored_keys
+from node.metadata.objects.group_summary import GroupSummary, group_summaries
 from node.metadata.partition_router import PartitionRouter
 from node.rpc.errors import RequestRefused
 from node.v1.groups_pb2 import RemoveGroupMember
@@ -28,6 +29,7 @@ from node.v1.groups_pb2 import RemoveGroupMember
 EMPTY_GROUP_MS = 600_000  # An empty group without offsets is deleted after this time.
 _WATCH_S = 1.0
 _SWEEP_S = 60.0
+_GROUPS_PER_TURN = 500
 # A node that has just started needs a moment to advertise its own port.
 _HAND_OVER_TICKS = 3
 _PROTOCOL = "kafka"
@@ -50,7 +52,9 @@ class GroupCoordinator:
         self._tasks = tasks
         self._offsets = GroupOffsets(router, access)
         self._term: CoordinatorTerm | None = None
-        self._cleaned: dict[str, int] = {}  # the revision of each group that has kept offsets
+        self._cleaned: dict[str, GroupSummary] = {}  # the groups that a cleanup has spared
+        # Until the catalog changes or this wall time comes, no group needs a cleanup.
+        self._clean_version, self._clean_until_ms = 0, math.inf
         self.locator = CoordinatorLocator(cluster, router)
         self.membership = GroupMembership(access.catalog, self._offsets, cluster.platform.random)
         self.commits = GroupCommits(router, self._offsets)
@@ -95,9 +99,13 @@ class GroupCoordinator:
                 continue
             if (ticks := ticks + 1) % _HAND_OVER_TICKS == 0:
                 await self._move_to_a_listener()
-            if term is not swept or loop.time() >= sweep_at:
-                await self._sweep(term, cleans=term is swept)
-                swept, sweep_at = term, loop.time() + _SWEEP_S
+            if term is not swept:
+                await self._load(term)
+            elif loop.time() >= sweep_at:
+                await self._sweep(term)
+            else:
+                continue
+            swept, sweep_at = term, loop.time() + _SWEEP_S
 
     async def _move_to_a_listener(self) -> None:
         """Hands the controller over if only other nodes can be reached by the groups' clients."""
@@ -114,16 +122,36 @@ class GroupCoordinator:
                     )
                 return
 
-    async def _sweep(self, term: CoordinatorTerm, *, cleans: bool) -> None:
-        """Loads every group, so that members time out even if none of them returns."""
-        cleaned, self._cleaned = self._cleaned, {}
-        for key in stored_keys(self._objects.catalog):
+    async def _load(self, term: CoordinatorTerm) -> None:
+        """Loads the groups with members, so that those time out even if none of them returns."""
+        groups = group_summaries(self._objects.catalog)
+        for key in sorted(key for key, summary in groups.items() if summary.has_members):
             await asyncio.sleep(0)
-            with suppress(GroupRefused, RequestRefused), term.open(key) as group:
-                if not cleans or not group.machine.is_idle or (row := group.row) is None:
-                    continue
-                if self._cluster.platform.clock.wall_ms() < row.modified_at_ms + EMPTY_GROUP_MS:
-                    continue
-                if not group.topics or cleaned.get(key) != row.revision:
-                    await self.removal.clean_up(term, group)
-                self._cleaned[key] = row.revision
+            with suppress(GroupRefused), term.open(key):
+                pass
+
+    async def _sweep(self, term: CoordinatorTerm) -> None:
+        """Cleans up the groups that have been empty for EMPTY_GROUP_MS."""
+        catalog, now_ms = self._objects.catalog, self._cluster.platform.clock.wall_ms()
+        if catalog.version == self._clean_version and now_ms < self._clean_until_ms:
+            return
+        self._clean_version, self._clean_until_ms = catalog.version, math.inf
+        cleaned, self._cleaned = self._cleaned, {}
+        for number, (key, summary) in enumerate(group_summaries(catalog).items(), 1):
+            if number % _GROUPS_PER_TURN == 0:
+                await asyncio.sleep(0)
+            if summary.has_members:
+                continue
+            is_checked = summary.has_all_offsets or cleaned.get(key) is summary
+            if is_checked and any(self._offsets.is_kept(key, name) for name in summary.topics):
+                if not summary.has_all_offsets:
+                    self._cleaned[key] = summary
+                continue
+            due_ms = summary.row.modified_at_ms + EMPTY_GROUP_MS
+            self._clean_until_ms = min(self._clean_until_ms, due_ms)
+            if due_ms <= now_ms:
+                await asyncio.sleep(0)
+                with suppress(GroupRefused, RequestRefused), term.open(key) as group:
+                    if group.machine.is_idle and group.row is summary.row:
+                        await self.removal.clean_up(term, group)
+                        self._cleaned[key] = summary

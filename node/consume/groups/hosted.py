@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
+from cluster import features
 from node.consume.groups.group import GroupMachine
 from node.consume.groups.model import GROUP_TOPICS_MAX, GROUPS_MAX
 from node.metadata.objects.access import ObjectStore
@@ -41,6 +42,8 @@ class HostedGroup:
         self.owner = record.owner
         self.machine = GroupMachine(record, now_ms)
         self.topics = set(filter(is_kept, record.topics)) | self.machine.active_topics()
+        # The cleanup need not look at these topics. An error only leaves one to its idle expiry.
+        self.committed_topics = self.topics.intersection(record.committed_topics)
         # These are the subscriptions, by topic, of which native consumers are known to be out.
         self.opened: dict[str, str] = {}
         self.opening = asyncio.Lock()
@@ -68,13 +71,13 @@ class HostedGroup:
         return self._saved_changes == self.machine.changes
 
     def guarded_topics(self) -> set[str]:
-        """Returns the topics on which a caller needs rights in order to use the group."""
+        """Returns the topics whose rights decide who may use the group."""
         return self.topics.union(self._claims)
 
     @contextmanager
     def claim(self, topics: Collection[str], principal: str) -> Iterator[None]:
         """Guards the topics while a request prepares them. Raises RequestRefused QUOTA."""
-        if self.row is None and len(self._objects.catalog.objects_of(GROUP_KIND)) >= GROUPS_MAX:
+        if self.row is None and self._objects.catalog.count_objects(GROUP_KIND) >= GROUPS_MAX:
             text = f"the cluster has {GROUPS_MAX} consumer groups, the maximum"
             raise RequestRefused("QUOTA", text, limit=("consumer_groups", GROUPS_MAX))
         if len(self.guarded_topics().union(topics)) > GROUP_TOPICS_MAX:
@@ -133,6 +136,9 @@ class HostedGroup:
         record.name, record.owner = self.name, self.owner
         record.cluster_id = self._objects.catalog.cluster_id
         record.topics.extend(sorted(self.topics))
+        self.committed_topics &= self.topics
+        if self._objects.catalog.counters.machine_version >= features.MANY_GROUPS:
+            record.committed_topics.extend(sorted(self.committed_topics))
         value = encode_group(record)
 
         def make(request_id: int) -> PutObject:

@@ -9,7 +9,7 @@ from functools import cached_property
 
 from node.v1.groups_pb2 import GroupAssignment
 
-GROUPS_MAX = 10_000
+GROUPS_MAX = 20_000
 GROUP_MEMBERS_MAX = 1_000
 GROUP_TOPICS_MAX = 1_000
 GROUP_PROTOCOLS_MAX = 32

@@ -6,7 +6,7 @@ import zlib
 from functools import lru_cache
 
 from node.metadata.catalog_access import FRESH_S, CatalogAccess
-from node.metadata.objects.model import GROUP_KIND, OBJECT_BYTES_MAX
+from node.metadata.objects.model import GROUP_KIND, OBJECT_BYTES_MAX, StoredObject
 from node.metadata.topics.model import Subscription, SubscriptionKind, Topic
 from node.metadata.topics.tables import TopicTables
 from node.rpc.call import Deadline
@@ -36,11 +36,19 @@ def stored_group(catalog: TopicTables, key: str) -> GroupRecord | None:
     """Returns a group's record, which the caller must not modify. `key` is the escaped name of
     the group, and therefore the name of its subscriptions."""
     row = catalog.object_by_name(GROUP_KIND, object_name(key))
-    return None if row is None else _decode(row.value, catalog.cluster_id)
+    return None if row is None else record_of(catalog, row)
+
+
+def record_of(catalog: TopicTables, row: StoredObject) -> GroupRecord:
+    return _decode(row.value, catalog.cluster_id)
+
+
+def key_of(row: StoredObject) -> str:
+    return row.name.removeprefix(_PREFIX)
 
 
 def stored_keys(catalog: TopicTables) -> list[str]:
-    return sorted(row.name.removeprefix(_PREFIX) for row in catalog.objects_of(GROUP_KIND))
+    return sorted(map(key_of, catalog.objects_of(GROUP_KIND)))
 
 
 def object_name(key: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster import features
 from cluster.controller.apply_groups import create_groups, delete_groups, refuse_groups
 from cluster.controller.apply_operations import start_replication_change
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
@@ -21,6 +22,7 @@ from node.metadata.topics.commands import (
     NamedProducerOpened,
     OpenNamedProducer,
     ProducerIdsAllocated,
+    SetIdleMarks,
     SubscriptionAltered,
     SubscriptionCreated,
     TopicAltered,
@@ -34,12 +36,15 @@ from node.metadata.topics.model import (
     PARTITIONS_PER_TOPIC_MAX,
     PRODUCER_IDS_MAX,
     SETTINGS_BYTES_MAX,
+    STREAMS_MAX,
+    STREAMS_PER_TOPIC_MAX,
     SUBSCRIPTIONS_MAX,
     SUBSCRIPTIONS_PER_TOPIC_MAX,
     TOPICS_MAX,
     DeletedTopic,
     NamedProducer,
     Subscription,
+    SubscriptionKind,
     Topic,
     TopicCounters,
     is_short_name,
@@ -132,7 +137,7 @@ def delete_topic(tables: TopicTables, command: DeleteTopic) -> CatalogReply:
     for row in tables.objects_of_topic(topic.topic_id):
         tables.drop(row)
     for subscription in tables.subscriptions_of(topic.number):
-        tables.drop(subscription)
+        _drop_subscription(tables, subscription)
     tables.drop(topic)
     tables.put(DeletedTopic(number=topic.number, topic_id=topic.topic_id, name=topic.name))
     return Done()
@@ -179,15 +184,29 @@ def refuse_subscription(
         return _refused(TopicReason.BAD_NAME, f"not a subscription name: {command.name[:200]!r}")
     if max(len(command.settings), len(command.start)) > SETTINGS_BYTES_MAX:
         return LONG_SETTINGS
-    if (
-        tables.subscription_count >= SUBSCRIPTIONS_MAX
-        or len(tables.subscriptions_of(topic)) >= SUBSCRIPTIONS_PER_TOPIC_MAX
-    ):
-        return _refused(
-            CatalogReason.QUOTA,
-            f"{SUBSCRIPTIONS_PER_TOPIC_MAX} subscriptions a topic, {SUBSCRIPTIONS_MAX} in all",
-        )
+    for name, limit, count in subscription_limits(tables, topic, command.kind):
+        if count >= limit:
+            return _refused(CatalogReason.QUOTA, f"the limit {name}_max of {limit} is reached")
     return None
+
+
+def subscription_limits(
+    tables: TopicTables, topic: int, kind: SubscriptionKind
+) -> list[tuple[str, int, int]]:
+    """Returns the name, value and present use of each limit on a new subscription of a topic."""
+    is_by_kind = tables.counters.machine_version >= features.MANY_GROUPS
+    kinds = [kind] if is_by_kind else list(SubscriptionKind)
+    of_topic = sum(tables.count_subscriptions(one, topic) for one in kinds)
+    total = sum(map(tables.count_subscriptions, kinds))
+    if is_by_kind and kind is SubscriptionKind.STREAM:
+        return [
+            ("streams_per_topic", STREAMS_PER_TOPIC_MAX, of_topic),
+            ("streams", STREAMS_MAX, total),
+        ]
+    return [
+        ("subscriptions_per_topic", SUBSCRIPTIONS_PER_TOPIC_MAX, of_topic),
+        ("subscriptions", SUBSCRIPTIONS_MAX, total),
+    ]
 
 
 def alter_subscription(tables: TopicTables, command: AlterSubscription) -> CatalogReply:
@@ -216,8 +235,23 @@ def delete_subscription(tables: TopicTables, command: DeleteSubscription) -> Cat
     for row in tables.objects_of_topic(topic.topic_id):
         if row.subscription_id == old.subscription_id:
             tables.drop(row)
-    tables.drop(old)
+    _drop_subscription(tables, old)
     return Done()
+
+
+def set_idle_marks(tables: TopicTables, command: SetIdleMarks) -> CatalogReply:
+    for mark in command.marks:
+        if mark.digest and tables.subscription(mark.subscription) is not None:
+            tables.put(mark)
+        elif (old := tables.idle_marks.get(mark.subscription)) is not None:
+            tables.drop(old)
+    return Done()
+
+
+def _drop_subscription(tables: TopicTables, row: Subscription) -> None:
+    if (mark := tables.idle_marks.get(row.number)) is not None:
+        tables.drop(mark)
+    tables.drop(row)
 
 
 def allocate_producer_ids(tables: TopicTables, command: AllocateProducerIds) -> CatalogReply:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from cluster.controller.commands import CatalogCommand, CatalogReply
-from node.metadata.topics.model import SubscriptionKind
+from node.metadata.topics.model import IdleMark, SubscriptionKind
 
 
 class TopicReason(StrEnum):
@@ -105,6 +105,13 @@ class DeleteSubscription(CatalogCommand):
     """Deletes a subscription. A repeat is refused with SUBSCRIPTION_NOT_FOUND."""
 
     subscription_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SetIdleMarks(CatalogCommand):
+    """Stores the marks of the subscriptions that still exist. An empty digest removes a mark."""
+
+    marks: tuple[IdleMark, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,8 +18,11 @@ REPLICATION_FACTOR = 3  # the default, if the cluster has that many nodes
 # settings. A command that exceeds one is refused with QUOTA.
 TOPICS_MAX = 10_000
 PARTITIONS_PER_TOPIC_MAX = 1000
+# From features.MANY_GROUPS on, these two count only queues, and the next two count streams.
 SUBSCRIPTIONS_MAX = 20_000
 SUBSCRIPTIONS_PER_TOPIC_MAX = 1000
+STREAMS_MAX = 40_000
+STREAMS_PER_TOPIC_MAX = 20_000
 NAMED_PRODUCERS_MAX = 100_000
 DELETED_TOPICS_MAX = 1024  # Beyond this, the oldest is forgotten.
 PRODUCER_IDS_MAX = 1_000_000  # in one block
@@ -142,6 +145,16 @@ class Subscription:
     settings_version: int
     start: bytes
     created_at_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IdleMark:
+    """Records that a subscription has been unused since the wall time `since_ms`, provided that the
+    traces of its use still have this digest."""
+
+    subscription: int  # the subscription's number
+    digest: bytes = b""
+    since_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

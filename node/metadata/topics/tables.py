@@ -11,8 +11,10 @@ from node.metadata.objects.model import ObjectCounters, StoredObject
 from node.metadata.topics.model import (
     DELETED_TOPICS_MAX,
     DeletedTopic,
+    IdleMark,
     NamedProducer,
     Subscription,
+    SubscriptionKind,
     Topic,
     TopicCounters,
     namespace_of,
@@ -22,8 +24,13 @@ from node.metadata.topics.model import (
 class TopicTables(Tables):
     """Adds the broker's tables to those of the cluster. Topics are the owners of Raft groups."""
 
+    # These rise with every change of such a row. They differ between nodes, and serve caches.
+    subscription_changes = object_changes = 0
+
     def _clear(self) -> None:
         super()._clear()
+        self.subscription_changes += 1
+        self.object_changes += 1
         self._numbers = self._add(Table("numbers", TopicCounters, lambda _: 0, block_rows=1))
         self._topics = self._add(Table("topics", Topic, lambda row: row.number, block_rows=16))
         self._deleted_topics = self._add(
@@ -49,6 +56,14 @@ class TopicTables(Tables):
         self._subscription_by_id = self._subscriptions.unique(lambda row: row.subscription_id)
         self._subscription_by_name = self._subscriptions.unique(lambda row: (row.topic, row.name))
         self._subscriptions_by_topic = self._subscriptions.grouped(lambda row: row.topic)
+        self._subscriptions_by_kind = self._subscriptions.grouped(lambda row: row.kind)
+        self._subscriptions_by_topic_and_kind = self._subscriptions.grouped(
+            lambda row: (row.topic, row.kind)
+        )
+        self._sorted_subscriptions: dict[int, list[Subscription]] = {}  # by topic, on demand
+        self._subscriptions.follow(self._subscription_changed)
+        marks = Table("idle_marks", IdleMark, lambda row: row.subscription, block_rows=256)
+        self.idle_marks: Mapping[int, IdleMark] = self._add(marks).rows  # by subscription number
         self._producer_by_name = self._producers.unique(lambda row: row.name)
         self._add(Table("object_numbers", ObjectCounters, lambda _: 0, block_rows=1))
         objects = self._add(Table("objects", StoredObject, lambda row: row.number, block_rows=16))
@@ -61,8 +76,14 @@ class TopicTables(Tables):
         self.object_bytes = 0
         objects.follow(self._object_changed)
 
+    def _subscription_changed(self, old: Subscription | None, new: Subscription | None) -> None:
+        self.subscription_changes += 1
+        for row in filter(None, (old, new)):
+            self._sorted_subscriptions.pop(row.topic, None)
+
     def _object_changed(self, old: StoredObject | None, new: StoredObject | None) -> None:
         self.object_bytes += len(new.value if new else b"") - len(old.value if old else b"")
+        self.object_changes += 1
 
     @property
     def numbers(self) -> TopicCounters:
@@ -119,14 +140,30 @@ class TopicTables(Tables):
     def subscription_by_name(self, topic: int, name: str) -> Subscription | None:
         return self._subscription_by_name.get((topic, name))
 
-    def subscriptions(self) -> Iterable[Subscription]:
+    def subscriptions(self, *, with_hidden: bool = False) -> Iterable[Subscription]:
         """Returns the subscriptions of all visible topics, in no particular order."""
-        return (row for row in self._subscriptions.rows.values() if not self.is_hidden(row.topic))
+        rows = self._subscriptions.rows.values()
+        return rows if with_hidden else (row for row in rows if not self.is_hidden(row.topic))
 
     def subscriptions_of(self, topic: int) -> list[Subscription]:
         """Returns the subscriptions of a topic, sorted by name."""
-        rows = self._subscriptions_by_topic.get(topic, {}).values()
-        return sorted(rows, key=lambda row: row.name)
+        rows = self._subscriptions_by_topic.get(topic)
+        if rows is None:
+            return []
+        if topic not in self._sorted_subscriptions:
+            self._sorted_subscriptions[topic] = sorted(rows.values(), key=lambda row: row.name)
+        return self._sorted_subscriptions[topic].copy()
+
+    def queues_of(self, topic: int) -> list[Subscription]:
+        """Returns the queue subscriptions of a topic by name, without visiting its streams."""
+        rows = self._subscriptions_by_topic_and_kind.get((topic, SubscriptionKind.QUEUE), {})
+        return sorted(rows.values(), key=lambda row: row.name)
+
+    def count_subscriptions(self, kind: SubscriptionKind, topic: int | None = None) -> int:
+        """Counts the subscriptions of a kind in one topic, or in all."""
+        if topic is None:
+            return len(self._subscriptions_by_kind.get(kind, ()))
+        return len(self._subscriptions_by_topic_and_kind.get((topic, kind), ()))
 
     def is_deleted(self, subscription_id: str) -> bool:
         """Returns whether a subscription was deleted. False if this node has not seen it yet."""
@@ -152,6 +189,9 @@ class TopicTables(Tables):
         """Returns the objects of a kind in no particular order, except those of hidden topics."""
         return list(filter(self._is_visible, self._objects_by_kind.get(kind, {}).values()))
 
+    def count_objects(self, kind: str) -> int:
+        return len(self._objects_by_kind.get(kind, ()))
+
     def objects_of_topic(self, topic_id: str) -> list[StoredObject]:
         """Returns the objects of a topic and of its subscriptions, by number."""
         rows = self._objects_by_topic.get(topic_id, {})
@@ -167,6 +207,10 @@ class TopicTables(Tables):
     @property
     def subscription_count(self) -> int:
         return len(self._subscriptions.rows)
+
+    @property
+    def deleted_subscription_count(self) -> int:
+        return self.numbers.next_subscription - 1 - self.subscription_count
 
     @property
     def producer_count(self) -> int:

@@ -53,3 +53,41 @@ async def test_a_group_without_topics_belongs_to_its_creator(setup):
         with refused("PERMISSION_DENIED"):
             await request
     await alice.heartbeat()
+
+
+@secured
+async def test_a_revoked_topic_does_not_lock_a_group_out_of_its_other_topics(setup):
+    await setup.topic(OTHER)
+    rights = f"consume {TOPIC}", f"consume {OTHER}"
+    alice, bob = await setup.user("alice", *rights), await setup.user("bob", *rights)
+    # Bob is not the creator of the group, who has further rights.
+    await SimulatedMember(setup.cluster, "billing", TOPIC, context=alice).commit(0)
+    member = SimulatedMember(setup.cluster, "billing", TOPIC, OTHER, context=bob)
+    await member.enter()
+    await member.commit(0, topic=OTHER)
+    await setup.revoke("bob", f"consume {OTHER}")
+    await member.heartbeat()
+    await member.commit(0)
+    with fails("TOPIC_AUTHORIZATION_FAILED"):
+        await member.commit(0, topic=OTHER)
+    newcomer = SimulatedMember(setup.cluster, "billing", TOPIC, context=bob)
+    for request in (member.join(), newcomer.join()):
+        with refused("PERMISSION_DENIED"):
+            await request
+    member.topics = (TOPIC,)
+    await member.enter()
+    await member.leave()
+    await newcomer.enter()
+    assert await newcomer.committed() == {(TOPIC, 0): 0}
+    assert await newcomer.listed() == ["billing"]
+    await setup.revoke("bob", f"consume {TOPIC}")
+    with refused("PERMISSION_DENIED"):
+        await newcomer.heartbeat()
+    await member.api.leave("billing", [newcomer.claim], root())
+    await setup.grant("bob", f"admin {TOPIC}")
+    with refused("PERMISSION_DENIED"):  # That would delete the offsets in the other topic.
+        await member.api.delete("billing", bob())
+    assert await member.api.delete_offsets("billing", [(TOPIC, 0)], bob()) == {}
+    await setup.revoke("alice", *rights)
+    await setup.grant("alice", "consume shop/new")
+    await SimulatedMember(setup.cluster, "billing", "shop/new", context=alice).enter()

@@ -98,9 +98,9 @@ class Full(TopicCatalog):
     def partition_count(self) -> int:
         return self._counts.get("partitions", 0)
 
-    @property
-    def subscription_count(self) -> int:
-        return self._counts.get("subscriptions", 0)
+    def count_subscriptions(self, kind: SubscriptionKind, topic: int | None = None) -> int:
+        is_counted = kind is SubscriptionKind.QUEUE and topic is None
+        return self._counts.get("subscriptions", 0) if is_counted else 0
 
 
 CREATE = t.CreateTopic(

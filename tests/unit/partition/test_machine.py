@@ -6,6 +6,7 @@ import pytest
 
 from cluster import features
 from node.partition.commands import (
+    OLD_POSITIONS_MAX,
     POSITIONS_MAX,
     Append,
     Appended,
@@ -185,14 +186,19 @@ def test_a_position_may_go_back_and_be_dropped() -> None:
     assert machine.positions.count == 0
 
 
-def test_positions_are_bounded_and_the_bound_is_named() -> None:
+@pytest.mark.parametrize(
+    ("version", "limit"),
+    [(features.MANY_GROUPS - 1, OLD_POSITIONS_MAX), (features.MANY_GROUPS, POSITIONS_MAX)],
+)
+def test_positions_are_bounded_and_the_bound_is_named(version: int, limit: int) -> None:
     machine = PartitionMachine()
-    commits = tuple(PositionCommit(f"s{n}", 0) for n in range(POSITIONS_MAX + 1))
+    machine.machine_version = version
+    commits = tuple(PositionCommit(f"s{n}", 0) for n in range(limit + 1))
     reply = apply(machine, CommitPositions(NOW, commits))
     assert isinstance(reply, PositionsCommitted)
     last = reply.results[-1]
     assert isinstance(last, CommandRefused)
-    assert (last.reason, last.limit) == (Reason.QUOTA, ("positions_per_partition", POSITIONS_MAX))
+    assert (last.reason, last.limit) == (Reason.QUOTA, ("positions_per_partition", limit))
     again = apply(machine, CommitPositions(NOW, (PositionCommit("s0", 0),)))
     assert again == PositionsCommitted((PositionCommitted(0),))
 

@@ -1,0 +1,53 @@
+"""Decides who may use a consumer group, from the rights on its subscriptions.
+
+The rights on the topics that members read now keep strangers out. A topic that the group merely
+read in the past locks nobody out. Offsets are also checked one topic at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from node.api.context import RequestContext
+from node.auth.permissions import Action, Permission
+from node.consume.groups.hosted import HostedGroup
+from node.consume.groups.model import GroupJoin, MemberClaim
+
+
+def topic_rights(action: Action, group: HostedGroup, topics: Iterable[str]) -> Iterator[Permission]:
+    return (Permission(action, topic, group.key) for topic in topics)
+
+
+def may_use(
+    action: Action, group: HostedGroup, context: RequestContext, claims: Sequence[MemberClaim] = ()
+) -> bool:
+    """`claims` are the members for which the caller speaks, if any."""
+    if context.authorizer is None:
+        return True
+    is_owner = group.owner == context.principal.name
+    if active := group.machine.active_topics():
+        # A member that has lost one topic must be able to continue, and to drop that topic.
+        is_member = bool(claims) and all(one.member_id in group.machine.members for one in claims)
+        enough = any if is_owner or is_member else all
+        return enough(map(context.has, topic_rights(action, group, active)))
+    if is_owner:
+        return True
+    if topics := group.guarded_topics():
+        return any(map(context.has, topic_rights(action, group, topics)))
+    # A group without topics belongs to its creator, but any consumer may take an empty one.
+    is_taken = group.machine.members or (group.exists and action is not Action.CONSUME)
+    return not is_taken or context.has(Permission(action))
+
+
+def may_join(group: HostedGroup, request: GroupJoin, context: RequestContext) -> bool:
+    """The group's creator may join with new topics while members still hold the revoked ones."""
+    if not all(map(context.has, topic_rights(Action.CONSUME, group, request.topics))):
+        return False
+    is_owner = group.owner == context.principal.name
+    return is_owner or may_use(Action.CONSUME, group, context, [MemberClaim(request.member_id)])
+
+
+def may_delete(group: HostedGroup, context: RequestContext) -> bool:
+    """The deletion of a group deletes its subscription in every topic."""
+    rights = topic_rights(Action.ADMIN, group, group.guarded_topics())
+    return may_use(Action.ADMIN, group, context) and all(map(context.has, rights))
