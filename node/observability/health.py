@@ -35,7 +35,8 @@ _LOOK_AGAIN_S = 1.0
 
 
 class Health:
-    def __init__(self) -> None:
+    def __init__(self, ready_delay_s: float = 0.0) -> None:
+        self._ready_delay_s = ready_delay_s
         self._servicer = health.HealthServicer()
         self._draining = False
         self.is_ready = False
@@ -52,17 +53,29 @@ class Health:
         await cluster.controller.shows(1)
         if advertised is not None:
             await advertised()  # Other nodes can send Kafka clients here only after that.
+        delay_s = self._ready_delay_s
         while True:
             leader = cluster.leader_of(CONTROLLER_GROUP_ID)
-            await self._say(leader is not None and cluster.follows_controller)
+            is_well = leader is not None and cluster.follows_controller
+            if is_well and delay_s:
+                await self._say(False)
+                await asyncio.sleep(delay_s)
+                delay_s = 0.0
+                continue
+            await self._say(is_well)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_LOOK_AGAIN_S):
                     await cluster.leader_change(CONTROLLER_GROUP_ID, leader)
 
-    async def drain(self) -> None:
-        """From now on it is not ready, whatever it sees."""
-        self._draining = True
+    async def drain(self, *, delay_s: float = 0.0) -> None:
+        """Reports from now on that the node is not ready.
+
+        If it was ready, this waits for `delay_s`, so that load balancers can withdraw it.
+        """
+        was_ready, self._draining = self.is_ready, True
         await self._say(False)
+        if was_ready and delay_s:
+            await asyncio.sleep(delay_s)
 
     async def _say(self, is_well: bool) -> None:
         self.is_ready = is_well and not self._draining

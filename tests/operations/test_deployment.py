@@ -15,6 +15,7 @@ import yaml
 from kafka.protocol.metadata import MetadataRequest, MetadataResponse
 
 import quorumq
+from node import config
 from node.tls.directory import TlsDirectory
 from tests.operations.containers import (
     Container,
@@ -203,6 +204,24 @@ async def test_the_chart_opens_a_protocol_port_only_on_request(tmp_path, name, p
     assert {"name": name, "port": port, "targetPort": name} in ports
 
 
+async def test_the_chart_passes_delays_and_proxies_to_the_node(tmp_path):
+    values = [
+        "--set=shutdownDelaySeconds=null",  # as after `--reuse-values` from an older chart
+        "--set=proxyProtocol.networks={10.0.1.0/24,fd00::/8},proxyProtocol.listeners={amqp}",
+        "--set=trustedProxies.networks={10.0.2.7},trustedProxies.header=forwarded",
+    ]
+    manifests = yaml.safe_load_all(succeeded(helm_offline(tmp_path, "template", CHART, *values)))
+    (pod,) = [one["spec"]["template"]["spec"] for one in manifests if one["kind"] == "StatefulSet"]
+    assert {rule["nodeTaintsPolicy"] for rule in pod["topologySpreadConstraints"]} == {"Honor"}
+    variables = {one["name"]: one.get("value") for one in pod["containers"][0]["env"]}
+    own = {"node_id": 1, "advertise": "a:9400", "peer_advertise": "a:9500"}
+    node = config.load(own, variables | {"QUORUMQ_ADVERTISE": ""})
+    assert (node.ready_delay_ms, node.shutdown_delay_ms) == (30_000, 5_000)
+    assert node.proxy_protocol_networks == ("10.0.1.0/24", "fd00::/8")
+    assert (node.proxy_protocol_listeners, node.proxy_protocol_optional) == (("amqp",), False)
+    assert (node.trusted_proxies, node.trusted_proxy_header) == (("10.0.2.7/32",), "forwarded")
+
+
 @pytest.mark.parametrize(
     ("value", "message"),
     [
@@ -222,7 +241,8 @@ async def test_the_chart_rejects_bad_values(tmp_path, value, message):
 
 
 def upgrade(plane, *values):
-    values = ("--set=settings.dead_after_ms=2s", WITH_SQS, *values)
+    without_delays = "--set=readinessDelaySeconds=0,shutdownDelaySeconds=0"
+    values = ("--set=settings.dead_after_ms=2s", without_delays, WITH_SQS, *values)
     return plane.helm("upgrade", "--install", "quorumq", CHART, *values)
 
 

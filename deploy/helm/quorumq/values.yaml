@@ -53,6 +53,21 @@ kafka:
 amqp:
   enabled: false
 
+# Load balancers that send a PROXY protocol header, version 1 or 2.
+proxyProtocol:
+  # Their networks, such as 10.0.1.0/24. Connections from there need the header. Empty disables it.
+  networks: []
+  # The ports behind them: grpc, http, sqs, kafka or amqp. Empty selects all.
+  listeners: []
+  # Also accepts connections without the header from those networks.
+  optional: false
+
+# HTTP proxies, such as an Ingress controller, that name the client in a header.
+trustedProxies:
+  networks: []
+  # `x-forwarded-for` or `forwarded`.
+  header: x-forwarded-for
+
 # Other node settings from docs/reference/configuration.md, such as `log_level: debug`.
 settings: {}
 extraEnv: []
@@ -82,11 +97,14 @@ podDisruptionBudget:
 
 # With OnDelete, you delete each pod yourself, for example after `quorumq cluster health` succeeds.
 updateStrategy: RollingUpdate
-# A new pod stays unready for this long, so that it can catch up before the next one stops.
+# A node stays unready for this long after it has recovered and joined its cluster, so that it can
+# catch up before the next one stops.
 readinessDelaySeconds: 30
 # Time for a node to open its data before it is restarted.
 startupTimeoutSeconds: 600
-# At least twice the setting grace_ms, plus a few seconds.
+# A stopping node keeps serving for this long, while Kubernetes withdraws its endpoints.
+shutdownDelaySeconds: 5
+# At least shutdownDelaySeconds and twice the setting grace_ms, plus a few seconds.
 terminationGracePeriodSeconds: 40
 
 podSecurityContext:

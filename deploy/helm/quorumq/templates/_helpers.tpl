@@ -34,6 +34,20 @@ listen: "{{ .Values.listenHost }}:9400"
 advertise: "{{ $pod }}:9400"
 peer_listen: "{{ .Values.listenHost }}:9500"
 metrics_listen: "{{ .Values.listenHost }}:9600"
+{{- /* Unlike minReadySeconds, this also delays evictions, and updates of parallel pods. */}}
+ready_delay_ms: "{{ int .Values.readinessDelaySeconds }}s"
+shutdown_delay_ms: "{{ ternary (int .Values.shutdownDelaySeconds) 5 (hasKey .Values "shutdownDelaySeconds") }}s"
+{{- with (.Values.proxyProtocol).networks }}
+proxy_protocol_networks: {{ join "," . | quote }}
+proxy_protocol_optional: {{ $.Values.proxyProtocol.optional | default false | quote }}
+{{- with $.Values.proxyProtocol.listeners }}
+proxy_protocol_listeners: {{ join "," . | quote }}
+{{- end }}
+{{- end }}
+{{- with (.Values.trustedProxies).networks }}
+trusted_proxies: {{ join "," . | quote }}
+trusted_proxy_header: {{ $.Values.trustedProxies.header | default "x-forwarded-for" }}
+{{- end }}
 {{- if .Values.http.enabled }}
 http_listen: "{{ .Values.listenHost }}:9480"
 {{- $name := include "quorumq.name" . }}

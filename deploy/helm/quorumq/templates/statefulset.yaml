@@ -38,6 +38,8 @@ spec:
         {{- range $key, $rule := dict "kubernetes.io/hostname" .Values.spread.hosts "topology.kubernetes.io/zone" .Values.spread.zones }}
         - topologyKey: {{ $key }}
           maxSkew: 1
+          # Otherwise a host that takes no pods, such as a control plane, counts as an empty one.
+          nodeTaintsPolicy: Honor
           {{- if eq $rule "required" }}
           whenUnsatisfiable: DoNotSchedule
           # Without this, all pods on the only host or in the only zone would count as spread.
@@ -120,8 +122,6 @@ spec:
             httpGet:
               path: /readyz
               {{- include "quorumq.probeTarget" . | nindent 14 }}
-            # Unlike minReadySeconds, this also delays evictions, and updates of parallel pods.
-            initialDelaySeconds: {{ .Values.readinessDelaySeconds }}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 3
