@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import http.client
-import json
 import logging
 import math
-import urllib.request
 from typing import Any, NoReturn
 
 import jwt
 
+from node.auth.issuer_keys import DOWNLOAD_ERRORS, download_keys, without_nulls
 from node.auth.options import OidcOptions
 from node.auth.permissions import AuthMethod, Principal
 from node.rpc.errors import RequestRefused
@@ -22,8 +20,6 @@ KEYS_REFRESH_S = 300.0
 FETCH_INTERVAL_S_MIN = 5.0  # Tokens with unknown key ids must not flood the issuer.
 CLOCK_LEEWAY_S = 30
 GROUPS_MAX = 200
-_FETCH_TIMEOUT_S = 3.0
-_KEY_SET_BYTES_MAX = 1 << 20
 # Symmetric algorithms are excluded, because anyone who can read the key set could sign with them.
 _ALGORITHMS = (
     *("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
@@ -47,9 +43,11 @@ class OidcVerifier:
 
     async def refresh_keys(self) -> NoReturn:
         """Fetches the keys periodically, so that a withdrawn key stops being accepted."""
+        retry_s = FETCH_INTERVAL_S_MIN
         while True:
-            await self._fetch()
-            await asyncio.sleep(KEYS_REFRESH_S)
+            is_current = await self._fetch()
+            await asyncio.sleep(KEYS_REFRESH_S if is_current else retry_s)
+            retry_s = FETCH_INTERVAL_S_MIN if is_current else min(2 * retry_s, KEYS_REFRESH_S)
 
     async def verify(self, token: str) -> Principal:
         """Raises RequestRefused: UNAUTHENTICATED, or THROTTLED while keys cannot be fetched."""
@@ -91,16 +89,16 @@ class OidcVerifier:
                 return False
             self._fetched_at = loop.time()
             try:
-                self._keys = await asyncio.to_thread(_download_keys, self._options.jwks_url)
-            except (OSError, ValueError, http.client.HTTPException, RecursionError) as error:
-                logger.warning("cannot fetch the keys from oidc_jwks_url: %s", error)
+                self._keys = await asyncio.to_thread(download_keys, self._options)
+            except DOWNLOAD_ERRORS as error:
+                logger.warning("cannot fetch the keys of the OIDC issuer: %s", error)
                 return False
             return True
 
     def _decode(self, token: str, key: dict[str, Any], algorithm: str) -> dict[str, Any]:
         if key.get("alg", algorithm) != algorithm:
             raise jwt.InvalidAlgorithmError("its signature algorithm is not that of its key")
-        return jwt.decode(
+        return _ClaimsDecoder().decode(
             token,
             jwt.PyJWK(key, algorithm).key,
             algorithms=[algorithm],
@@ -129,25 +127,8 @@ class OidcVerifier:
         )
 
 
-class _HttpsRedirectsOnly(urllib.request.HTTPRedirectHandler):
-    def redirect_request(self, *arguments: Any, **keywords: Any) -> urllib.request.Request | None:
-        request = super().redirect_request(*arguments, **keywords)
-        return request if request is not None and request.type == "https" else None
+class _ClaimsDecoder(jwt.PyJWT):
+    """Treats a claim that is `null` as absent, before PyJWT validates the claims."""
 
-
-def _download_keys(url: str) -> dict[str, dict[str, Any]]:
-    handlers: list[urllib.request.BaseHandler] = [_HttpsRedirectsOnly()]
-    if not url.startswith("https://"):  # Plain HTTP is allowed only because it stays on loopback.
-        handlers.append(urllib.request.ProxyHandler({}))
-    with urllib.request.build_opener(*handlers).open(url, timeout=_FETCH_TIMEOUT_S) as response:
-        data = response.read(_KEY_SET_BYTES_MAX + 1)
-    if len(data) > _KEY_SET_BYTES_MAX:
-        raise ValueError(f"the key set has more than {_KEY_SET_BYTES_MAX} bytes")
-    match json.loads(data):
-        case {"keys": list(keys)}:
-            return {
-                str(key.get("kid", "")): key
-                for key in keys
-                if isinstance(key, dict) and key.get("use", "sig") == "sig"
-            }
-    raise ValueError("the document is not a JSON Web Key Set")
+    def _decode_payload(self, decoded: dict[str, Any]) -> dict[str, Any]:
+        return without_nulls(super()._decode_payload(decoded))

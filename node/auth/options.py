@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -10,8 +11,8 @@ from node.config import NodeConfig
 from node.startup import EXIT_CONFIG, StartupError
 
 
-class AuditFileUnusable(StartupError):
-    """The audit file cannot be opened for writing."""
+class SecurityFileUnusable(StartupError):
+    """A file that a setting names cannot be used."""
 
     exit_code = EXIT_CONFIG
     reason = "CONFIG"
@@ -31,7 +32,9 @@ class OidcOptions:
 
     issuer: str
     audience: str
-    jwks_url: str
+    jwks_url: str  # If it is empty, discovery finds it.
+    ca_file: Path | None = None
+    credentials_file: Path | None = None
     subject_claim: str = "sub"
     groups_claim: str = "groups"
 
@@ -47,17 +50,20 @@ class SecurityOptions:
 
     @classmethod
     def of(cls, config: NodeConfig) -> SecurityOptions:
-        """Raises AuditFileUnusable if the audit file cannot be written."""
+        """Raises SecurityFileUnusable."""
         if config.audit_file is not None:
             try:
                 config.audit_file.open("a").close()
             except OSError as error:
                 text = f"audit_file: cannot write to {config.audit_file}: {error.strerror}"
-                raise AuditFileUnusable(text) from error
+                raise SecurityFileUnusable(text) from error
+        _check_oidc_files(config)
         oidc = OidcOptions(
             issuer=config.oidc_issuer,
             audience=config.oidc_audience,
             jwks_url=config.oidc_jwks_url,
+            ca_file=config.oidc_ca_file,
+            credentials_file=config.oidc_credentials_file,
             subject_claim=config.oidc_subject_claim,
             groups_claim=config.oidc_groups_claim,
         )
@@ -67,3 +73,16 @@ class SecurityOptions:
             audit_file=config.audit_file,
             oidc=oidc if config.oidc_issuer else None,
         )
+
+
+def _check_oidc_files(config: NodeConfig) -> None:
+    try:
+        if path := config.oidc_ca_file:
+            setting = "oidc_ca_file"
+            ssl.create_default_context(cafile=path)
+        if path := config.oidc_credentials_file:
+            setting = "oidc_credentials_file"
+            path.read_bytes()
+    except OSError as error:
+        why = "it has no PEM certificate" if isinstance(error, ssl.SSLError) else error.strerror
+        raise SecurityFileUnusable(f"{setting}: cannot read {path}: {why}") from error

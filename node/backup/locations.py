@@ -9,14 +9,19 @@ from node.backup.store import BackupStore, FolderStore
 
 
 def open_store(
-    location: str, s3_endpoint: str | None = None, *, may_be_new: bool = False
+    location: str,
+    s3_endpoint: str | None = None,
+    s3_ca_file: Path | None = None,
+    *,
+    may_be_new: bool = False,
 ) -> BackupStore:
     """Opens a folder or `s3://bucket/prefix`. Raises BackupFailed."""
     scheme, is_url, rest = location.partition("://")
     # A mistyped S3 address must not put an unencrypted backup on the local disk.
     if not is_url and location and not location.lower().startswith("s3:"):
-        if s3_endpoint:
-            raise BackupFailed("USAGE", "--s3-endpoint needs a store like s3://bucket/prefix")
+        if s3_endpoint or s3_ca_file:
+            flag = "--s3-endpoint" if s3_endpoint else "--s3-ca-file"
+            raise BackupFailed("USAGE", f"{flag} needs a store like s3://bucket/prefix")
         path = Path(location)
         if not (needed := path.parent if may_be_new else path).is_dir():
             raise BackupFailed("BACKUP_NOT_FOUND", f"there is no folder {needed.absolute()}")
@@ -32,4 +37,4 @@ def open_store(
             "S3 needs the package boto3. Install quorumq-server with the extra `s3`, or run"
             " `pip install 'boto3>=1.36'`",
         ) from error
-    return S3Store(bucket, prefix.strip("/"), s3_endpoint)
+    return S3Store(bucket, prefix.strip("/"), s3_endpoint, s3_ca_file)

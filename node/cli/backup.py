@@ -6,6 +6,7 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
 from typing import Any
 
 import click
@@ -47,6 +48,11 @@ _store_options = options(
         metavar="URL",
         help="The address of an S3-compatible store. [default: AWS_ENDPOINT_URL, or AWS]",
     ),
+    click.option(
+        "--s3-ca-file",
+        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        help="PEM file with the CAs that sign the store's certificate. [default: AWS_CA_BUNDLE]",
+    ),
 )
 _backup_option = click.option(
     "--backup", "backup_id", metavar="ID", help="The backup to use. [default: the newest]"
@@ -77,7 +83,11 @@ def command() -> None:
 @_rate_option("32MiB")
 @click.pass_context
 def create_backup(
-    ctx: click.Context, location: str, s3_endpoint: str | None, rate: int | None
+    ctx: click.Context,
+    location: str,
+    s3_endpoint: str | None,
+    s3_ca_file: Path | None,
+    rate: int | None,
 ) -> None:
     """Back up the cluster.
 
@@ -91,7 +101,7 @@ def create_backup(
             return await creation.run(), creation
 
     with _as_command_failure():
-        store = open_store(location, s3_endpoint, may_be_new=True)
+        store = open_store(location, s3_endpoint, s3_ca_file, may_be_new=True)
         backup, creation = run(ctx, work)
     result = {**_summary(backup), "written_bytes": creation.written_bytes}
     _show_with_omissions(ctx, result, creation.left_out)
@@ -102,13 +112,17 @@ def create_backup(
 @_backup_option
 @click.pass_context
 def list_backups(
-    ctx: click.Context, location: str, s3_endpoint: str | None, backup_id: str | None
+    ctx: click.Context,
+    location: str,
+    s3_endpoint: str | None,
+    s3_ca_file: Path | None,
+    backup_id: str | None,
 ) -> None:
     """List the complete backups, or with --backup the topics of one."""
     output = Output(settings_of(ctx).output)
     items: list[dict[str, Any]] = []
     with _as_command_failure():
-        store = open_store(location, s3_endpoint)
+        store = open_store(location, s3_endpoint, s3_ca_file)
         if backup_id:
             keys = ["name", "partitions", "records", "size_bytes"]
             for topic in manifest.read_manifest(store, backup_id).topics:
@@ -135,7 +149,12 @@ def list_backups(
 @click.option("--offline", is_flag=True, help="Do not compare the backup with a cluster.")
 @click.pass_context
 def verify_backup(
-    ctx: click.Context, location: str, s3_endpoint: str | None, backup_id: str | None, offline: bool
+    ctx: click.Context,
+    location: str,
+    s3_endpoint: str | None,
+    s3_ca_file: Path | None,
+    backup_id: str | None,
+    offline: bool,
 ) -> None:
     """Read a whole backup and check that it is intact and complete.
 
@@ -147,7 +166,7 @@ def verify_backup(
             await verify(store, backup, backup.topics, progress)
 
     with _as_command_failure():
-        store = open_store(location, s3_endpoint)
+        store = open_store(location, s3_endpoint, s3_ca_file)
         backup = reader.find_backup(store, backup_id, [])
         asyncio.run(work())
         catalog = reader.read_catalog(store, backup)
@@ -202,6 +221,7 @@ def restore_backup(
     ctx: click.Context,
     location: str,
     s3_endpoint: str | None,
+    s3_ca_file: Path | None,
     backup_id: str | None,
     topics: tuple[str, ...],
     new_name: str | None,
@@ -235,7 +255,7 @@ def restore_backup(
             return await restore.run(), restore.warnings
 
     with _as_command_failure(if_damaged="`quorumq backup list` shows other backups for --backup"):
-        store = open_store(location, s3_endpoint)
+        store = open_store(location, s3_endpoint, s3_ca_file)
         backup = reader.find_backup(store, backup_id, list(names))
         if backup_id is None:
             reader.check_unambiguous(store, backup, list(names))
@@ -282,6 +302,7 @@ def prune_backups(
     ctx: click.Context,
     location: str,
     s3_endpoint: str | None,
+    s3_ca_file: Path | None,
     keep: int | None,
     named: tuple[str, ...],
     dry_run: bool,
@@ -292,7 +313,7 @@ def prune_backups(
     Without --keep and --backup, only what interrupted backups have left is removed.
     """
     with _as_command_failure():
-        store = open_store(location, s3_endpoint)
+        store = open_store(location, s3_endpoint, s3_ca_file)
         if not manifest.backup_ids(store) and not store.files(manifest.BLOBS):
             raise BackupFailed("BACKUP_NOT_FOUND", f"{store.location} has no backups")
         if dry_run or not yes:
