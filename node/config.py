@@ -30,6 +30,7 @@ from node.config_values import (
     parse_endpoint,
     parse_host_patterns,
     parse_names,
+    parse_networks,
     parse_number,
     parse_path,
     parse_peers,
@@ -45,6 +46,8 @@ TLS_MODES = ("allowed", "preferred", "required")
 FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs", "kafka", "amqp")
 # The protocols of other brokers. Each has the settings NAME_listen and NAME_advertise.
 PROTOCOLS = ("sqs", "kafka", "amqp")
+CLIENT_LISTENERS = ("grpc", "http", *PROTOCOLS)
+PROXY_HEADERS = ("x-forwarded-for", "forwarded")
 LOG_FORMATS = ("json", "console")
 LOG_LEVELS = ("debug", "info", "warning", "error")
 WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
@@ -262,6 +265,38 @@ class NodeConfig:
         shown="any",
     )
 
+    # --- proxies
+    proxy_protocol_networks: tuple[str, ...] = _setting(
+        (),
+        parse_networks,
+        "Networks whose connections must begin with a PROXY protocol header, version 1 or 2, such"
+        " as `10.0.1.0/24,10.0.2.7`. Other clients connect directly.",
+        shown="none",
+    )
+    proxy_protocol_listeners: tuple[str, ...] = _setting(
+        CLIENT_LISTENERS,
+        parse_names,
+        "Ports to which `proxy_protocol_networks` applies: `grpc`, `http`, `sqs`, `kafka`, `amqp`.",
+        shown="all five",
+    )
+    proxy_protocol_optional: bool = _setting(
+        False,
+        _parse_switch,
+        "Also accept connections without a header from `proxy_protocol_networks`.",
+    )
+    trusted_proxies: tuple[str, ...] = _setting(
+        (),
+        parse_networks,
+        "Networks of HTTP proxies whose `trusted_proxy_header` names the client of an HTTP, SQS or"
+        " gRPC request.",
+        shown="none",
+    )
+    trusted_proxy_header: str = _setting(
+        "x-forwarded-for",
+        _parse_keyword,
+        "Header that `trusted_proxies` append to: `x-forwarded-for` or `forwarded`.",
+    )
+
     # --- TLS
     tls_cert_file: Path | None = _file(  # noqa: RUF009
         "PEM file with this node's certificate, followed by any intermediate CAs. Enables TLS on"
@@ -302,7 +337,14 @@ class NodeConfig:
     oidc_jwks_url: str = _text(
         "",
         "URL of the issuer's signing keys: `https://`, `file://`, or `http://` on loopback.",
-        shown="none",
+        shown="found by OIDC discovery",
+    )
+    oidc_ca_file: Path | None = _file(  # noqa: RUF009
+        "PEM file with the CAs that sign the issuer's certificate.", shown="the system's CAs"
+    )
+    oidc_credentials_file: Path | None = _file(  # noqa: RUF009
+        "File with a bearer token or `user:password` for fetching the issuer's keys. Changes apply"
+        " without a restart."
     )
     oidc_subject_claim: str = _text("sub", "Claim that names the principal `oidc:<value>`.")
     oidc_groups_claim: str = _text("groups", "Claim that lists the groups `group:<value>`.")
@@ -338,6 +380,18 @@ class NodeConfig:
     grace_ms: int = _duration(
         10_000,
         "Time allowed at shutdown to transfer leadership and finish requests.",
+    )
+    ready_delay_ms: int = _duration(
+        0,
+        "Time for which a node that has recovered and joined its cluster still reports that it is"
+        " not ready, so that its replicas can catch up. It serves requests meanwhile.",
+        least=0,
+    )
+    shutdown_delay_ms: int = _duration(
+        0,
+        "Time for which a node that is told to stop reports that it is not ready but still serves,"
+        " so that load balancers can withdraw it. `grace_ms` begins afterwards.",
+        least=0,
     )
     retention_interval_ms: int = _duration(5_000, "Interval between retention checks.", least=10)
     flush_slow_ms: int = _duration(
@@ -556,6 +610,9 @@ def check(config: NodeConfig) -> None:
             raise ConfigError("data_dir", f"{config.data_dir} is not a folder")
     _check_choice("log_format", config.log_format, LOG_FORMATS)
     _check_choice("log_level", config.log_level, LOG_LEVELS)
+    _check_choice("trusted_proxy_header", config.trusted_proxy_header, PROXY_HEADERS)
+    for listener in config.proxy_protocol_listeners:
+        _check_choice("proxy_protocol_listeners", listener, CLIENT_LISTENERS)
     _check_network(config)
     _check_peers(config)
     _check_sizes(config)
@@ -648,17 +705,24 @@ def _check_auth(config: NodeConfig) -> None:
     if "*" in config.http_allowed_hosts and config.auth_mode != "required":
         problem = "* needs auth_mode=required; otherwise any web page could use this node"
         raise ConfigError("http_allowed_hosts", problem)
-    oidc = ("oidc_issuer", "oidc_audience", "oidc_jwks_url")
+    required = ("oidc_issuer", "oidc_audience")
+    oidc = (*required, "oidc_jwks_url", "oidc_ca_file", "oidc_credentials_file")
     given = [name for name in oidc if getattr(config, name)]
     if not given:
         return
-    for name in oidc:
+    for name in required:
         if name not in given:
             raise ConfigError(name, f"is required with {given[0]}")
-    if not re.match(
-        r"https://|file://|http://(localhost|127\.[\d.]+|\[::1\])(:\d+)?/", config.oidc_jwks_url
-    ):
+    if not config.oidc_jwks_url:
+        if not is_protected_url(f"{config.oidc_issuer}/"):
+            raise ConfigError("oidc_jwks_url", "is required unless oidc_issuer is an https:// URL")
+    elif not (config.oidc_jwks_url.startswith("file://") or is_protected_url(config.oidc_jwks_url)):
         raise ConfigError("oidc_jwks_url", "must be https://, file://, or http:// on loopback")
+
+
+def is_protected_url(url: str) -> bool:
+    """Returns whether nobody on the network can change what is fetched from the URL."""
+    return bool(re.match(r"https://|http://(localhost|127\.[\d.]+|\[::1\])(:\d+)?/", url))
 
 
 def table() -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import math
 import re
 from collections.abc import Callable, Mapping
@@ -145,6 +146,14 @@ def parse_names(value: object) -> tuple[str, ...]:
     """Parses names that are separated by commas, or an array of them."""
     items = value if isinstance(value, list | tuple) else parse_text(value).split(",")
     return tuple(name for item in items if (name := parse_text(item).strip()))
+
+
+def parse_networks(value: object) -> tuple[str, ...]:
+    """Parses IP addresses and CIDR networks that are separated by commas, or an array of them."""
+    try:
+        return tuple(str(ipaddress.ip_network(name)) for name in parse_names(value))
+    except ValueError as error:
+        raise ValueRefused(f"{error}; write networks as 10.0.0.0/8 or fd00::/8") from None
 
 
 def port_of(endpoint: str) -> int:

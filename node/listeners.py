@@ -15,6 +15,7 @@ from node import startup
 from node.config import NodeConfig
 from node.protocols.connection.descriptors import listener_connections_max
 from node.protocols.connection.listener import Port
+from node.protocols.connection.proxy_stream import ProxyPolicy
 from node.protocols.connection.server import ServerParts
 from node.tls.terminator import TlsTerminator
 
@@ -80,7 +81,8 @@ class OptionalListeners:
             kind = _LISTENERS[name]
             accept_tls = None if tls is None else partial(tls.accept_api, port=kind.label)
             server_class = pkgutil.resolve_name(f"node.protocols.{kind.server}")
-            self._adapters[name] = server_class(parts, Port(limit, accept_tls))
+            port = Port(limit, accept_tls, ProxyPolicy.of(parts.config, name))
+            self._adapters[name] = server_class(parts, port)
 
     async def start(self) -> None:
         """Raises StartupError."""

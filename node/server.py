@@ -54,11 +54,14 @@ from node.observability.health import Health
 from node.partition.commands import NewerMachineVersion
 from node.produce.service import ProduceLimits
 from node.protocols.connection.descriptors import client_connections_max, raise_open_files_limit
+from node.protocols.connection.proxy_stream import ProxyPolicy
 from node.protocols.connection.server import ServerParts
+from node.protocols.connection.trusted_proxies import TrustedProxies
 from node.protocols.grpc.adapter import GrpcAdapter
 from node.protocols.grpc.binding import PrivateSocket, bind
 from node.protocols.grpc.ending import note_starters
 from node.protocols.grpc.options import server_options
+from node.protocols.grpc.origins import behind, direct_origin
 from node.protocols.grpc.relay import DESCRIPTORS_PER_CONNECTION, ClientRelay
 from node.replica import collector
 from node.rpc.errors import status_of
@@ -116,14 +119,15 @@ class Node:
         self.counters = NodeCounters()
         self.transport: TcpTransport
         self._peer_server: PeerServer
-        self._health = Health()
+        self._health = Health(config.ready_delay_ms / 1000)
         self._tls = _load_tls(config)
+        self._proxy = ProxyPolicy.of(config, "grpc")
         open_files_max = raise_open_files_limit()
         self._listeners = OptionalListeners(config, open_files_max)
         self._connections_max = client_connections_max(
             open_files_max,
             config.connections_max,
-            1 if self._tls is None else DESCRIPTORS_PER_CONNECTION,
+            DESCRIPTORS_PER_CONNECTION if self._tls or self._proxy else 1,
             taken=self._listeners.connections_max,
         )
         self._grpc_adapter = GrpcAdapter(self.counters, calls_max=config.calls_max)
@@ -248,11 +252,15 @@ class Node:
             calls_max=self.config.calls_max, connections_max=self._connections_max
         )
         server = grpc.aio.server(options=options)
-        if self._tls is not None:
+        if self._tls or self._proxy:
             self._relay = ClientRelay(
-                self._tls, connections_max=self._connections_max, on_failure=self._task_failed
+                self._tls,
+                self._proxy,
+                connections_max=self._connections_max,
+                on_failure=self._task_failed,
             )
-        handlers = services.handlers(self._relay.origin_of) if self._relay else services.handlers()
+        connection_of = self._relay.origin_of if self._relay else direct_origin
+        handlers = services.handlers(behind(TrustedProxies.of(self.config), connection_of))
         server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(handlers))
         self._health.add_to(server)
         await self._serve(server, self.config.listen)
@@ -299,7 +307,7 @@ class Node:
         """Hand over, end calls, close the disk. Safe after a failure and after half a start."""
         grace_s = 0.0 if self.failure.done() else self.config.grace_ms / 1000
         if self.services is not None and self.broker is not None:
-            await self._health.drain()
+            await self._health.drain(delay_s=self.config.shutdown_delay_ms / 1000 if grace_s else 0)
             self.services.start_draining()
             self._listeners.start_draining()
             self.broker.cluster.start_draining()

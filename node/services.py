@@ -28,7 +28,6 @@ from node.api.queues import QueueApi
 from node.api.routing import RoutingApi
 from node.auth.audit import AuditLog
 from node.auth.authenticator import Authenticator
-from node.auth.credentials import Origin
 from node.auth.logins import LoginStore
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.options import SecurityOptions
@@ -50,7 +49,8 @@ from node.produce.producers import ProducerService
 from node.produce.publisher import Publisher
 from node.produce.service import ProduceLimits, ProduceService
 from node.protocols.connection.registry import ConnectionRegistry
-from node.protocols.grpc.handlers import direct_origin, grpc_handlers
+from node.protocols.grpc.handlers import grpc_handlers
+from node.protocols.grpc.origins import OriginOf, direct_origin
 from node.queues.refused_copies import RefusedCopies
 from node.queues.replicated.declarations import QueueDeclarations
 from node.queues.replicated.directory import QueueDirectory
@@ -300,9 +300,9 @@ class Services:
             tasks=self._tasks,
         )
 
-    def handlers(self, origin_of: Callable[[str], Origin] = direct_origin) -> dict[str, Handler]:
+    def handlers(self, origin_of: OriginOf = direct_origin) -> dict[str, Handler]:
         """Returns the handlers of the public gRPC methods, by path. `origin_of` describes the
-        connection that gRPC's name of a peer refers to."""
+        client of a call."""
         return grpc_handlers(self.api, origin_of)
 
     def peer_handlers(self) -> dict[str, Handler]:

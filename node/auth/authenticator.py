@@ -68,7 +68,8 @@ class Authenticator:
         # One slow check runs at a time, so that a burst of guesses sees the failures before it.
         self._hashing = asyncio.Lock()
         self._verified: dict[bytes, Principal] = {}
-        # By fingerprint, this holds the user's row at the time and the reason for the refusal.
+        self._last_passwords: dict[bytes, bytes] = {}  # fingerprints, by connection and user
+        # For each host and wrong password, this holds the user's row at the time and the reason.
         self._refused: dict[bytes, tuple[StoredUser | None, str]] = {}
         self._upgrading: set[str] = set()
         self._refreshing = asyncio.Lock()
@@ -90,14 +91,11 @@ class Authenticator:
             if self._mode is AuthMode.REQUIRED:
                 raise _rejected("this cluster requires a token, a password or a client certificate")
             return ANONYMOUS
-        # A remembered password passes the limit on failures only on its own connection. Otherwise
-        # a throttled host could still test guesses against the cache.
-        scope = origin.connection_id if isinstance(presented, Password) else None
-        known = self._known(presented, scope)
+        if isinstance(presented, Password):
+            return self._repeated(presented, origin) or await self._log_in(presented, origin)
+        known = self._known(presented)
         if known is not None and not self.why_invalid(known):
             return known
-        if isinstance(presented, Password):
-            return await self._log_in(presented, origin)
         if isinstance(presented, BearerToken) and presented.secret.count(".") == 2:
             with self._failed_tokens.unguessable_attempt(origin.host):
                 return self._valid(await self._verify_jwt(presented))
@@ -127,6 +125,22 @@ class Authenticator:
                 self._last_refresh = self._refreshes_begun
             return self._is_fresh
 
+    def _repeated(self, credentials: Password, origin: Origin) -> Principal | None:
+        """Returns the principal if the password was the connection's last, and was right.
+
+        Only such a password bypasses the limit on failures. Otherwise a throttled host could test
+        guesses against the cache, also on a connection that a proxy shares among its clients.
+        """
+        key, fingerprint = self._connection_key(credentials, origin), self._fingerprint(credentials)
+        if self._last_passwords.get(key) != fingerprint:
+            self._last_passwords.pop(key, None)
+            return None
+        known = self._verified.get(fingerprint)
+        return None if known is None or self.why_invalid(known) else known
+
+    def _connection_key(self, credentials: Password, origin: Origin) -> bytes:
+        return self._digest(origin.connection_id, origin.host, credentials.user)
+
     async def _log_in(self, credentials: Password, origin: Origin) -> Principal:
         self._failed_passwords.check(origin.host, credentials.user)
         is_fresh = await self._refresh()
@@ -135,13 +149,15 @@ class Authenticator:
                 principal = await self._attempt_password(credentials, origin.host)
         if is_fresh and credentials.user not in self._upgrading:
             await self._upgrade(credentials, principal)
-        return self._remember(credentials, principal, origin.connection_id)
+        key = self._connection_key(credentials, origin)
+        _store(self._last_passwords, key, self._fingerprint(credentials))
+        return principal
 
     async def _attempt_password(self, credentials: Password, host: str) -> Principal:
         """A repeated wrong password is no new guess, so it is neither hashed nor counted."""
         self._failed_passwords.check(host, credentials.user)
         user = self._catalog.users.get(credentials.user)
-        fingerprint = self._fingerprint(credentials, host)
+        fingerprint = self._digest(host, credentials.user, credentials.password)
         if (earlier := self._refused.get(fingerprint)) is not None and earlier[0] == user:
             raise _rejected(earlier[1])
         with self._failed_passwords.attempt(host, credentials.user):
@@ -206,9 +222,7 @@ class Authenticator:
             return "the password was changed"
         return ""
 
-    def _known(
-        self, presented: Credentials | ClientCertificate, scope: str | None = None
-    ) -> Principal | None:
+    def _known(self, presented: Credentials | ClientCertificate) -> Principal | None:
         """Returns the principal if that takes no slow check. It may be invalid by now."""
         if isinstance(presented, ScramProof):
             return None  # It may be a guess, so it must pass the limit on failures.
@@ -227,7 +241,7 @@ class Authenticator:
             token = self._catalog.tokens.get(token_id_of(presented.secret))
             if token is not None and hmac.compare_digest(digest, token.secret_sha256):
                 return self._user(token.user, AuthMethod.TOKEN, token.token_id, token.expires_at_ms)
-        return self._verified.get(self._fingerprint(presented, scope))
+        return self._verified.get(self._fingerprint(presented))
 
     def _user(
         self, name: str, method: AuthMethod, proof: str = "", expires_at_ms: int = 0
@@ -280,18 +294,16 @@ class Authenticator:
             raise _rejected("the token looks like a JWT, but OIDC is not configured on this node")
         return self._remember(token, await self._oidc.verify(token.secret))
 
-    def _remember(
-        self, credentials: Password | BearerToken, principal: Principal, scope: str | None = None
-    ) -> Principal:
-        _store(self._verified, self._fingerprint(credentials, scope), principal)
+    def _remember(self, credentials: Password | BearerToken, principal: Principal) -> Principal:
+        _store(self._verified, self._fingerprint(credentials), principal)
         return principal
 
-    def _fingerprint(self, credentials: Password | BearerToken, scope: str | None) -> bytes:
-        parts = (
-            (scope, credentials.user, credentials.password)
-            if isinstance(credentials, Password)
-            else (credentials.secret,)
-        )
+    def _fingerprint(self, credentials: Password | BearerToken) -> bytes:
+        if isinstance(credentials, Password):
+            return self._digest(credentials.user, credentials.password)
+        return self._digest(credentials.secret)
+
+    def _digest(self, *parts: str) -> bytes:
         return hmac.digest(self._cache_key, ascii(parts).encode(), "sha256")
 
 

@@ -10,6 +10,7 @@ from tests.fuzz import (
     kafka,
     peer_frames,
     peer_messages,
+    proxies,
     receipts,
     sqs,
 )
@@ -27,6 +28,7 @@ TARGETS: dict[str, FuzzTarget] = {
     "subject-filter": filters.SUBJECT_FILTER,
     "receipt": receipts.RECEIPT,
     "authorization": authorization.AUTHORIZATION,
+    "proxy": proxies.PROXY,
     "sqs-json": sqs.JSON,
     "sqs-query": sqs.QUERY,
     "sqs-record": sqs.RECORD,

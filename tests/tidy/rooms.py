@@ -259,7 +259,7 @@ ROOMS = (
             *("node.backup", "node.metadata", "node.partition", "node.rpc", "node.v1"),
             *("node.records", "cluster.features", "cluster.tasks", "quorumq"),
         ),
-        (*PROTOBUF, "boto3", "botocore"),
+        (*PROTOBUF, "boto3", "botocore", "urllib3"),
     ),
     # The connection layer knows no protocol.
     Room(

@@ -1,4 +1,4 @@
-"""Accepts the connections of a port, starts TLS, and bounds their number and their idle time."""
+"""Accepts connections, starts PROXY and TLS, and bounds their number and their idle time."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import NamedTuple, cast
 
 from cluster.tls_stream import TlsStream
+from node.protocols.connection.proxy_stream import ProxyPolicy, ProxyStream
 
 # This is a method of TlsTerminator.
 AcceptTls = Callable[[asyncio.Protocol, bytes], TlsStream]
@@ -18,6 +19,7 @@ class Port(NamedTuple):
 
     connections_max: int
     accept_tls: AcceptTls | None = None
+    proxy: ProxyPolicy | None = None
 
 
 class Listener:
@@ -45,7 +47,7 @@ class Listener:
         """
         self._new_protocol = new_protocol
         self._on_count = on_count
-        self._connections_max, self._accept_tls = port
+        self._connections_max, self._accept_tls, self._proxy = port
         self._plaintext_refusal = plaintext_refusal
         self._idle_s = idle_s
         self._server: asyncio.Server | None = None
@@ -92,19 +94,26 @@ class Listener:
             self.mark_idle(transport)
 
     def _accept(self) -> asyncio.Protocol:
-        gate = _ConnectionGate(self._admit, self._forget)
-        return gate if self._accept_tls is None else self._accept_tls(gate, self._plaintext_refusal)
+        gate = _ConnectionGate(self._admit, self._forget, self._new_protocol)
+        outer = (
+            gate if self._accept_tls is None else self._accept_tls(gate, self._plaintext_refusal)
+        )
+        if self._proxy is None:
+            return outer
+        proxied = ProxyStream(outer, self._proxy)
+        gate.awaits_address, proxied.on_ready = True, gate.open
+        return proxied
 
-    def _admit(self, transport: asyncio.Transport) -> asyncio.Protocol | None:
+    def _admit(self, transport: asyncio.Transport) -> bool:
         if len(self._open) >= self._connections_max:
             if not self._idle:
                 transport.abort()
-                return None
+                return False
             self._abort(next(iter(self._idle)))
         self._open[transport] = None
         self._on_count(len(self._open))
         self.mark_idle(transport)
-        return self._new_protocol()
+        return True
 
     def _abort(self, transport: asyncio.Transport) -> None:
         self._forget(transport)
@@ -121,9 +130,13 @@ class _ConnectionGate(asyncio.Protocol):
 
     def __init__(
         self,
-        admit: Callable[[asyncio.Transport], asyncio.Protocol | None],
+        admit: Callable[[asyncio.Transport], bool],
         forget: Callable[[asyncio.Transport], None],
+        new_protocol: Callable[[], asyncio.Protocol],
     ) -> None:
+        # If this is set, the owner calls `open` when it knows the client's address.
+        self.awaits_address = False
+        self._new_protocol = new_protocol
         self._admit = admit
         self._forget = forget
         self._protocol = asyncio.Protocol()
@@ -131,8 +144,13 @@ class _ConnectionGate(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._protocol = self._admit(self._transport) or self._protocol
-        self._protocol.connection_made(transport)
+        if self._admit(self._transport) and not self.awaits_address:
+            self.open()
+
+    def open(self) -> None:
+        if not self._transport.is_closing():
+            self._protocol = self._new_protocol()
+            self._protocol.connection_made(self._transport)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._forget(self._transport)

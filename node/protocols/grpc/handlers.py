@@ -15,8 +15,9 @@ from node.api.broker import BrokerApi
 from node.api.context import RequestContext
 from node.api.routing import RoutingApi
 from node.api.security import SecurityApi
-from node.auth.credentials import Credentials, Origin, parse_authorization
+from node.auth.credentials import Credentials, parse_authorization
 from node.protocols.grpc.ending import end_call
+from node.protocols.grpc.origins import OriginOf
 from node.rpc import backup_methods
 from node.rpc import methods as opaque
 from node.rpc.call import Handler
@@ -25,12 +26,6 @@ from quorumq.channel import Kind, Method
 
 _GrpcContext = grpc.aio.ServicerContext[Any, Any]
 _Table = list[tuple[Method[Any, Any], Callable[..., Any]]]
-OriginOf = Callable[[str], Origin]
-
-
-def direct_origin(peer: str) -> Origin:
-    """Describes a connection that gRPC accepted itself, named like `ipv4:127.0.0.1:50000`."""
-    return Origin(host=peer.partition(":")[2].rpartition(":")[0], connection_id=peer)
 
 
 def grpc_handlers(api: BrokerApi, origin_of: OriginOf) -> dict[str, Handler]:
@@ -166,7 +161,7 @@ def _context(call: _GrpcContext, origin_of: OriginOf) -> RequestContext:
     remaining_s = call.time_remaining()
     return RequestContext(
         deadline=None if remaining_s is None else asyncio.get_running_loop().time() + remaining_s,
-        origin=lambda: origin_of(call.peer()),
+        origin=lambda: origin_of(call),
         credentials=lambda: _credentials(call),
     )
 

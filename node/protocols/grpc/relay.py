@@ -1,8 +1,8 @@
-"""Terminates TLS on the client port, and relays each connection to the gRPC server.
+"""Terminates TLS and the PROXY protocol on the client port, and relays connections to gRPC.
 
-grpcio can only require client certificates or never request them, and cannot accept TLS and
-plaintext on one port. A node with TLS therefore accepts connections itself, and gRPC listens on a
-Unix socket that no other process can reach.
+grpcio can only require client certificates or never request them, cannot accept TLS and plaintext
+on one port, and reads no PROXY header. A node that needs any of this therefore accepts connections
+itself, and gRPC listens on a Unix socket that no other process can reach.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from cluster.tasks import FailureReader, TaskGroup
 from cluster.tls_stream import TlsStream
 from node.auth.credentials import Origin
 from node.protocols.connection.certificates import client_certificate
+from node.protocols.connection.proxy_stream import ProxyPolicy, ProxyStream
 from node.protocols.grpc.binding import listening_sockets
+from node.protocols.grpc.origins import GrpcCall
 from node.rpc.errors import RequestRefused
 from node.tls.terminator import TlsTerminator
 
@@ -38,9 +40,15 @@ class ClientRelay:
     """Accepts up to `connections_max` clients, including those that are still in the handshake."""
 
     def __init__(
-        self, tls: TlsTerminator, *, connections_max: int, on_failure: FailureReader
+        self,
+        tls: TlsTerminator | None,
+        proxy: ProxyPolicy | None,
+        *,
+        connections_max: int,
+        on_failure: FailureReader,
     ) -> None:
         self._tls = tls
+        self._proxy = proxy
         self._connections_max = connections_max
         self._tasks = TaskGroup("relay", on_failure=on_failure)
         self._servers: list[asyncio.Server] = []
@@ -56,9 +64,9 @@ class ClientRelay:
             server = await loop.create_server(self._accept, sock=listener, backlog=_BACKLOG)
             self._servers.append(server)
 
-    def origin_of(self, peer: str) -> Origin:
-        """Describes the client behind gRPC's name of a peer. Raises RequestRefused."""
-        origin = self._origins.get(peer)
+    def origin_of(self, call: GrpcCall) -> Origin:
+        """Describes the connection on which a call arrived. Raises RequestRefused."""
+        origin = self._origins.get(call.peer())
         if origin is None:
             raise RequestRefused(
                 "UNAUTHENTICATED", "the call is not from an open client connection"
@@ -78,13 +86,17 @@ class ClientRelay:
                 await self._tasks.join()
         await self._tasks.cancel_and_wait()
 
-    def _accept(self) -> TlsStream:
+    def _accept(self) -> asyncio.Protocol:
         client = _RelayEnd()
-        stream = self._tls.accept_client(client)
-        client.on_connected = lambda: self._admit(client, stream)
-        return stream
+        layers: list[TlsStream | ProxyStream] = []  # from the client's data down to the socket
+        if self._tls is not None:
+            layers.append(self._tls.accept_client(client))
+        if self._proxy is not None:
+            layers.append(ProxyStream(layers[0] if layers else client, self._proxy))
+        client.on_connected = lambda: self._admit(client, layers[0])
+        return layers[-1]
 
-    def _admit(self, client: _RelayEnd, stream: TlsStream) -> None:
+    def _admit(self, client: _RelayEnd, stream: TlsStream | ProxyStream) -> None:
         if self._is_closing or len(self._tasks) >= self._connections_max:
             stream.abort()
             return
@@ -92,7 +104,7 @@ class ClientRelay:
         task = self._tasks.start(self._serve(client, stream), name="connection")
         task.add_done_callback(lambda _: stream.abort())
 
-    async def _serve(self, client: _RelayEnd, stream: TlsStream) -> None:
+    async def _serve(self, client: _RelayEnd, stream: asyncio.Transport) -> None:
         server, name = _RelayEnd(), f"quorumq-{secrets.token_hex(12)}"
         peer = f"unix-abstract:{name}"
         try:

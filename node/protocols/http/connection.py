@@ -8,6 +8,7 @@ from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
 from node.auth.credentials import AUTHORIZATION_BYTES_MAX
+from node.protocols.connection.trusted_proxies import TrustedProxies
 from node.protocols.http import server_log
 from node.protocols.http.browser_guard import SECURITY_HEADERS
 from node.protocols.http.proto_json import to_json
@@ -20,6 +21,8 @@ REQUEST_HEADERS_MAX = 64
 
 class ApiConnection(web.RequestHandler):
     """Parses the requests of one connection."""
+
+    proxies = TrustedProxies()  # The server replaces this with those of the node.
 
     def __init__(self, server: web.Server, *, header_bytes_max: int = HEADER_BYTES_MAX) -> None:
         super().__init__(

@@ -12,6 +12,7 @@ from node.api.context import RequestContext
 from node.auth.credentials import Credentials, Origin, parse_authorization
 from node.protocols.connection.certificates import client_certificate
 from node.protocols.http import json_input
+from node.protocols.http.connection import ApiConnection
 from node.protocols.http.errors import HttpRefused
 from node.protocols.http.transfers import BodyTransfer
 from node.rpc.call import HOLD_S
@@ -23,7 +24,8 @@ TIMEOUT_MS_MAX = 300_000
 
 def request_context(request: web.Request, transport: asyncio.Transport) -> RequestContext:
     return RequestContext(
-        origin=cache(partial(origin_of, transport)), credentials=partial(_credentials, request)
+        origin=cache(lambda: request_origin(request, origin_of(transport))),
+        credentials=partial(_credentials, request),
     )
 
 
@@ -66,6 +68,14 @@ def _too_large(bytes_max: int) -> HttpRefused:
 def origin_of(transport: asyncio.Transport) -> Origin:
     host, port, *_ = transport.get_extra_info("peername") or ("", 0)
     return Origin(host, f"http:{host}:{port}", client_certificate(transport))
+
+
+def request_origin(request: web.BaseRequest, connection: Origin) -> Origin:
+    """Returns the origin of the connection, with the client that a trusted proxy names."""
+    assert isinstance(request.protocol, ApiConnection)
+    if not (proxies := request.protocol.proxies):
+        return connection
+    return proxies.forwarded(connection, request.headers.getall(proxies.header, ()))
 
 
 def _credentials(request: web.Request) -> Credentials | None:

@@ -8,7 +8,9 @@ from collections.abc import Callable
 
 from node.protocols.connection.listener import Listener, Port
 from node.protocols.connection.server import ServerParts
+from node.protocols.connection.trusted_proxies import TrustedProxies
 from node.protocols.http.browser_guard import BrowserGuard
+from node.protocols.http.connection import ApiConnection
 from node.protocols.http.monitoring import TLS_REQUIRED
 from node.protocols.http.transfers import TransferBudget
 from node.rpc.errors import RequestRefused
@@ -51,8 +53,9 @@ class HttpServer:
     ) -> None:
         """Browsers may address the port by the hosts of `endpoints`."""
         self.node, config = node, node.config
+        self._proxies = TrustedProxies.of(config)
         self.listener = Listener(
-            self.new_connection,
+            self._accept,
             port,
             plaintext_refusal=TLS_REQUIRED,
             idle_s=idle_ms / 1000,
@@ -68,6 +71,12 @@ class HttpServer:
 
     def new_connection(self) -> asyncio.Protocol:
         raise NotImplementedError
+
+    def _accept(self) -> asyncio.Protocol:
+        connection = self.new_connection()
+        assert isinstance(connection, ApiConnection)
+        connection.proxies = self._proxies
+        return connection
 
     def check_node(self, wanted_cluster_id: str | None = None) -> None:
         """Raises RequestRefused unless this node may take a request now."""

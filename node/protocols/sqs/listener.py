@@ -21,7 +21,7 @@ from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ServerParts
 from node.protocols.http.connection import ApiConnection
 from node.protocols.http.errors import HttpRefused
-from node.protocols.http.request_parts import origin_of, receive_body
+from node.protocols.http.request_parts import origin_of, receive_body, request_origin
 from node.protocols.http.server import HttpServer
 from node.protocols.http.transfers import BodyTransfer
 from node.protocols.sqs import signature
@@ -138,7 +138,9 @@ class SqsServer(HttpServer):
         """Returns the context of an authenticated caller. Raises RequestRefused or SqsError."""
         connection, mode = request.protocol, self._callers.auth_mode
         assert isinstance(connection, SqsPortConnection)
-        context = RequestContext(origin=partial(connection.origin, transport))
+        context = RequestContext(
+            origin=lambda: request_origin(request, connection.origin(transport))
+        )
         if mode is not AuthMode.DISABLED:
             context.credentials = partial(
                 signature.credentials_of,

@@ -196,6 +196,9 @@ def test_a_throttled_host_cannot_test_guesses_against_a_remembered_password(monk
         await login("the password", "first")
         last = json.loads((s.folder / "audit").read_text().splitlines()[-1])
         assert (last["principal"], last["outcome"]) == ("user", "THROTTLED")
+        for password in ("a guess on a shared connection", "the password"):
+            with refused("THROTTLED"):
+                await login(password, "first")
 
     scenario()
 
