@@ -59,3 +59,4 @@ PLUGIN_EXCHANGES: Final = 11  # Delayed and consistent-hash exchanges.
 MANY_GROUPS: Final = 11  # Stream subscriptions have limits of their own.
 IDLE_MARKS: Final = 11  # The catalog records since when a subscription has been unused.
 KAFKA_SECURITY: Final = 11  # The ACL actions of Kafka's bindings, and single SCRAM credentials.
+KAFKA_CONFIGS: Final = 11  # A topic's settings include its configs as Kafka clients gave them.

@@ -11,11 +11,13 @@ from node.admin.consumer_groups import AdminConsumerGroups
 from node.admin.consumer_views import ConsumerViews
 from node.admin.consumers import AdminConsumers
 from node.admin.dead_letter_summary import DeadLetterSummaries
+from node.admin.definitions import TopicDefinitions
 from node.admin.leaders import AdminLeaders
 from node.admin.moves import MoveChecks
 from node.admin.operations import AdminOperations
 from node.admin.partition_views import PartitionViews
 from node.admin.partitions import AdminPartitions
+from node.admin.placement import AdminPlacement
 from node.admin.record_views import RecordViews
 from node.admin.records import AdminRecords
 from node.admin.statistics import AdminStatistics
@@ -69,6 +71,8 @@ class AdminService:
             cluster, router, access, seen=self.cluster.seen, moves=moves
         )
         self.partitions = AdminPartitions(cluster, router, access, offsets=offsets, views=views)
+        self.placement = AdminPlacement(cluster, router, access, topics=self.topics, disk=disk)
+        self.definitions = TopicDefinitions(router, access, self.topics, self.placement)
         self.leaders = AdminLeaders(cluster, router, access, views=views)
         self.subscriptions = AdminSubscriptions(
             access=access,

@@ -39,8 +39,17 @@ class AdminTopics:
     # --- create ----------------------------------------------------------------------------------
 
     async def create_topic(
-        self, request: pb.CreateTopicRequest, call: Call
+        self,
+        request: pb.CreateTopicRequest,
+        call: Call,
+        *,
+        amend: Callable[[t.CreateTopic], t.CreateTopic] = lambda command: command,
     ) -> pb.CreateTopicResponse:
+        """`amend` adds to the command what the request cannot express."""
+
+        def make() -> t.CreateTopic:
+            return amend(self.create_command(name, config))
+
         deadline = Deadline.of(call)
         name, config = full_name(request.name), request.config
         refuse_unknown_fields(config, "config")
@@ -51,8 +60,8 @@ class AdminTopics:
         topic, created_id = catalog.topic_by_name(name), ""
         if topic is None:
             if request.validate_only:
-                return pb.CreateTopicResponse(topic=self._would_be(name, config))
-            created_id = await self._create(name, config, deadline)
+                return pb.CreateTopicResponse(topic=self._would_be(make()))
+            created_id = await self._create(make, deadline)
             topic = catalog.topic_by_name(name)
             if topic is None:
                 raise RequestRefused(
@@ -70,12 +79,10 @@ class AdminTopics:
         if config.compaction:
             await self._router.ensure_cluster_version(features.COMPACTION)
 
-    async def _create(self, name: str, config: pb.TopicConfig, deadline: Deadline) -> str:
+    async def _create(self, make: Callable[[], t.CreateTopic], deadline: Deadline) -> str:
         """The new topic's id; "" if somebody was quicker."""
         try:
-            reply = await self._access.command(
-                lambda: self.create_command(name, config), t.TopicCreated, deadline
-            )
+            reply = await self._access.command(make, t.TopicCreated, deadline)
         except RequestRefused as refused:
             if refused.reason == "ALREADY_EXISTS":
                 return ""  # whether with equal settings is for the caller to look at
@@ -105,9 +112,8 @@ class AdminTopics:
             assignment=assignment,
         )
 
-    def _would_be(self, name: str, config: pb.TopicConfig) -> pb.TopicInfo:
-        """Raises RequestRefused NOT_ENOUGH_NODES, QUOTA."""
-        command = self.create_command(name, config)
+    def _would_be(self, command: t.CreateTopic) -> pb.TopicInfo:
+        """Raises RequestRefused QUOTA."""
         full = full_limit(self._access.catalog, command)
         if full is not None:
             raise RequestRefused(
@@ -117,7 +123,7 @@ class AdminTopics:
             Topic(
                 number=0,
                 topic_id="",
-                name=name,
+                name=command.name,
                 partitions=command.partitions,
                 replication_factor=command.replication_factor,
                 settings=command.settings,

@@ -10,6 +10,7 @@ from node.admin.service import AdminService
 from node.api.admission import Admission
 from node.api.connections import ConnectionApi
 from node.api.context import RequestContext
+from node.api.definitions import DefinitionsApi
 from node.api.rules import ADMIN_CLUSTER, AUTHENTICATED, AccessRule
 from node.api.topology import TopologyApi
 from node.api.trace_access import redact, trace_rule
@@ -39,6 +40,7 @@ class AdminApi:
         self.describe_connection = connections.describe_connection
         self.close_connection = connections.close_connection
         self.topology = TopologyApi(service.topology, admission)
+        self.definitions = DefinitionsApi(service, admission)
         self._add_topic_calls(service, admission)
         self._add_subscription_calls(service, admission)
         self._add_cluster_calls(service, admission)

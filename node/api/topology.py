@@ -5,18 +5,27 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
+from cluster.controller.model import REPLICATION_FACTOR_MAX
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
 from node.api.rules import missing_right
 from node.auth.permissions import Action, Permission
-from node.metadata.topics.model import Topic
+from node.metadata.topics.model import REPLICATION_FACTOR, Topic
 from node.metadata.topics.topic_settings import with_defaults
 from node.metadata.topology import PartitionPlace, Topology
 from node.records.ingest import BYTES_LIMIT
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 
-__all__ = ["BYTES_LIMIT", "PartitionPlace", "Topic", "TopologyApi", "with_defaults"]
+__all__ = [
+    "BYTES_LIMIT",
+    "REPLICATION_FACTOR",
+    "REPLICATION_FACTOR_MAX",
+    "PartitionPlace",
+    "Topic",
+    "TopologyApi",
+    "with_defaults",
+]
 
 _NAMES_PER_TURN = 500
 
@@ -32,6 +41,7 @@ class TopologyApi:
         self._admission = admission
         self._catalog = admission.catalog
         self.listeners = topology.listeners
+        self.active_nodes = topology.active_nodes
         self.places = topology.places
         self.moves = topology.moves
         self.await_current = topology.await_current

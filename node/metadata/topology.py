@@ -6,7 +6,7 @@ import asyncio
 from typing import NamedTuple
 
 from cluster.api import Cluster
-from cluster.controller.model import CONTROLLER_GROUP_ID
+from cluster.controller.model import CONTROLLER_GROUP_ID, MemberState
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.objects.endpoints import endpoints_of
 from node.metadata.topics.model import Topic
@@ -32,11 +32,16 @@ class PartitionMove(NamedTuple):
 
 
 class PartitionPlace(NamedTuple):
-    """Lists the nodes of a partition. `leader` is 0 unless a reachable node is known to lead."""
+    """Lists the nodes of a partition. `leader` is 0 unless a reachable node is known to lead.
+
+    `replicas` begins with the preferred leader. During a move, it has the old and the new nodes,
+    and `live_voters` lacks those that are still catching up.
+    """
 
     leader: int
     replicas: tuple[int, ...]
     live_replicas: tuple[int, ...]
+    live_voters: tuple[int, ...]
 
 
 class Topology:
@@ -76,6 +81,10 @@ class Topology:
             for member in self._catalog.members()
         ]
 
+    def active_nodes(self) -> list[int]:
+        """Returns the nodes that may receive replicas."""
+        return [m.node_id for m in self._catalog.members() if m.state == MemberState.ACTIVE]
+
     def places(self, topic: Topic) -> list[PartitionPlace]:
         """Returns the place of each partition, in order."""
         members = (member.node_id for member in self._catalog.members())
@@ -86,9 +95,16 @@ class Topology:
             nodes = () if group is None else group.desired_nodes()
             known = self._cluster.leader_of(group_id)
             leader = known[0] if known is not None and known[0] in live else 0
-            if leader and leader not in nodes:
-                nodes += (leader,)  # Its replica is being moved away.
-            found.append(PartitionPlace(leader, nodes, tuple(n for n in nodes if n in live)))
+            voters = nodes
+            if group is not None and not group.is_settled():
+                voters = tuple(map(group.node_of, group.observed.voters))
+            if leader and leader not in voters:
+                voters += (leader,)  # The catalog lags behind a move.
+            if voters is not nodes:
+                nodes = tuple(dict.fromkeys(nodes + voters))
+            reachable = tuple(n for n in nodes if n in live)
+            in_sync = reachable if voters is nodes else tuple(n for n in reachable if n in voters)
+            found.append(PartitionPlace(leader, nodes, reachable, in_sync))
         return found
 
     def moves(self, topic: Topic) -> dict[int, PartitionMove]:

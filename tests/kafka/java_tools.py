@@ -22,6 +22,9 @@ _TOOLS = {
     "consumer-groups": "consumer.group.ConsumerGroupCommand",
     "delete-records": "DeleteRecordsCommand",
     "get-offsets": "GetOffsetShell",
+    "leader-election": "LeaderElectionCommand",
+    "log-dirs": "LogDirsCommand",
+    "reassign-partitions": "reassign.ReassignPartitionsCommand",
     "topics": "TopicCommand",
 }
 

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from tests.kafka.waiting import until
+from tests.kafka.wire import WireConnection
 
 
 @pytest.fixture
@@ -49,7 +50,72 @@ def test_configs_are_added_and_deleted(run, name) -> None:
     assert "retention.ms=9000" in until(described, lambda shown: "delete,compact" in shown)
     run("configs", f"--topic {name} --alter --delete-config retention.ms")
     until(described, lambda shown: "retention.ms=9000" not in shown)
-    assert "num.partitions=1" in run("configs", "--broker 1 --describe --all")
+
+
+def test_broker_configs_are_described_but_not_changed(run, java, cluster) -> None:
+    assert run("configs", "--entity-type brokers --describe --all").count("num.partitions=1 ") == 3
+    assert "=" not in run("configs", "--entity-type brokers --entity-default --describe")
+    change = "--entity-type brokers --entity-name 1 --alter --add-config log.retention.ms=1"
+    done = java.attempt("configs", cluster.kafka_bootstrap, change)
+    assert done.status == 1
+    assert "log.retention.ms cannot be changed" in done.errors
+
+
+def test_replicas_are_moved_and_found_in_the_log_directories(run, name, tmp_path) -> None:
+    def holders() -> dict[int, int]:
+        report = json.loads(run("log-dirs", f"--describe --topic-list {name}").splitlines()[-1])
+        found = ((one["broker"], one["logDirs"][0]["partitions"]) for one in report["brokers"])
+        return {broker: partitions[0]["size"] for broker, partitions in found if partitions}
+
+    def execute(plan: str, options: str = "") -> None:
+        file.write_text(plan)
+        assert "Successfully started" in reassign(f"{with_plan} --execute {options}")
+        until(lambda: reassign(f"{with_plan} --verify"), lambda shown: "Clearing" in shown)
+
+    reassign, file = partial(run, "reassign-partitions"), tmp_path / "plan.json"
+    with_plan = f"--reassignment-json-file {file}"
+    run("topics", f"--create --topic {name} --replica-assignment 1")
+    run("console-producer", f"--topic {name}", "x" * 1_000)
+    ((broker, size),) = holders().items()
+    assert (broker, size >= 1_000) == (1, True)
+    file.write_text(json.dumps({"version": 1, "topics": [{"topic": name}]}))
+    plans = reassign(f"--generate --topics-to-move-json-file {file} --broker-list 2")
+    rollback, proposed = (line for line in plans.splitlines() if line.startswith("{"))
+    execute(proposed, "--throttle 1000000")
+    until(holders, lambda found: found == {2: size})
+    assert "throttled" not in run("configs", f"--topic {name} --describe")
+    execute(rollback)
+    assert "is completed" in reassign(f"{with_plan} --verify")
+    assert "No partition reassignments" in reassign("--list")
+    assert "None of the specified" in reassign(f"{with_plan} --cancel")
+
+
+@pytest.mark.exhaustive
+def test_a_move_to_a_stopped_node_is_listed_and_cancelled(run, cluster, name, tmp_path) -> None:
+    run("topics", f"--create --topic {name} --replica-assignment 1")
+    cluster.nodes[3].kill()
+    topics = [{"name": name, "partitions": [{"partition_index": 0, "replicas": [3]}]}]
+    with WireConnection(cluster.nodes[1].kafka_endpoint) as connection:
+        until(lambda: len(connection.call("Metadata", 12, topics=[]).brokers) == 2)
+        connection.call("AlterPartitionReassignments", 0, topics=topics)
+    listed = run("reassign-partitions", "--list")
+    assert f"{name}-0: replicas: 3,1. adding: 3. removing: 1." in listed
+    plan = tmp_path / "plan.json"
+    plan.write_text(json.dumps({"partitions": [{"topic": name, "partition": 0, "replicas": [1]}]}))
+    cancelled = run("reassign-partitions", f"--reassignment-json-file {plan} --cancel")
+    assert "Successfully cancelled" in cancelled
+    assert "No partition reassignments" in run("reassign-partitions", "--list")
+
+
+def test_the_preferred_leader_is_elected(run, name, tmp_path) -> None:
+    run("topics", f"--create --topic {name} --replica-assignment 1:2:3")
+    plan = tmp_path / "plan.json"
+    partitions = [{"topic": name, "partition": 0, "replicas": [3, 2, 1]}]
+    plan.write_text(json.dumps({"partitions": partitions}))
+    run("reassign-partitions", f"--reassignment-json-file {plan} --execute")
+    elected = run("leader-election", f"--election-type preferred --topic {name} --partition 0")
+    # The cluster's own balancing may have been quicker.
+    assert re.match("Successfully completed|Valid replica already elected", elected)
 
 
 def test_lines_are_produced_consumed_and_deleted(run, name, tmp_path) -> None:

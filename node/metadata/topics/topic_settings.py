@@ -107,6 +107,7 @@ def with_defaults(config: pb.TopicConfig) -> pb.TopicConfig:
     """Returns a copy with all fields set, except the cluster-dependent `replication_factor`."""
     full = pb.TopicConfig()
     full.CopyFrom(config)
+    full.DiscardUnknownFields()  # The stored Kafka configs are not part of the public message.
     if not full.dedup_overflow:
         full.ClearField("dedup_overflow")  # UNSPECIFIED is the default too
     for name, value in _DEFAULTS.items():

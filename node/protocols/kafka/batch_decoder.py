@@ -20,6 +20,7 @@ from node.api.records import (
     HEADERS_PER_BATCH_MAX,
     NUMBER_MAX,
     RECORDS_MAX,
+    BatchLimits,
     is_ordinary_name,
 )
 from node.protocols.kafka import batch_format
@@ -64,12 +65,7 @@ class KafkaBatchDecoder:
     def steps(self, bytes_max: int) -> Iterator[int]:
         """Yields the number of bytes that each step has decoded."""
         header = self._header
-        body = decompress(
-            header.attributes & batch_format.CODEC_MASK,
-            memoryview(self._data)[HEADER_BYTES:],
-            bytes_max + _OVERHEAD_BYTES_MAX * header.record_count,
-        )
-        for run, count in _runs(memoryview(body), header.record_count):
+        for run, count in _runs(self._body(bytes_max), header.record_count):
             records = _read(run, header._replace(attributes=0, record_count=count))
             self._check_offsets(records)
             self._encoded.append(self._encode(records))
@@ -85,6 +81,44 @@ class KafkaBatchDecoder:
         batch.compressed = zstandard.compress(b"".join(self._encoded), _ZSTD_LEVEL)
         batch.codec, batch.uncompressed_bytes = CODEC_ZSTD, size
         return batch.SerializeToString()
+
+    def examine(self, limits: BatchLimits) -> Iterator[tuple[int, KafkaRefused | None]]:
+        """Decodes each record of a refused batch alone, instead of `steps`. Yields its size and
+        its fault, if it has one. Raises KafkaRefused where the records cannot be told apart."""
+        body, start = self._body(limits.batch_bytes_max), 0
+        for index in range(self._header.record_count):
+            length, at = _read_varint(body, start)
+            record, start = body[start : at + length], at + length
+            if length < 0 or start > len(body):
+                yield 0, invalid("a record is truncated")
+                return
+            self._record_count, self._header_count = index, 0
+            try:
+                self._check_record(record, limits)
+            except KafkaRefused as fault:
+                yield len(record), fault
+            else:
+                yield len(record), None
+
+    def _check_record(self, data: memoryview, limits: BatchLimits) -> None:
+        if len(data) > RUN_BYTES:
+            _check_large_record(data)
+        records = _read(data, self._header._replace(attributes=0, record_count=1))
+        self._check_offsets(records)
+        size = len(OpaqueRecordList.FromString(self._encode(records)).records[0])
+        if limits.requires_keys and records[0].key is None:
+            raise invalid("a record has no key, which a compacted topic requires")
+        if size > limits.record_bytes_max:
+            text = f"a record has {size} bytes, {limits.record_bytes_max} are allowed"
+            raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
+
+    def _body(self, bytes_max: int) -> memoryview:
+        body = decompress(
+            self._header.attributes & batch_format.CODEC_MASK,
+            memoryview(self._data)[HEADER_BYTES:],
+            bytes_max + _OVERHEAD_BYTES_MAX * self._header.record_count,
+        )
+        return memoryview(body)
 
     def _check_offsets(self, records: Sequence[Any]) -> None:
         first = self._record_count

@@ -1,4 +1,4 @@
-"""Serves DescribeCluster and ListPartitionReassignments."""
+"""Serves DescribeCluster."""
 
 from __future__ import annotations
 
@@ -10,14 +10,12 @@ from kafka.protocol import admin as wire
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
-from node.protocols.kafka.topic_lookup import visible_topics
 
 _BROKER_ENDPOINTS = 1
-_MovingTopic = wire.ListPartitionReassignmentsResponse.OngoingTopicReassignment
 
 
 class ClusterRequests(KafkaModule):
-    """Describes the nodes, and the replicas that are moving between them."""
+    """Describes the nodes."""
 
     def __init__(self, parts: KafkaParts) -> None:
         self._topology = parts.api.admin.topology
@@ -25,7 +23,6 @@ class ClusterRequests(KafkaModule):
 
     def routes(self) -> Iterable[KafkaRoute]:
         yield KafkaRoute(wire.DescribeClusterRequest, 0, 2, self._describe_cluster)
-        yield KafkaRoute(wire.ListPartitionReassignmentsRequest, 0, 0, self._list_reassignments)
 
     async def _describe_cluster(self, call: KafkaCall, request: Any) -> Any:
         response = wire.DescribeClusterResponse
@@ -49,24 +46,3 @@ class ClusterRequests(KafkaModule):
                 for node_id, host, port, rack in shown.values()
             ],
         )
-
-    async def _list_reassignments(self, call: KafkaCall, request: Any) -> Any:
-        topics = await visible_topics(self._topology, call)
-        asked = {topic.name: topic.partition_indexes for topic in request.topics or ()}
-        rows = []
-        for name, topic in topics.items():
-            if request.topics is not None and name not in asked:
-                continue
-            partitions = [
-                _MovingTopic.OngoingPartitionReassignment(
-                    partition_index=index,
-                    replicas=list(dict.fromkeys(desired + present)),
-                    adding_replicas=[node_id for node_id in desired if node_id not in present],
-                    removing_replicas=[node_id for node_id in present if node_id not in desired],
-                )
-                for index, (present, desired) in self._topology.moves(topic).items()
-                if request.topics is None or index in asked[name]
-            ]
-            if partitions:
-                rows.append(_MovingTopic(name=name, partitions=partitions))
-        return wire.ListPartitionReassignmentsResponse(error_message=None, topics=rows)

@@ -8,39 +8,38 @@ from typing import Any
 
 from kafka.protocol import admin as wire
 
-from node.api.topology import Topic
+from node.api.topology import REPLICATION_FACTOR, Topic
+from node.protocols.kafka.broker_configs import broker_configs, check_broker_change
 from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.config_types import (
+    ConfigSource,
+    ConfigType,
+    ShownConfig,
+    invalid_config,
+    list_items,
+    topic_config,
+)
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
-from node.protocols.kafka.topic_configs import (
-    DEFAULTS,
-    POLICY,
-    ShownConfig,
-    changed_config,
-    explicit_configs,
-    policies_of,
-    shown_configs,
-)
-from node.protocols.kafka.topic_lookup import find_topic, find_topics, outcomes
+from node.protocols.kafka.topic_configs import TopicConfigs
+from node.protocols.kafka.topic_lookup import cluster_failure, find_topic, find_topics, outcomes
 from node.rpc.errors import RequestRefused
-from quorumq.v1 import admin_pb2 as pb
+from node.v1 import definitions_pb2 as own
 
 _TOPIC, _BROKER = 2, 4
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
-_FROM_TOPIC, _FROM_DEFAULT = 1, 5
-_BOOLEAN, _STRING, _LONG, _LIST = 1, 2, 5, 7
 
 _Described = wire.DescribeConfigsResponse.DescribeConfigsResult
 _Entry = _Described.DescribeConfigsResourceResult
-# This turns the configs of a request into changes, given the topic's present settings.
-_Changes = Callable[[list[Any], pb.TopicConfig], dict[str, str | None]]
+# This turns the configs of a request into changes, given the present ones. A broker has none.
+_Changes = Callable[[list[Any], TopicConfigs | None], dict[str, str | None]]
 
 
 class ConfigRequests(KafkaModule):
     """Shows the configs of topics and brokers, and changes those of topics."""
 
     def __init__(self, parts: KafkaParts) -> None:
-        self._admin = parts.api.admin
+        self._definitions = parts.api.admin.definitions
         self._topology = parts.api.admin.topology
         self._config = parts.config
         self._broker_name = str(parts.config.node_id)
@@ -71,15 +70,12 @@ class ConfigRequests(KafkaModule):
         if asked.resource_type == _TOPIC:
             if isinstance(topic := topics[asked.resource_name], RequestRefused):
                 raise topic
-            shown = shown_configs(
-                pb.TopicConfig.FromString(topic.settings), topic.replication_factor
-            )
-        elif asked.resource_type == _BROKER and asked.resource_name in ("", self._broker_name):
-            # The empty name stands for cluster-wide overrides, of which there are none.
-            shown = self._broker_configs() if asked.resource_name else []
+            shown = TopicConfigs.of(topic).shown(topic.replication_factor)
         else:
-            text = f"only topics and broker {self._broker_name} have configs here"
-            raise KafkaRefused(KafkaCode.INVALID_REQUEST, text)
+            self._check_broker(asked)
+            factor = max(1, min(REPLICATION_FACTOR, len(self._topology.active_nodes())))
+            # The empty name stands for cluster-wide overrides, of which there are none.
+            shown = broker_configs(self._config, factor) if asked.resource_name else []
         keys = asked.configuration_keys
         return {
             "configs": [
@@ -89,18 +85,10 @@ class ConfigRequests(KafkaModule):
             ]
         }
 
-    def _broker_configs(self) -> list[ShownConfig]:
-        values = {
-            "auto.create.topics.enable": str(self._config.kafka_auto_create_topics).lower(),
-            "broker.id": self._broker_name,
-            "delete.topic.enable": "true",
-            "log.cleanup.policy": DEFAULTS[POLICY],
-            "log.retention.bytes": DEFAULTS["retention.bytes"],
-            "log.retention.ms": DEFAULTS["retention.ms"],
-            "message.max.bytes": DEFAULTS["max.message.bytes"],
-            "num.partitions": str(self._config.kafka_default_partitions),
-        }
-        return [ShownConfig(name, value) for name, value in values.items()]
+    def _check_broker(self, asked: Any) -> None:
+        if asked.resource_type != _BROKER or asked.resource_name not in ("", self._broker_name):
+            text = f"only topics and broker {self._broker_name} have configs here"
+            raise KafkaRefused(KafkaCode.INVALID_REQUEST, text)
 
     async def _alter_configs(
         self, response: Any, changes: _Changes, call: KafkaCall, request: Any
@@ -116,31 +104,56 @@ class ConfigRequests(KafkaModule):
 
     async def _alter(
         self, call: KafkaCall, changes: _Changes, validate_only: bool, asked: Any
-    ) -> None:
-        if asked.resource_type != _TOPIC:
-            raise KafkaRefused(KafkaCode.INVALID_REQUEST, "only a topic's configs can be changed")
+    ) -> dict[str, Any] | None:
         if len({config.name: None for config in asked.configs}) < len(asked.configs):
             raise KafkaRefused(KafkaCode.INVALID_REQUEST, "the request names a config twice")
-        # Compared with outdated settings, a change could look as if it had been made already.
-        await self._topology.await_current(call.context)
-        topic = await find_topic(self._topology, call, asked.resource_name)
-        old = pb.TopicConfig.FromString(topic.settings)
-        new = changed_config(old, changes(asked.configs, old), topic.replication_factor)
-        request = pb.AlterTopicRequest(
-            name=topic.name, topic_id=topic.topic_id, validate_only=validate_only
-        )
-        # Only what differs is sent, so that a concurrent change of another setting survives.
-        before, after = ({f.name: value for f, value in c.ListFields()} for c in (old, new))
-        for field in {**before, **after}:
-            if before.get(field) != after.get(field):
-                request.update_mask.paths.append(field)
-                if field in after:
-                    setattr(request.config, field, after[field])
-        await self._admin.alter_topic(request, call.context)
+        if asked.resource_type != _TOPIC:
+            return await self._alter_broker(call, changes, asked)
+        while True:
+            # Compared with outdated settings, a change could look as if it had been made already.
+            await self._topology.await_current(call.context)
+            topic = await find_topic(self._topology, call, asked.resource_name)
+            old = TopicConfigs.of(topic)
+            new = old.changed(changes(asked.configs, old), topic.replication_factor)
+            request = _configure_request(topic, old, new)
+            request.validate_only = validate_only
+            try:
+                await self._definitions.configure_topic(request, call.context)
+                return None
+            except RequestRefused as refused:
+                is_overtaken = refused.reason == "OPERATION_CONFLICT" and refused.error.retriable
+                if not is_overtaken or not call.context.time_remaining():
+                    raise
+
+    async def _alter_broker(
+        self, call: KafkaCall, changes: _Changes, asked: Any
+    ) -> dict[str, Any] | None:
+        self._check_broker(asked)
+        try:
+            await self._definitions.require_cluster_admin("AlterBrokerConfigs", call.context)
+        except RequestRefused as refused:
+            return cluster_failure(call, refused)
+        for name, value in changes(asked.configs, None).items():
+            check_broker_change(name, value)
+        return None
 
 
-def config_source(config: ShownConfig) -> int:
-    return _FROM_DEFAULT if config.is_default else _FROM_TOPIC
+def _configure_request(
+    topic: Topic, old: TopicConfigs, new: TopicConfigs
+) -> own.ConfigureTopicRequest:
+    request = own.ConfigureTopicRequest(
+        name=topic.name,
+        topic_id=topic.topic_id,
+        settings_version=topic.settings_version,
+        kafka_configs=new.stored(),
+    )
+    before, after = ({f.name: v for f, v in one.settings.ListFields()} for one in (old, new))
+    for field in {**before, **after}:
+        if before.get(field) != after.get(field):
+            request.update_mask.paths.append(field)
+            if field in after:
+                setattr(request.config, field, after[field])
+    return request
 
 
 def _key(resource: Any) -> tuple[int, str]:
@@ -152,29 +165,29 @@ def _identity(resource: Any) -> dict[str, Any]:
 
 
 def _entry(config: ShownConfig, *, read_only: bool, synonyms: bool) -> Any:
-    name, value, source = config.name, config.value, config_source(config)
-    kind = _LONG if value.lstrip("-").isdigit() else _LIST if name.endswith(POLICY) else _STRING
+    name, value, kind, source = config
     return _Entry(
         name=name,
         value=value,
         read_only=read_only,
         config_source=source,
-        is_default=config.is_default,
+        is_default=source is ConfigSource.DEFAULT,
         synonyms=[_Entry.DescribeConfigsSynonym(name=name, value=value, source=source)] * synonyms,
-        config_type=_BOOLEAN if value in ("true", "false") else kind,
+        config_type=kind,
         documentation=None,
     )
 
 
-def _replacements(configs: list[Any], old: pb.TopicConfig) -> dict[str, str | None]:
+def _replacements(configs: list[Any], old: TopicConfigs | None) -> dict[str, str | None]:
     """AlterConfigs resets the configs that it does not give.
 
     Settings that were never made stay unset, or a native topic would get seven days of retention.
     """
-    return {**dict.fromkeys(explicit_configs(old)), **{one.name: one.value for one in configs}}
+    reset = old.overrides() if old else ()
+    return {**dict.fromkeys(reset), **{one.name: one.value for one in configs}}
 
 
-def _amendments(configs: list[Any], old: pb.TopicConfig) -> dict[str, str | None]:
+def _amendments(configs: list[Any], old: TopicConfigs | None) -> dict[str, str | None]:
     changes: dict[str, str | None] = {}
     for config in configs:
         name, operation, value = config.name, config.config_operation, config.value
@@ -183,11 +196,13 @@ def _amendments(configs: list[Any], old: pb.TopicConfig) -> dict[str, str | None
         elif value is None or operation not in (_SET, _APPEND, _SUBTRACT):
             text = f"{name[:200]} needs a value and a valid operation"
             raise KafkaRefused(KafkaCode.INVALID_REQUEST, text)
-        elif operation != _SET:
-            if name != POLICY:
-                raise KafkaRefused(KafkaCode.INVALID_CONFIG, f"{name[:200]} is not a list")
-            words, present = [word.strip() for word in value.split(",")], policies_of(old)
-            kept = [word for word in present if word not in words]
-            value = ",".join(kept + words if operation == _APPEND else kept)
+        elif operation != _SET and old is not None:
+            if topic_config(name).type is not ConfigType.LIST:
+                raise invalid_config(f"{name} is not a list")
+            items, present = dict.fromkeys(list_items(value)), list_items(old.values()[name])
+            if operation == _APPEND:
+                value = ",".join(dict.fromkeys([*present, *items]))
+            else:
+                value = ",".join(item for item in present if item not in items)
         changes[name] = value
     return changes

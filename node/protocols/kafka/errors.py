@@ -18,6 +18,7 @@ class KafkaCode(IntEnum):
     LEADER_NOT_AVAILABLE = 5
     NOT_LEADER_OR_FOLLOWER = 6
     REQUEST_TIMED_OUT = 7
+    REPLICA_NOT_AVAILABLE = 9
     MESSAGE_TOO_LARGE = 10
     OFFSET_METADATA_TOO_LARGE = 12
     COORDINATOR_LOAD_IN_PROGRESS = 14
@@ -57,6 +58,7 @@ class KafkaCode(IntEnum):
     INVALID_PRODUCER_ID_MAPPING = 49
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
     KAFKA_STORAGE_ERROR = 56
+    LOG_DIR_NOT_FOUND = 57
     SASL_AUTHENTICATION_FAILED = 58
     UNKNOWN_PRODUCER_ID = 59
     NON_EMPTY_GROUP = 68
@@ -65,8 +67,12 @@ class KafkaCode(IntEnum):
     INVALID_FETCH_SESSION_EPOCH = 71
     UNSUPPORTED_COMPRESSION_TYPE = 76
     MEMBER_ID_REQUIRED = 79
+    PREFERRED_LEADER_NOT_AVAILABLE = 80
     GROUP_MAX_SIZE_REACHED = 81
     FENCED_INSTANCE_ID = 82
+    ELIGIBLE_LEADERS_NOT_AVAILABLE = 83
+    ELECTION_NOT_NEEDED = 84
+    NO_REASSIGNMENT_IN_PROGRESS = 85
     GROUP_SUBSCRIBED_TO_TOPIC = 86
     INVALID_RECORD = 87
     UNSTABLE_OFFSET_COMMIT = 88
@@ -115,8 +121,18 @@ _REASONS: dict[KafkaCode, tuple[str, ...]] = {
     KafkaCode.TOPIC_AUTHORIZATION_FAILED: ("PERMISSION_DENIED", "UNAUTHENTICATED"),
 }
 _CODES = {reason: code for code, reasons in _REASONS.items() for reason in reasons}
+# These parts of a topic's definition are not configs in Kafka.
+_FIELD_CODES = {
+    "config.partitions": KafkaCode.INVALID_PARTITIONS,
+    "config.replication_factor": KafkaCode.INVALID_REPLICATION_FACTOR,
+    "assignments": KafkaCode.INVALID_REPLICA_ASSIGNMENT,
+}
 
 
 def code_of(refused: RequestRefused) -> KafkaCode:
     """Returns the code for a refusal that concerns a topic or a partition."""
+    if refused.reason == "BAD_CONFIG":
+        for violation in refused.error.field_violations:
+            if violation.field in _FIELD_CODES:
+                return _FIELD_CODES[violation.field]
     return _CODES.get(refused.reason, KafkaCode.UNKNOWN_SERVER_ERROR)

@@ -20,7 +20,7 @@ from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
 from node.protocols.kafka.names import topic_name, topic_uuid
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
-from node.protocols.kafka.topic_configs import new_config
+from node.protocols.kafka.topic_configs import new_configs
 from node.protocols.kafka.topic_lookup import find_topics, names_by_uuid, visible_topics
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
@@ -133,7 +133,7 @@ class MetadataRequests(KafkaModule):
             if topic is KafkaCode.UNKNOWN_TOPIC_OR_PARTITION and name not in _KAFKA_INTERNAL
         )
         call.limit_time(_CREATION_MS)
-        config = new_config({}, partitions=self._config.kafka_default_partitions)
+        config = new_configs({}, partitions=self._config.kafka_default_partitions).settings
         created, refusals = [], {}
         for name in islice(missing, CREATIONS_MAX):
             try:
@@ -161,7 +161,7 @@ class MetadataRequests(KafkaModule):
                     leader_id=leader,
                     leader_epoch=-1,
                     replica_nodes=place.replicas,
-                    isr_nodes=place.live_replicas,
+                    isr_nodes=place.live_voters,
                     offline_replicas=[n for n in place.replicas if n not in place.live_replicas],
                 )
             )

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -17,6 +18,7 @@ from kafka.protocol.producer import (
 )
 
 from node.api.log_writing import AppendTarget, LogWritingApi, SelfFencedSequence
+from node.api.records import BatchLimits
 from node.auth.quotas import Traffic
 from node.protocols.kafka.batch_decoder import RUN_BYTES, KafkaBatchDecoder
 from node.protocols.kafka.batch_format import CODEC_MASK, parse_header
@@ -36,6 +38,15 @@ _TIMEOUT_MS_MIN, _TIMEOUT_MS_MAX = 1_000, int(HOLD_S * 1000)
 _FIRST_SERVED_VERSION, _FIRST_ZSTD_VERSION = 3, 7
 # Other work gets a turn after this many partitions of a request, however small their batches are.
 _STEP_PARTITIONS = 64
+RECORD_ERRORS_MAX = 1_000  # in one response
+_FIRST_RECORD_ERRORS_VERSION = 8
+# Examining a record alone takes about as long as decoding this many bytes of a batch.
+_EXAMINED_RECORD_BYTES = 512
+_RECORD_FAULTS = (
+    KafkaCode.INVALID_RECORD,
+    KafkaCode.INVALID_TIMESTAMP,
+    KafkaCode.MESSAGE_TOO_LARGE,
+)
 _TopicResponse = ProduceResponse.TopicProduceResponse
 _PartitionResponse = _TopicResponse.PartitionProduceResponse
 
@@ -50,12 +61,25 @@ class _PendingBatch:
     base_offset: int = -1
     code: KafkaCode = KafkaCode.NONE
     message: str | None = None
+    record_errors: Sequence[Any] = ()
 
     def fail(self, why: KafkaRefused | RequestRefused) -> None:
         if isinstance(why, KafkaRefused):
             self.code, self.message = why.code, str(why)
         else:
             self.code, self.message = _partition_code(why), why.error.message
+
+    def name_records(self, faults: dict[int, str]) -> None:
+        self.record_errors = [
+            _PartitionResponse.BatchIndexAndErrorMessage(
+                batch_index=index, batch_index_error_message=text
+            )
+            for index, text in faults.items()
+        ]
+        if faults:
+            index, text = next(iter(faults.items()))
+            more = f" (and {len(faults) - 1} more)" if len(faults) > 1 else ""
+            self.message = f"record {index} of the batch is invalid{more}: {text}"
 
 
 class KafkaProduce(KafkaModule):
@@ -106,6 +130,8 @@ class KafkaProduce(KafkaModule):
             if call.first_error:  # Closing is the only way to make this client notice.
                 raise CloseConnection(f"a batch with acks=0 failed with {call.first_error.name}")
             return None
+        if call.first_error and call.version >= _FIRST_RECORD_ERRORS_VERSION:
+            await self._name_invalid_records(request, topics)
         responses = [
             _TopicResponse(name=topic.name, partition_responses=list(map(_response, batches)))
             for topic, batches in zip(request.topic_data, topics, strict=True)
@@ -183,6 +209,33 @@ class KafkaProduce(KafkaModule):
             call.fail(pending.code)
         order.record(key, sequence, pending.code)
 
+    async def _name_invalid_records(self, request: Any, topics: list[list[_PendingBatch]]) -> None:
+        """Decodes the refused batches again, so that valid ones pay nothing for these details."""
+        room = RECORD_ERRORS_MAX
+        for topic, batches in zip(request.topic_data, topics, strict=True):
+            for data, pending in zip(topic.partition_data, batches, strict=True):
+                if room and pending.code in _RECORD_FAULTS and pending.target is not None:
+                    faults = await self._faults(bytes(data.records), pending.target.limits, room)
+                    pending.name_records(faults)
+                    room -= len(faults)
+
+    async def _faults(self, data: bytes, limits: BatchLimits, count_max: int) -> dict[int, str]:
+        """Returns what is wrong with each invalid record, by its index in the batch."""
+        faults: dict[int, str] = {}
+        if len(data) > limits.record_bytes_max:
+            return faults  # The batch was refused for its own size, without being decoded.
+        async with self._decoding:
+            with suppress(KafkaRefused):  # The error message describes a fault of the whole batch.
+                records = KafkaBatchDecoder(data, parse_header(data)).examine(limits)
+                for index, (size, fault) in enumerate(records):
+                    if fault is not None:
+                        faults[index] = str(fault)
+                    if len(faults) == count_max:
+                        break
+                    await self._yield_after(size + _EXAMINED_RECORD_BYTES)
+        await self._yield_after(RUN_BYTES)
+        return faults
+
     async def _resend(
         self, call: KafkaCall, pending: _PendingBatch, sequence: SelfFencedSequence
     ) -> wire.ProduceResponse:
@@ -206,7 +259,7 @@ def _response(pending: _PendingBatch) -> Any:
         base_offset=pending.base_offset,
         log_append_time_ms=-1,
         log_start_offset=pending.target.first_offset if pending.target and not pending.code else -1,
-        record_errors=[],
+        record_errors=pending.record_errors,
         error_message=pending.message,
     )
 

@@ -13,8 +13,10 @@ from node.protocols.kafka.fetch import KafkaFetch
 from node.protocols.kafka.group_admin import KafkaGroupAdmin
 from node.protocols.kafka.group_members import KafkaGroupMembers
 from node.protocols.kafka.group_offsets import KafkaGroupOffsets
+from node.protocols.kafka.log_dirs import LogDirRequests
 from node.protocols.kafka.log_offsets import KafkaLogOffsets
 from node.protocols.kafka.metadata import MetadataRequests
+from node.protocols.kafka.placement_admin import PlacementRequests
 from node.protocols.kafka.produce import KafkaProduce
 from node.protocols.kafka.routes import KafkaParts, KafkaRoute
 from node.protocols.kafka.topic_admin import TopicRequests
@@ -38,6 +40,8 @@ class KafkaServer(ProtocolServer):
             TopicRequests(parts),
             ConfigRequests(parts),
             ClusterRequests(parts),
+            PlacementRequests(parts),
+            LogDirRequests(parts),
             KafkaProduce(api.log_writing),
             KafkaFetch(api.log_reading),
             KafkaLogOffsets(api),

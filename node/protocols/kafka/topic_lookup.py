@@ -83,21 +83,45 @@ async def outcomes(
 
     Items with an equal `key` are refused together, as in Kafka.
     """
-    call.limit_time(min(max(timeout_ms, _TIMEOUT_MS_MIN), _TIMEOUT_MS_MAX))
+    limit_admin_time(call, timeout_ms)
     counts = Counter(map(key, items))
+
+    async def serve_once(item: T) -> dict[str, Any] | None:
+        if counts[key(item)] > 1:
+            raise KafkaRefused(KafkaCode.INVALID_REQUEST, "the request names this twice")
+        return await serve(item)
+
     for item in {key(item): item for item in items}.values():
-        try:
-            if counts[key(item)] > 1:
-                raise KafkaRefused(KafkaCode.INVALID_REQUEST, "the request names this twice")
-            if not call.context.time_remaining():
-                raise KafkaRefused(KafkaCode.REQUEST_TIMED_OUT, "the request ran out of time")
-            fields = {"error_code": 0, "error_message": None, **(await serve(item) or {})}
-        except KafkaRefused as refused:
-            fields = {"error_code": call.fail(refused.code), "error_message": str(refused)}
-        except RequestRefused as refused:
-            code = code_of(refused)
-            if code is KafkaCode.NOT_LEADER_OR_FOLLOWER:  # It is the controller that has no leader.
-                code = KafkaCode.REQUEST_TIMED_OUT
-            fields = {"error_code": call.fail(code), "error_message": refused.error.message}
-        yield item, fields
-        await asyncio.sleep(0)  # A refusal may not have suspended.
+        yield item, await outcome(call, serve_once, item)
+
+
+def limit_admin_time(call: KafkaCall, timeout_ms: int) -> None:
+    call.limit_time(min(max(timeout_ms, _TIMEOUT_MS_MIN), _TIMEOUT_MS_MAX))
+
+
+async def outcome(
+    call: KafkaCall, serve: Callable[..., Awaitable[dict[str, Any] | None]], *arguments: Any
+) -> dict[str, Any]:
+    """Serves one item of a request, and returns the fields of its result."""
+    await asyncio.sleep(0)  # A refusal may not suspend.
+    try:
+        if not call.context.time_remaining():
+            raise KafkaRefused(KafkaCode.REQUEST_TIMED_OUT, "the request ran out of time")
+        return {"error_code": 0, "error_message": None, **(await serve(*arguments) or {})}
+    except KafkaRefused as refused:
+        return {"error_code": call.fail(refused.code), "error_message": str(refused)}
+    except RequestRefused as refused:
+        return _failure(call, refused, code_of(refused))
+
+
+def cluster_failure(call: KafkaCall, refused: RequestRefused) -> dict[str, Any]:
+    """Returns the error fields for the refusal of a request that needs a right on the cluster."""
+    code = code_of(refused)
+    is_denied = code is KafkaCode.TOPIC_AUTHORIZATION_FAILED
+    return _failure(call, refused, KafkaCode.CLUSTER_AUTHORIZATION_FAILED if is_denied else code)
+
+
+def _failure(call: KafkaCall, refused: RequestRefused, code: KafkaCode) -> dict[str, Any]:
+    if code is KafkaCode.NOT_LEADER_OR_FOLLOWER:  # It is the controller that has no leader.
+        code = KafkaCode.REQUEST_TIMED_OUT
+    return {"error_code": call.fail(code), "error_message": refused.error.message}

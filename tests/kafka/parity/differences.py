@@ -16,22 +16,8 @@ DIFFERENCES: dict[str, dict[str, tuple[object, object]]] = {
     "append_times": {"LogAppendTime": ("NONE", "INVALID_CONFIG")},
     "compacted_topics": {"delete records": (("POLICY_VIOLATION", -1), ("NONE", 1))},
     "topic_creation": {
-        "assignment": ("NONE", "INVALID_REPLICATION_ASSIGNMENT"),
         "longest name": ("NONE", "INVALID_TOPIC"),
         # This names the topic `b` in the namespace `a`.
         "name 'a/b'": ("INVALID_TOPIC", "NONE"),
-    },
-    "altered_configs": {
-        # Removing the policy `delete` has cleared the retention.
-        "unused retention": ({"retention.ms": ("3600000", True)}, {"retention.ms": ("-1", False)}),
-        # Configs for mechanisms that quorumq does not have are accepted but not stored.
-        "tuning": (
-            {
-                "compression.type": ("lz4", True),
-                "min.insync.replicas": ("1", True),
-                "segment.bytes": ("10000000", True),
-            },
-            {"compression.type": ("producer", False), "min.insync.replicas": ("2", False)},
-        ),
     },
 }

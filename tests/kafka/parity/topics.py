@@ -160,6 +160,7 @@ def default_configs(probe: BrokerProbe) -> Observations:
         "retention.ms",
     ):
         yield key, found.get(key)
+    yield "names", sorted(found)
     yield "unknown key", _describe(probe, "no.such")
     yield "unknown topic", _describe(probe, name=f"{probe.name}-none")
     yield "invalid topic", _describe(probe, name="a b")
@@ -199,6 +200,11 @@ def altered_configs(probe: BrokerProbe) -> Observations:
     yield "unchanged by the refusals", _describe(probe, "retention.ms")
     yield "subtract", change("cleanup.policy", _SUBTRACT, "delete")
     yield "unused retention", _describe(probe, "retention.ms")
+    yield "no policy", change("cleanup.policy", _SUBTRACT, "compact")
+    yield "set to the default", change("segment.ms", _SET, "604800000")
+    yield "bad boolean", _alter(probe, "preallocate", _SET, "yes")
+    yield "bad replicas", _alter(probe, "leader.replication.throttled.replicas", _SET, "0-1")
+    yield "append a replica", change("leader.replication.throttled.replicas", _APPEND, "0:1")
 
 
 SCENARIOS = (

@@ -5,15 +5,20 @@ import asyncio
 import pytest
 from kafka.protocol import admin as wire
 
+import quorumq
+from cluster import features
 from node.api.context import RequestContext
 from node.metadata.topics.topic_settings import settings_of
+from node.protocols.kafka.config_types import DEFAULTS
 from node.protocols.kafka.errors import KafkaCode as Code
 from quorumq.v1 import admin_pb2 as pb
-from tests.simulation.kafka.harness import simulate
+from tests.integration import backups
+from tests.simulation.kafka.admin import APPEND, DELETE, SET, SUBTRACT, alter, overrides
+from tests.simulation.kafka.harness import KafkaCluster, simulate
+from tests.simulation.loop import run_simulation
+from tests.simulation.whole.environment import repeatable_process
 
 New = wire.CreateTopicsRequest.CreatableTopic
-SET, DELETE, APPEND, SUBTRACT = range(4)
-TOPIC = {"resource_type": 2, "resource_name": "orders"}
 
 
 def new(name="new", partitions=1, replicas=-1, configs=(), **fields):
@@ -27,23 +32,11 @@ def stored(cluster, name="orders"):
     return cluster.brokers()[0].router.catalog.topic_by_name(f"default/{name}")
 
 
-async def overrides(client):
-    resource = wire.DescribeConfigsRequest.DescribeConfigsResource(**TOPIC, configuration_keys=None)
-    (result,) = (await client.call(wire.DescribeConfigsRequest(resources=[resource]), 4)).results
-    return {config.name: config.value for config in result.configs if config.config_source == 1}
-
-
-async def alter(client, *changes, kind=wire.IncrementalAlterConfigsRequest, **fields):
-    entry = kind.AlterConfigsResource.AlterableConfig
-    resource = kind.AlterConfigsResource(**TOPIC, configs=[entry(*change) for change in changes])
-    return (await client.call(kind(resources=[resource], **fields), 1)).responses[0].error_code
-
-
 def test_each_topic_of_a_creation_has_its_own_result():
     async def scenario(cluster):
         client = cluster.connect()
         await client.create_topic("orders")
-        placed = [New.CreatableReplicaAssignment(partition_index=0, broker_ids=[1])]
+        placed = [New.CreatableReplicaAssignment(partition_index=0, broker_ids=[2])]
         cases = [
             (new("orders"), Code.TOPIC_ALREADY_EXISTS),
             (new("a b"), Code.INVALID_TOPIC_EXCEPTION),
@@ -128,14 +121,27 @@ def test_configs_are_changed_through_one_node_and_read_through_another():
             (("retention.ms", SET, "-2"), Code.INVALID_CONFIG),
             (("retention.ms", SET, None), Code.INVALID_REQUEST),
             (("retention.ms", APPEND, "1"), Code.INVALID_CONFIG),
-            (("cleanup.policy", SUBTRACT, "delete"), Code.INVALID_CONFIG),
+            (("cleanup.policy", APPEND, "never"), Code.INVALID_CONFIG),
+            (("segment.bytes", SET, str(2**31)), Code.INVALID_CONFIG),
+            (("preallocate", SET, "yes"), Code.INVALID_CONFIG),
+            (("compression.type", SET, "brotli"), Code.INVALID_CONFIG),
+            (("min.cleanable.dirty.ratio", SET, "1.5"), Code.INVALID_CONFIG),
+            (("leader.replication.throttled.replicas", SET, "0-1"), Code.INVALID_CONFIG),
+            (("leader.replication.throttled.replicas", SET, "0:1," * 5_000), Code.INVALID_CONFIG),
+            (("no.such", DELETE, None), Code.INVALID_CONFIG),
         ]:
             assert await alter(client, ("retention.bytes", DELETE, None), change) == code
         assert await alter(client, ("retention.ms", SET, "5000"), validate_only=True) == 0
         assert await alter(client, ("segment.bytes", SET, "1000000")) == 0
-        assert await overrides(other) == given
+        assert await overrides(other) == {**given, "segment.bytes": "1000000"}
         assert await alter(client, ("retention.ms", "0"), kind=wire.AlterConfigsRequest) == 0
-        assert await overrides(other) == {"retention.ms": "1000"}
+        assert await overrides(other) == {"retention.ms": "0"}
+        assert settings_of(stored(cluster)).retention_ms == 1_000
+        # Neither of two simultaneous changes is lost.
+        throttled = "leader.replication.throttled.replicas"
+        changes = (alter(cluster.connect(n), (throttled, APPEND, f"0:{n}")) for n in (1, 2, 3))
+        assert await asyncio.gather(*changes) == [0, 0, 0]
+        assert sorted((await overrides(other))[throttled].split(",")) == ["0:1", "0:2", "0:3"]
 
     simulate(scenario)
 
@@ -151,13 +157,17 @@ def test_retention_deletes_from_a_compacted_topic_only_with_both_policies():
             "orders", 1, {"retention.ms": "5000", "cleanup.policy": "compact"}
         )
         assert await alter(client, ("retention.ms", SET, "6000")) == 0
-        assert (effect(), await overrides(client)) == ((True, 0), {"cleanup.policy": "compact"})
+        given = {"cleanup.policy": "compact", "retention.ms": "6000"}
+        assert (effect(), await overrides(client)) == ((True, 0), given)
         assert await alter(client, ("cleanup.policy", APPEND, "delete")) == 0
-        assert await overrides(client) == {"cleanup.policy": "delete,compact", "retention.ms": "-1"}
-        assert await alter(client, ("retention.ms", SET, "7000")) == 0
-        assert effect() == (True, 7_000)
+        assert await overrides(client) == {**given, "cleanup.policy": "compact,delete"}
+        assert effect() == (True, 6_000)
+        assert await alter(client, ("cleanup.policy", SUBTRACT, "delete,compact")) == 0
+        assert (effect(), await overrides(client)) == ((False, 0), {**given, "cleanup.policy": ""})
+        assert await alter(client, ("retention.ms", DELETE, None)) == 0
+        assert effect() == (False, 0)
         assert await alter(client, ("cleanup.policy", DELETE, None)) == 0
-        assert effect() == (False, 7_000)
+        assert (effect(), await overrides(client)) == ((False, 604_800_000), {})
 
     simulate(scenario, nodes=1)
 
@@ -176,6 +186,112 @@ def test_a_native_topic_keeps_the_settings_that_a_change_does_not_name():
             assert settings_of(stored(cluster)).limits.batch_bytes_max == batch_bytes_max
 
     simulate(scenario, nodes=1)
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_a_change_of_policy_gives_a_native_topic_no_retention(is_compacted):
+    async def scenario(cluster):
+        request = pb.CreateTopicRequest(name="orders", config={"compaction": is_compacted})
+        await cluster.nodes[1].services.api.admin.create_topic(request, RequestContext())
+        client = cluster.connect()
+        for policy in ["compact"] * (not is_compacted) + ["compact,delete", "delete"]:
+            assert await alter(client, ("cleanup.policy", SET, policy)) == 0
+            assert settings_of(stored(cluster)).retention_ms == 0
+
+    simulate(scenario, nodes=1)
+
+
+def test_every_config_reads_back_as_set_after_a_restart():
+    async def scenario(cluster):
+        given = {**DEFAULTS, "retention.bytes": "10", "min.cleanable.dirty.ratio": "0.10"}
+        created = await cluster.connect().create_topic("orders", 1, given)
+        assert {one.name: one.value for one in created.configs if one.config_source == 1} == given
+        await cluster.nodes[1].stop()
+        cluster.nodes[1].start()
+        await cluster.until(lambda: cluster.nodes[1].kafka and stored(cluster), "the topic")
+        client = cluster.connect()
+        assert await overrides(client) == given
+        assert await alter(client, kind=wire.AlterConfigsRequest) == 0
+        assert await overrides(client) == {}
+        assert await alter(client, *given.items(), kind=wire.AlterConfigsRequest) == 0
+        assert await overrides(client) == given
+
+    simulate(scenario, nodes=1)
+
+
+def test_a_native_change_replaces_only_the_config_of_its_setting():
+    async def scenario(cluster):
+        async def change(*reset, **config):
+            mask = {"paths": [*reset, *config]}
+            request = pb.AlterTopicRequest(name="orders", config=config, update_mask=mask)
+            return (await admin.alter_topic(request, RequestContext())).topic.config
+
+        client, admin = cluster.connect(), cluster.nodes[1].services.api.admin
+        given = {"cleanup.policy": "delete", "retention.ms": "5000", "segment.ms": "60000"}
+        await client.create_topic("orders", 1, given)
+        config = await change(dedup_window_count=5)
+        assert await overrides(client) == given
+        # A native program can create the topic again from its description.
+        again = pb.CreateTopicRequest(name="orders", config=config)
+        assert (await admin.create_topic(again, RequestContext())).already_existed
+        await change(retention_ms=9_000, compaction=True)
+        changed = {**given, "cleanup.policy": "delete,compact", "retention.ms": "9000"}
+        assert await overrides(client) == changed
+        await change("retention_ms", "compaction")
+        assert await overrides(client) == {"cleanup.policy": "delete", "segment.ms": "60000"}
+        assert await alter(client, *given.items(), kind=wire.AlterConfigsRequest) == 0
+        assert await overrides(client) == given
+        assert settings_of(stored(cluster)).retention_ms == 5_000
+
+    simulate(scenario, nodes=1)
+
+
+@pytest.mark.longer
+def test_configs_are_restored_with_their_topic(tmp_path):
+    given = {"cleanup.policy": "compact", "retention.ms": "604800000", "segment.ms": "60000"}
+
+    def connect(cluster):
+        return quorumq.connect([cluster.nodes[1].client_endpoint], channels=cluster.clients.channel)
+
+    async def back_up(cluster):
+        await cluster.connect().create_topic("orders", 1, given)
+        async with connect(cluster) as client:
+            await backups.create(client, tmp_path)
+
+    async def restore(cluster):
+        async with connect(cluster) as client:
+            await backups.restore(client, tmp_path)
+        return await overrides(cluster.connect())
+
+    with repeatable_process(1):
+        simulate(back_up, nodes=1)
+        assert simulate(restore, nodes=1, seed=2) == given
+
+
+@pytest.mark.longer
+def test_configs_are_stored_only_once_every_node_is_upgraded():
+    async def scenario(random):
+        cluster = KafkaCluster(random)
+        old = cluster.nodes[3]
+        old.machine_version_max = features.KAFKA_CONFIGS - 1
+        try:
+            await cluster.start()
+            client, given = cluster.connect(), {"retention.ms": "5000", "segment.ms": "60000"}
+            await client.create_topic("orders", 1, given)
+            assert await overrides(client) == {"retention.ms": "5000"}
+            await old.stop()
+            old.machine_version_max = features.MACHINE_VERSION
+            old.start()
+            catalog = cluster.brokers()[0].catalog
+            await cluster.until(
+                lambda: catalog.counters.machine_version >= features.KAFKA_CONFIGS, "the upgrade"
+            )
+            assert await alter(client, *given.items(), kind=wire.AlterConfigsRequest) == 0
+            assert await overrides(client) == given
+        finally:
+            await cluster.close()
+
+    run_simulation(scenario, seed=1)
 
 
 @pytest.mark.longer
