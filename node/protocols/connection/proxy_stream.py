@@ -73,7 +73,10 @@ class ProxyStream(asyncio.Protocol, asyncio.Transport):
         self._socket = cast("asyncio.Transport", transport)
         self._peer = transport.get_extra_info("peername") or self._peer
         self._protocol.connection_made(self)
-        if self._peer[0] in self._policy.networks:
+        if not self._peer[0]:
+            # It was reset before it was accepted, as HAProxy's health checks are.
+            self._socket.abort()
+        elif self._peer[0] in self._policy.networks:
             self._waiting = asyncio.get_running_loop().call_later(HEADER_TIMEOUT_S, self._time_out)
         else:
             self.on_ready()

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import socket
+import struct
 from ipaddress import ip_address
 
 import pytest
@@ -97,6 +99,22 @@ async def test_only_configured_networks_can_name_a_client(
     writer.close()
     await listener.close()
     assert received == answer
+
+
+async def test_a_health_check_that_resets_its_connection_reaches_no_protocol():
+    made = []
+    (port,), policy = free_ports(1), ProxyPolicy("test", ["127.0.0.1"], is_optional=False)
+    listener = Listener(lambda: made.append(0) or Reporter(), Port(2, None, policy), idle_s=600)
+    await listener.start(f"127.0.0.1:{port}")
+    with socket.socket() as check:
+        check.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        check.connect(("127.0.0.1", port))
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(V1 + b"hello")
+    assert await reader.read() == b"192.0.2.1 hello"
+    writer.close()
+    await listener.close()
+    assert len(made) == 1
 
 
 @pytest.mark.parametrize(
