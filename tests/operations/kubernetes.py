@@ -57,7 +57,8 @@ def http_request(
 class ControlPlane:
     """etcd, the API server and the controllers, with a namespace at the restricted level."""
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: Network, *, schedules: bool = False) -> None:
+        """With `schedules`, it also binds volumes and assigns pods to hosts."""
         self._network = network
         self._token = secrets.token_hex()
         folder = network.folder
@@ -82,13 +83,13 @@ class ControlPlane:
             f"--service-account-signing-key-file={folder}/accounts.key",
         )
         wait_until(lambda: self._request("/readyz")[0] == 200, "the API server")
-        self._start(
-            conda_program("kubernetes-server", VERSION, "kube-controller-manager"),
-            f"--kubeconfig={folder}/kubeconfig",
-            "--controllers=statefulset,serviceaccount,disruption,pvc-protection",
-            "--leader-elect=false",
-            "--secure-port=0",
-        )
+        common = f"--kubeconfig={folder}/kubeconfig", "--leader-elect=false", "--secure-port=0"
+        controllers = "statefulset,serviceaccount,disruption,pvc-protection"
+        if schedules:
+            controllers += ",persistentvolume-binder"
+            self._start(conda_program("kubernetes-server", VERSION, "kube-scheduler"), *common)
+        manager = conda_program("kubernetes-server", VERSION, "kube-controller-manager")
+        self._start(manager, f"--controllers={controllers}", *common)
         labels = {f"pod-security.kubernetes.io/{way}": "restricted" for way in ("enforce", "warn")}
         self.api("/api/v1/namespaces", "POST", {"metadata": {"name": NAMESPACE, "labels": labels}})
         wait_until(lambda: self.api(f"{CORE}/serviceaccounts")["items"], "the controllers")
