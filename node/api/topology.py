@@ -12,7 +12,7 @@ from node.api.rules import missing_right
 from node.auth.permissions import Action, Permission
 from node.metadata.topics.model import REPLICATION_FACTOR, Topic
 from node.metadata.topics.topic_settings import with_defaults
-from node.metadata.topology import PartitionPlace, Topology
+from node.metadata.topology import PartitionMove, PartitionPlace, Topology
 from node.records.ingest import BYTES_LIMIT
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
@@ -21,6 +21,7 @@ __all__ = [
     "BYTES_LIMIT",
     "REPLICATION_FACTOR",
     "REPLICATION_FACTOR_MAX",
+    "PartitionMove",
     "PartitionPlace",
     "Topic",
     "TopologyApi",

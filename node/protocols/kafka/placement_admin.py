@@ -7,7 +7,7 @@ from typing import Any
 
 from kafka.protocol import admin as wire
 
-from node.api.topology import PartitionPlace, Topic
+from node.api.topology import PartitionMove, PartitionPlace, Topic
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.replica_counts import even_refusal
@@ -79,7 +79,7 @@ class PlacementRequests(KafkaModule):
         if isinstance(found, RequestRefused):
             return [await outcome(call, _refuse, found)] * len(targets)
         topic, moves = found, self._topology.moves(found)
-        present = {index: list(move.present) for index, move in moves.items()}
+        present = {index: list(move.present) for index, move in moves.items() if _is_undoable(move)}
         wanted = {i: present.get(i) if nodes is None else nodes for i, nodes in targets.items()}
         factor = _common_count(topic, wanted)
         if may_resize and factor and factor != topic.replication_factor:
@@ -101,7 +101,7 @@ class PlacementRequests(KafkaModule):
     ) -> None:
         _check_partition(topic, index)
         if nodes is None:
-            text = f"partition {index} of {topic.name} is not being moved"
+            text = f"partition {index} of {topic.name} is not being moved, or has just arrived"
             raise KafkaRefused(KafkaCode.NO_REASSIGNMENT_IN_PROGRESS, text)
         if nodes and len(nodes) != topic.replication_factor:
             text = (
@@ -216,6 +216,13 @@ def _check_partition(topic: Topic, index: int) -> None:
     if not 0 <= index < topic.partitions:
         text = f"topic {topic.name} has no partition {index}"
         raise KafkaRefused(KafkaCode.UNKNOWN_TOPIC_OR_PARTITION, text)
+
+
+def _is_undoable(move: PartitionMove) -> bool:
+    """In the last step of a move, the old leader votes beside all the new replicas. The replicas
+    from before the move are then no longer known."""
+    has_arrived = all(node_id in move.present for node_id in move.desired)
+    return not has_arrived or len(move.present) != len(move.desired) + 1
 
 
 def _common_count(topic: Topic, wanted: _Targets) -> int:

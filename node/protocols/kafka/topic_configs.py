@@ -155,7 +155,7 @@ def _set_policies(settings: pb.TopicConfig, policies: list[str]) -> None:
     if "delete" not in policies:
         settings.ClearField("retention_ms")
         settings.ClearField("retention_bytes")
-    elif settings.compaction and not settings.HasField("retention_ms"):
+    elif settings.compaction and not _has_retention(settings):
         settings.retention_ms = 0
 
 

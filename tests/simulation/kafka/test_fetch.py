@@ -43,7 +43,7 @@ async def delete_before(client, offset):
 def test_every_node_serves_and_wakes_a_waiting_fetch():
     async def scenario(cluster):
         writer = cluster.connect()
-        await writer.create_topic(TOPIC, replication_factor=2)
+        await cluster.create_topic(f"default/{TOPIC}", partitions=1, replication_factor=2)
         leader, (follower,), (outsider,) = await placed(cluster)
         for end, node_id in zip((0, 2, 4), (leader, follower, outsider), strict=True):
             client, began = cluster.connect(node_id), now()

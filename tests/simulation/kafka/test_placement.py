@@ -136,6 +136,22 @@ def test_a_cancelled_move_leaves_the_replicas_where_they_were():
     simulate(scenario)
 
 
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("delay_ms", range(0, 600, 80))
+def test_a_late_cancellation_either_undoes_the_move_or_is_refused(delay_ms):
+    async def scenario(cluster):
+        client = cluster.connect()
+        await create(client, [1])
+        assert await reassign(client, {0: [2]}) == [0]
+        await asyncio.sleep(delay_ms / 1000)
+        (code,) = await reassign(client, {0: None})
+        await asyncio.sleep(5)  # A step that had already begun must be undone first.
+        outcome = code, await settled(client)
+        assert outcome in ((0, [[1]]), (Code.NO_REASSIGNMENT_IN_PROGRESS, [[2]]))
+
+    simulate(scenario)
+
+
 def test_preferred_leaders_are_elected_where_they_can_lead():
     async def scenario(cluster):
         client = cluster.connect()
