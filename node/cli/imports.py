@@ -9,12 +9,13 @@ import click
 
 from node.cli import failures
 from node.cli.groups import CommandGroup
+from node.cli.import_report import print_report
 from node.cli.output import Output
-from node.cli.rabbitmq.applying import TopologyImporter
-from node.cli.rabbitmq.definitions import FILE_BYTES_MAX, DefinitionsFile
-from node.cli.rabbitmq.plan import ImportPlan
-from node.cli.rabbitmq.report import ImportReport
 from node.cli.session import run, settings_of
+from node.rabbitmq_import.applying import TopologyImporter
+from node.rabbitmq_import.definitions import FILE_BYTES_MAX, DefinitionsFile, InvalidDefinitions
+from node.rabbitmq_import.plan import ImportPlan
+from node.rabbitmq_import.report import ImportReport
 
 
 @click.group("import", cls=CommandGroup)
@@ -48,8 +49,11 @@ def rabbitmq(
     if vhost == "":
         raise click.BadParameter("the name is empty", param_hint="--vhost")
     report = ImportReport()
-    definitions = DefinitionsFile(file.read(FILE_BYTES_MAX + 1), vhost)
-    plan = ImportPlan(definitions, report, with_users=with_users)
+    try:
+        definitions = DefinitionsFile(file.read(FILE_BYTES_MAX + 1), vhost)
+        plan = ImportPlan(definitions, report, with_users=with_users)
+    except InvalidDefinitions as error:
+        raise failures.bad_input(str(error)) from error
     try:
         run(
             ctx,
@@ -62,7 +66,7 @@ def rabbitmq(
             if failure.exit_code == failures.UNAVAILABLE:
                 failure.exit_code = failures.OUTCOME_UNKNOWN
         raise
-    report.print(Output(settings_of(ctx).output), is_dry_run=dry_run)
+    print_report(report, Output(settings_of(ctx).output), is_dry_run=dry_run)
     if report.missing:
         sys.stdout.flush()
         verb = "cannot be" if dry_run else "was not" if report.missing == 1 else "were not"

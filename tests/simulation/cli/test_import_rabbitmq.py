@@ -7,12 +7,13 @@ from collections import Counter
 
 import pytest
 
+from node.cli.import_report import print_report
 from node.cli.output import Output
-from node.cli.rabbitmq import applying
-from node.cli.rabbitmq.definitions import DefinitionsFile
-from node.cli.rabbitmq.plan import ImportPlan
-from node.cli.rabbitmq.report import ImportReport
 from node.protocols.amqp import methods as m
+from node.rabbitmq_import import applying
+from node.rabbitmq_import.definitions import DefinitionsFile
+from node.rabbitmq_import.plan import ImportPlan
+from node.rabbitmq_import.report import ImportReport
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.amqp.harness import simulate
 
@@ -56,7 +57,7 @@ async def imported(client, capsys, document, *, is_dry_run=False):
     plan = ImportPlan(file, report, with_users=True)
     await applying.TopologyImporter(client, plan, report, is_dry_run=is_dry_run).run()
     capsys.readouterr()
-    report.print(Output("json"), is_dry_run=is_dry_run)
+    print_report(report, Output("json"), is_dry_run=is_dry_run)
     shown = json.loads(capsys.readouterr().out)
     kinds = ("exchanges", "queues", "bindings", "users", "permissions")
     totals = sum((Counter(shown[kind]) for kind in kinds), Counter())

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 
 import pytest
+from click.testing import CliRunner
 
+from node.cli import imports
 from node.cli.failures import USAGE, CommandFailed
-from node.cli.rabbitmq.access import patterns_of
-from node.cli.rabbitmq.definitions import DefinitionsFile
-from node.cli.rabbitmq.plan import ImportPlan
-from node.cli.rabbitmq.report import ImportReport
+from node.rabbitmq_import.access import patterns_of
+from node.rabbitmq_import.definitions import DefinitionsFile, InvalidDefinitions
+from node.rabbitmq_import.plan import ImportPlan
+from node.rabbitmq_import.report import ImportReport
 from quorumq.v1 import queues_pb2 as pb
 
 
@@ -60,8 +62,9 @@ def test_files_of_any_unicode_encoding_are_read(encoding):
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_a_malformed_file_is_refused_with_the_cause(document, message):
+    data = document if isinstance(document, bytes) else json.dumps(document).encode()
     with pytest.raises(CommandFailed) as failure:
-        planned(document)
+        CliRunner().invoke(imports.rabbitmq, ["-"], input=data, catch_exceptions=False)
     assert message in failure.value.message
     assert failure.value.exit_code == USAGE
 
@@ -77,7 +80,7 @@ def test_the_virtual_host_comes_from_the_option_or_the_file():
     assert namespaces(single | {"original_vhost_name": "shop"}, "copy") == ["copy"]
     whole = {"queues": [{"name": "a", "vhost": "/"}, {"name": "a", "vhost": "shop"}]}
     assert namespaces(whole, "shop") == ["shop"]
-    with pytest.raises(CommandFailed, match="no virtual host 'shpo', only '/', 'shop'"):
+    with pytest.raises(InvalidDefinitions, match="no virtual host 'shpo', only '/', 'shop'"):
         planned(whole, "shpo")
 
 

@@ -7,21 +7,30 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from node.auth.messages import check_user_name
-from node.cli import failures
-from node.cli.rabbitmq.access import grants_of
-from node.cli.rabbitmq.definitions import Definition, DefinitionsFile
-from node.cli.rabbitmq.passwords import password_hash_of
-from node.cli.rabbitmq.policies import FORWARDING_ADVICE, STORAGE_KEYS, PolicySet
-from node.cli.rabbitmq.report import ImportItem, ImportReport
 from node.protocols.amqp import arguments as amqp
 from node.protocols.amqp.record_headers import headers_of
 from node.protocols.amqp.vhosts import namespace_of
+from node.rabbitmq_import.access import grants_of
+from node.rabbitmq_import.definitions import (
+    PREDECLARED,
+    Definition,
+    DefinitionsFile,
+    InvalidDefinitions,
+)
+from node.rabbitmq_import.passwords import password_hash_of
+from node.rabbitmq_import.policies import (
+    FORWARDING_ADVICE,
+    STORAGE_KEYS,
+    PatternCompiler,
+    PolicySet,
+    compile_here,
+)
+from node.rabbitmq_import.report import ImportItem, ImportReport
 from node.rpc.errors import RequestRefused
 from quorumq.security import AclAction
 from quorumq.v1.queues_pb2 import QueueConfig
 from quorumq.v1.routing_pb2 import Binding, ExchangeConfig
 
-PREDECLARED = ("amq.direct", "amq.fanout", "amq.topic", "amq.headers", "amq.match")
 EDIT_ADVICE = "Correct it in the file and import again."
 
 _HARMLESS_ARGUMENTS = ("x-queue-type", *(f"x-{key}" for key in STORAGE_KEYS))
@@ -58,9 +67,16 @@ class PlannedGrant(NamedTuple):
 
 
 class ImportPlan:
-    """Reads the whole file before anything is changed. Raises CommandFailed if it is malformed."""
+    """Reads the whole file before anything is changed. Raises InvalidDefinitions."""
 
-    def __init__(self, file: DefinitionsFile, report: ImportReport, *, with_users: bool) -> None:
+    def __init__(
+        self,
+        file: DefinitionsFile,
+        report: ImportReport,
+        *,
+        with_users: bool,
+        compiler: PatternCompiler = compile_here,
+    ) -> None:
         self.exchanges: list[PlannedExchange] = []
         self.queues: list[PlannedQueue] = []
         self.bindings: list[PlannedBinding] = []
@@ -70,7 +86,7 @@ class ImportPlan:
         self.defined: set[ImportItem] = set()
         self._of_rabbitmq: set[ImportItem] = set()
         self._report = report
-        self._policies = PolicySet(report)
+        self._policies = PolicySet(report, compiler)
         for vhost in file.items("vhosts"):
             self._namespace(vhost)
         self._read_settings(file)
@@ -94,10 +110,10 @@ class ImportPlan:
         try:
             namespace = namespace_of(definition.vhost)
         except RequestRefused as error:
-            raise failures.bad_input(f"{definition.place}: virtual host: {error}") from error
+            raise InvalidDefinitions(f"{definition.place}: virtual host: {error}") from error
         known = self._report.namespaces
         if definition.vhost not in known and namespace in known.values():
-            raise failures.bad_input(
+            raise InvalidDefinitions(
                 "the virtual hosts '/' and 'default' would share the namespace default; rename"
                 " one of them in the file, or choose one with --vhost"
             )
@@ -210,7 +226,7 @@ class ImportPlan:
         source, target = definition.get("source", str), definition.get("destination", str)
         kind, key = definition.get("destination_type", str), definition.get("routing_key", str, "")
         if kind not in ("queue", "exchange"):
-            raise failures.bad_input(
+            raise InvalidDefinitions(
                 f"{definition.place}: destination_type must be queue or exchange"
             )
         vhost = definition.vhost

@@ -7,12 +7,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from node.cli import failures
-
 T = TypeVar("T")
 
 FILE_BYTES_MAX = 256 << 20
 DEFAULT_VHOST = "/"
+PREDECLARED = ("amq.direct", "amq.fanout", "amq.topic", "amq.headers", "amq.match")
 
 SECTIONS = (
     *("vhosts", "queues", "exchanges", "bindings", "policies", "parameters", "global_parameters"),
@@ -21,9 +20,13 @@ SECTIONS = (
 _TYPE_NAMES = {str: "a string", bool: "true or false", int: "an integer", dict: "an object"}
 
 
+class InvalidDefinitions(Exception):
+    """Reports a malformed file."""
+
+
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """Holds one item of a section. Its accessors raise CommandFailed, naming the item's place."""
+    """Holds one item of a section. The errors of its accessors name the item's place."""
 
     place: str
     vhost: str
@@ -35,9 +38,9 @@ class Definition:
         if value is None:
             value = default
         if value is None:
-            raise failures.bad_input(f"{self.place} has no {name}")
+            raise InvalidDefinitions(f"{self.place} has no {name}")
         if type(value) is not kind:
-            raise failures.bad_input(f"{self.place}: {name} must be {_TYPE_NAMES[kind]}")
+            raise InvalidDefinitions(f"{self.place}: {name} must be {_TYPE_NAMES[kind]}")
         return value
 
     def table(self, name: str) -> dict[str, Any]:
@@ -75,7 +78,7 @@ class DefinitionsFile:
             names = sorted({item.vhost for name in SECTIONS[:4] for item in self._all(name)})
             if names and vhost not in names:
                 listed = ", ".join(map(repr, names))
-                raise failures.bad_input(f"the file has no virtual host {vhost!r}, only {listed}")
+                raise InvalidDefinitions(f"the file has no virtual host {vhost!r}, only {listed}")
 
     def items(self, section: str) -> Iterator[Definition]:
         for item in self._all(section):
@@ -93,11 +96,11 @@ class DefinitionsFile:
     def _all(self, section: str) -> Iterator[Definition]:
         items = self._document.get(section) or []
         if not isinstance(items, list):
-            raise failures.bad_input(f"{section} must be a list")
+            raise InvalidDefinitions(f"{section} must be a list")
         for number, fields in enumerate(items):
             place = f"{section}[{number}]"
             if not isinstance(fields, dict):
-                raise failures.bad_input(f"{place} must be an object")
+                raise InvalidDefinitions(f"{place} must be an object")
             name = "name" if section == "vhosts" else "vhost"
             vhost = Definition(place, "", fields).get(name, str, self._implied)
             yield Definition(place, vhost, fields)
@@ -105,16 +108,16 @@ class DefinitionsFile:
 
 def _parsed(data: bytes) -> dict[str, Any]:
     if len(data) > FILE_BYTES_MAX:
-        raise failures.bad_input(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
+        raise InvalidDefinitions(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB")
     advice = "export it with `rabbitmqctl export_definitions FILE`"
     try:
         # Given bytes, the parser detects UTF-16, UTF-32 and byte order marks.
         document = json.loads(data)
         json.dumps(document, ensure_ascii=False).encode()
     except UnicodeError as error:
-        raise failures.bad_input(f"the file is not valid Unicode: {error}; {advice}") from error
+        raise InvalidDefinitions(f"the file is not valid Unicode: {error}; {advice}") from error
     except (ValueError, RecursionError) as error:
-        raise failures.bad_input(f"the file is not valid JSON: {error}; {advice}") from error
+        raise InvalidDefinitions(f"the file is not valid JSON: {error}; {advice}") from error
     if not isinstance(document, dict) or document.keys().isdisjoint(SECTIONS):
-        raise failures.bad_input(f"the file has no RabbitMQ definitions; {advice}")
+        raise InvalidDefinitions(f"the file has no RabbitMQ definitions; {advice}")
     return document

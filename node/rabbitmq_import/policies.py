@@ -5,14 +5,18 @@ from __future__ import annotations
 import re
 import warnings
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from node.cli import failures
-from node.cli.rabbitmq.definitions import Definition
-from node.cli.rabbitmq.report import ImportItem, ImportReport
 from node.protocols.amqp.arguments import ALTERNATE_EXCHANGE
+from node.rabbitmq_import.definitions import (
+    PREDECLARED,
+    Definition,
+    DefinitionsFile,
+    InvalidDefinitions,
+)
+from node.rabbitmq_import.report import ImportItem, ImportReport
 
 # Of two values of a limit, the lower one applies.
 _LIMITS = ("message-ttl", "expires", "max-length", "max-length-bytes", "delivery-limit")
@@ -34,27 +38,50 @@ _TARGETS = {
 FORWARDING_ADVICE = "Run a program that consumes from one side and publishes to the other."
 
 
+# This returns a test for the names in which a pattern occurs. It raises ValueError.
+PatternCompiler = Callable[[str], Callable[[str], object]]
+
+
+def compile_here(pattern: str) -> Callable[[str], object]:
+    """Is the PatternCompiler of a process that a slow pattern may block."""
+    try:
+        with warnings.catch_warnings(action="error"):  # Python only warns about [[:alpha:]].
+            return re.compile(pattern, re.ASCII).search
+    except (re.error, Warning, OverflowError, RecursionError) as error:
+        raise ValueError(str(error)) from error
+
+
+def policy_patterns(file: DefinitionsFile) -> tuple[list[str], set[str]]:
+    """Returns the patterns that a plan compiles, and the names that it tests with them."""
+    policies = [*file.items("policies")]
+    for parameter in file.items("parameters"):
+        if parameter.get("component", str) == "operator_policy":
+            policies.append(parameter.inner("value"))
+    names = {one.get("name", str) for kind in ("queues", "exchanges") for one in file.items(kind)}
+    return sorted({policy.get("pattern", str) for policy in policies}), {*names, *PREDECLARED}
+
+
 @dataclass(frozen=True, slots=True)
 class RabbitPolicy:
     item: ImportItem
-    pattern: re.Pattern[str]
+    matches: Callable[[str], object]
     apply_to: str
     priority: int
     settings: Mapping[str, Any]
 
 
 class PolicySet:
-    def __init__(self, report: ImportReport) -> None:
+    def __init__(self, report: ImportReport, compiler: PatternCompiler) -> None:
         self._report = report
+        self._compiler = compiler
         self._policies: dict[tuple[str, str], list[RabbitPolicy]] = defaultdict(list)
 
     def add(self, item: ImportItem, definition: Definition) -> None:
         """Takes a `policy` or an `operator policy`, and reports keys without an equivalent."""
         settings = definition.table("definition")
         try:
-            with warnings.catch_warnings(action="error"):  # Python only warns about [[:alpha:]].
-                pattern = re.compile(definition.get("pattern", str), re.ASCII)
-        except (re.error, Warning, OverflowError, RecursionError) as error:
+            matches = self._compiler(definition.get("pattern", str))
+        except ValueError as error:
             problem = f"Its pattern is not a Python regular expression: {error}."
             self._report.lacks(item, problem, "Rewrite it in the file and import again.")
             return
@@ -65,8 +92,8 @@ class PolicySet:
         if apply_to == "streams":
             return
         if not any(apply_to in targets for targets in _TARGETS.values()):
-            raise failures.bad_input(f"{definition.place}: apply-to cannot be {apply_to!r}")
-        policy = RabbitPolicy(item, pattern, apply_to, priority, settings)
+            raise InvalidDefinitions(f"{definition.place}: apply-to cannot be {apply_to!r}")
+        policy = RabbitPolicy(item, matches, apply_to, priority, settings)
         self._policies[item.kind, item.vhost].append(policy)
         self._report_keys(item, settings)
 
@@ -120,7 +147,7 @@ class PolicySet:
         matching = [
             policy
             for policy in self._policies[kind, item.vhost]
-            if policy.apply_to in _TARGETS[target] and policy.pattern.search(item.name)
+            if policy.apply_to in _TARGETS[target] and policy.matches(item.name)
         ]
         matching.sort(key=lambda policy: (-policy.priority, policy.item.name))
         if len(matching) > 1 and matching[0].priority == matching[1].priority:

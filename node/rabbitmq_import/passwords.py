@@ -6,8 +6,8 @@ import secrets
 from base64 import b64encode
 
 from node.auth.imported_hashes import DIGEST_BYTES, SALT_BYTES, SaltedHash
-from node.cli.rabbitmq.definitions import Definition
-from node.cli.rabbitmq.report import ImportItem, ImportReport
+from node.rabbitmq_import.definitions import Definition
+from node.rabbitmq_import.report import ImportItem, ImportReport
 
 PASSWORD_ADVICE = "Run `quorumq user password`."
 

@@ -1,18 +1,15 @@
-"""Collects what became of each item of an import, and prints it."""
+"""Collects what became of each item of an import."""
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from dataclasses import asdict, dataclass
-from typing import Literal, NamedTuple
-
-from node.cli.output import Output, shown, table
+from typing import Any, Literal, NamedTuple
 
 ItemOutcome = Literal["created", "updated", "unchanged", "not_imported"]
 
 _KINDS = ("exchange", "queue", "binding", "user", "permission")
 _OUTCOMES: tuple[ItemOutcome, ...] = ("created", "updated", "unchanged", "not_imported")
-_NAMES_SHOWN = 10
 
 
 class ImportItem(NamedTuple):
@@ -62,41 +59,12 @@ class ImportReport:
         self.count(item.kind, "not_imported")
         self.lacks(item, problem, advice)
 
-    def print(self, output: Output, *, is_dry_run: bool) -> None:
-        counts = {
+    def counts(self) -> dict[str, dict[ItemOutcome, int]]:
+        return {
             f"{kind}s": {outcome: self._counts[kind, outcome] for outcome in _OUTCOMES}
             for kind in _KINDS
         }
-        if output.form != "table":
-            findings = [asdict(finding) for finding in self.findings]
-            head = {"dry_run": is_dry_run, "namespaces": self.namespaces}
-            output.one({**head, **counts, "findings": findings})
-            return
-        for vhost, namespace in self.namespaces.items():
-            print(f"virtual host {shown(vhost)} is the namespace {namespace}")
-        rows = [
-            [kind, *map(shown, row.values())] for kind, row in counts.items() if any(row.values())
-        ]
-        done = ("to create", "to update") if is_dry_run else ("created", "updated")
-        table(rows, ["", *done, "unchanged", "not imported"])
-        self._print_findings("missing", "Not carried over:")
-        self._print_findings("note", "Notes:")
-        if is_dry_run:
-            print("This was a dry run. Nothing was changed.")
 
-    def _print_findings(self, level: str, heading: str) -> None:
-        groups: dict[tuple[str, str], list[ImportFinding]] = defaultdict(list)
-        for finding in self.findings:
-            if finding.level == level:
-                groups[finding.problem, finding.advice].append(finding)
-        if groups:
-            print(heading)
-        for (problem, advice), found in groups.items():
-            for one in found[:_NAMES_SHOWN]:
-                place = f" in {shown(one.vhost)}" if one.vhost else ""
-                print(f"  {one.kind} {shown(one.name)}{place}")
-            if len(found) > _NAMES_SHOWN:
-                print(f"  and {len(found) - _NAMES_SHOWN:,} more, which -o json lists")
-            print(f"      {shown(f'{problem} {advice}'.strip())}")
-        if groups:
-            print()
+    def as_json(self) -> dict[str, Any]:
+        findings = [asdict(finding) for finding in self.findings]
+        return {"namespaces": self.namespaces, **self.counts(), "findings": findings}

@@ -6,27 +6,29 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from cluster.tasks import TaskGroup
-from node.cli.output import as_dict
-from node.cli.rabbitmq.plan import (
+from node.consume.queue.config import refuse_other_config
+from node.metadata.routing.model import BINDINGS_PER_COMMAND_MAX
+from node.metadata.topics.model import TOPICS_MAX
+from node.rabbitmq_import.definitions import PREDECLARED
+from node.rabbitmq_import.plan import (
     EDIT_ADVICE,
-    PREDECLARED,
     ImportPlan,
     PlannedBinding,
     PlannedExchange,
     PlannedQueue,
     PlannedUser,
 )
-from node.cli.rabbitmq.report import ImportItem, ImportReport, ItemOutcome
-from node.consume.queue.config import refuse_other_config
-from node.metadata.routing.model import BINDINGS_PER_COMMAND_MAX
-from node.metadata.topics.model import TOPICS_MAX
+from node.rabbitmq_import.report import ImportItem, ImportReport, ItemOutcome
 from node.rpc.errors import RequestRefused
-from quorumq import Client, errors
+from quorumq import errors
+from quorumq.admin import Admin
+from quorumq.routing import Routing
+from quorumq.security import Security
 from quorumq.v1.queues_pb2 import QueueInfo
-from quorumq.v1.routing_pb2 import Binding, ExchangeConfig
+from quorumq.v1.routing_pb2 import Binding, ExchangeConfig, ExchangeType
 from quorumq.v1.security_pb2 import AclAction
 
 _CALLS_MAX = 8  # at a time
@@ -45,11 +47,24 @@ _REFUSALS = tuple(_ADVICE)
 _Change = Callable[[], Awaitable[object]]
 
 
+class BrokerClient(Protocol):
+    """Describes the part of `quorumq.Client` that an import uses."""
+
+    @property
+    def admin(self) -> Admin: ...
+
+    @property
+    def routing(self) -> Routing: ...
+
+    @property
+    def security(self) -> Security: ...
+
+
 class TopologyImporter:
     """A dry run compares the plan with the cluster in the same way, but leaves out the changes."""
 
     def __init__(
-        self, client: Client, plan: ImportPlan, report: ImportReport, *, is_dry_run: bool
+        self, client: BrokerClient, plan: ImportPlan, report: ImportReport, *, is_dry_run: bool
     ) -> None:
         self._client = client
         self._routing = client.routing
@@ -100,9 +115,9 @@ class TopologyImporter:
 
     async def _exchange(self, planned: PlannedExchange, current: ExchangeConfig | None) -> None:
         item, namespace, config = planned
-        wanted: dict[str, Any] = as_dict(config)
+        wanted = _settings(config)
         if current is not None:
-            present = as_dict(current)
+            present = _settings(current)
             names = ExchangeConfig.DESCRIPTOR.fields_by_name
             differing = [name for name in names if wanted.get(name) != present.get(name)]
             differing.sort(key="default_alternate_exchange".__eq__)
@@ -112,7 +127,6 @@ class TopologyImporter:
             if not differing or differing[0] not in wanted:
                 self._report.count("exchange", "unchanged")
                 return
-        wanted["type"] = wanted["type"].lower().replace("_", "-")
         declare = partial(self._routing.declare_exchange, item.name, namespace=namespace, **wanted)
         if await self._change(item, "created" if current is None else "updated", declare):
             self._usable.add(("exchange", namespace, item.name))
@@ -233,6 +247,17 @@ class TopologyImporter:
                 return
         problem = "The password is not imported, because a node runs an older version."
         self._report.note(item, problem, "Upgrade all nodes and import again.")
+
+
+def _settings(config: ExchangeConfig) -> dict[str, Any]:
+    """Returns the arguments of `Routing.declare_exchange`."""
+    settings = {
+        field.name: getattr(config, field.name)
+        for field in config.DESCRIPTOR.fields
+        if not field.has_presence or config.HasField(field.name)
+    }
+    kind = ExchangeType.Name(config.type).removeprefix("EXCHANGE_TYPE_")
+    return settings | {"type": kind.lower().replace("_", "-")}
 
 
 def _identity(binding: Binding) -> tuple[object, ...]:

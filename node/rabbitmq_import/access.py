@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from node.cli.rabbitmq.definitions import Definition
-from node.cli.rabbitmq.report import ImportItem, ImportReport
 from node.metadata.topics.names import escape
+from node.rabbitmq_import.definitions import Definition
+from node.rabbitmq_import.report import ImportItem, ImportReport
 from quorumq.security import AclAction
 
 _EVERYTHING = re.compile(r"\^?\.[*+]\$?")
