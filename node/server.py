@@ -276,7 +276,13 @@ class Node:
             wall_ms=self.clock.wall_ms,
             random_bytes=secrets.token_bytes,
             on_failure=self._task_failed,
+            certificate_expires_at_ms=self._certificate_expires_at_ms,
         )
+
+    def _certificate_expires_at_ms(self) -> int | None:
+        if self._tls is None:
+            return None
+        return int(self._tls.material.certificate.not_valid_after_utc.timestamp() * 1000)
 
     async def _show_metrics(
         self, broker: Broker, folder: DataFolder, watch: DiskWatch, services: Services

@@ -142,10 +142,12 @@ class NamedQueueApi:
         self, request: pb.ListQueuesRequest, context: RequestContext
     ) -> pb.ListQueuesResponse:
         namespace = None if request.all_namespaces else _namespace(request.namespace, context)
+        names = set(request.names)
         visible = [
             queue
             for queue in await self._service.list(namespace, context)
             if queue.name.startswith(request.prefix)
+            and (not names or queue.name in names)
             and context.has(queue_right(Action.DESCRIBE, queue.key, queue, context))
         ]
         chosen, token = page(

@@ -88,6 +88,7 @@ class Queue:
         self.dropped = DroppedRecords()
         self.seeks = 0
         self.withdrawals = 0  # counts removals by operators or retention; not checkpointed
+        self.delivered_records = self.acknowledged_records = 0  # for rates; not checkpointed
         self.has_changed = True  # since the last checkpoint
         # The leader reads the indexes of the session table under these names.
         self.session_numbers, self.presence = self.sessions.numbers, self.sessions.presence
@@ -211,7 +212,9 @@ class Queue:
             if bits:
                 history = _NEVER_DELIVERED.delivered(at_ms)
                 lease = Lease(base_offset, bits, history, session, expires_at_ms)
-                self.context.counts.delivered_records += self.leases.add(lease)
+                leased = self.leases.add(lease)
+                self.delivered_records += leased
+                self.context.counts.delivered_records += leased
             self.has_changed = True
 
     def advance(self, count: int) -> int:

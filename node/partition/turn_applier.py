@@ -101,7 +101,8 @@ class TurnApplier:
         outcome, lease, bits = self._take(lease_id, first, count)
         if lease is not None:
             self._queue.settled.add(lease.base_offset, bits)
-            self._counts.acknowledged_records += bits.bit_count()
+            self._counts.acknowledged_records += (settled := bits.bit_count())
+            self._queue.acknowledged_records += settled
             if bits == lease.bits:
                 self._queue.leases.note_settled(lease_id)
         return outcome
@@ -117,6 +118,7 @@ class TurnApplier:
         self._queue.waiting.remove(row_id, row, bits)
         self._queue.settled.add(row.base_offset, bits)
         self._counts.acknowledged_records += count
+        self._queue.acknowledged_records += count
         return True
 
     def _return_all(self) -> bytearray:
@@ -373,6 +375,7 @@ class TurnApplier:
         lease = Lease(row.base_offset + skipped, bits >> skipped, history, session, expires_at_ms)
         count = queue.leases.add(lease)
         self._counts.delivered_records += count
+        queue.delivered_records += count
         if history.delivery_count > 1:
             self._counts.redelivered_records += count
 

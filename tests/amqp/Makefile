@@ -1,14 +1,16 @@
 # Builds and lints the client programs that `make test-amqp` runs. Needs Java, Maven and Node.js.
 
+PY ?= ../../.venv/bin/python
 MAVEN := mvn --batch-mode --quiet --file java/pom.xml
 # A build is over before the optimizing compiler pays off.
 export MAVEN_OPTS += -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
 BIN := node_modules/.bin
 INSTALLED := javascript/node_modules/.package-lock.json
+FLOWER := ../../.cache/programs/flower/.installed
 
 .PHONY: programs lint format clean
 
-programs: $(INSTALLED) build/classes/AmqpChecks.class
+programs: $(FLOWER) $(INSTALLED) build/classes/AmqpChecks.class
 
 $(INSTALLED): javascript/package.json javascript/package-lock.json
 	cd javascript && npm ci --no-audit --no-fund --ignore-scripts
@@ -22,6 +24,11 @@ build/jars/.copied: java/pom.xml
 build/classes/AmqpChecks.class: build/jars/.copied $(wildcard java/src/*.java)
 	rm -rf $(@D)
 	javac -J-XX:TieredStopAtLevel=1 --release 17 -proc:none -Xlint:all,-path -Werror -cp 'build/jars/*' -d $(@D) java/src/*.java
+
+$(FLOWER): flower-requirements.txt
+	rm -rf $(@D)
+	$(PY) -m pip install --quiet --disable-pip-version-check --no-deps --target $(@D) -r $<
+	touch $@
 
 lint: $(INSTALLED)
 	cd javascript && $(BIN)/prettier --log-level warn --check . && $(BIN)/eslint --max-warnings 0 .

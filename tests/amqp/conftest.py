@@ -32,7 +32,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def shared_cluster() -> AsyncIterator[LocalCluster]:
-    async with LocalCluster(amqp=True, sqs=True) as cluster:
+    async with LocalCluster(amqp=True, sqs=True, http=True) as cluster:
         yield cluster
 
 

@@ -17,6 +17,7 @@ from quorumq import connect
 from tests.amqp.celery_tasks import create_app
 from tests.amqp.celery_workers import celery_worker
 from tests.amqp.inbox import PikaInbox
+from tests.amqp.management import ManagementCaller
 from tests.amqp.programs import amqplib_passes, java_passes
 from tests.kafka.waiting import PATIENCE_S
 
@@ -26,7 +27,7 @@ PASSWORD = "a password for tests"
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def secure() -> AsyncIterator[LocalCluster]:
     async with (
-        LocalCluster(amqp=True, secure=True) as cluster,
+        LocalCluster(amqp=True, http=True, secure=True) as cluster,
         await connect(cluster.servers, **cluster.client_options) as root,
     ):
         for user, action, topic in (
@@ -112,3 +113,33 @@ def test_celery_uses_tls_and_its_own_virtual_host(secure, tmp_path) -> None:
         create_app({"broker_url": urls[0], **tls}) as app,
     ):
         assert app.tasks["add"].delay(1, 2).get(PATIENCE_S) == 3
+
+
+async def test_the_management_api_has_the_rights_of_its_user(secure, name) -> None:
+    node, queue = secure.nodes[1], f"queues/%2F/{name}"
+    for login in ((), ("owner", "wrong"), ("guest", "guest")):
+        answer = await ManagementCaller(node, *login).send("GET", "feature-flags")
+        assert (answer.status, answer.headers["WWW-Authenticate"]) == (401, 'Basic realm="quorumq"')
+    browser = await ManagementCaller(node).send("GET", "whoami", headers={"Sec-Fetch-Site": "none"})
+    assert "Basic" not in browser.headers["WWW-Authenticate"]
+
+    owner, celery = (ManagementCaller(node, user, PASSWORD) for user in ("owner", "celery"))
+    assert await owner.get("whoami") == {"name": "owner", "tags": ["management"]}
+    assert await owner.status("PUT", queue, {}) == 201
+    assert (await owner.get(queue))["messages"] == 0
+    for method, path in (("GET", queue), ("DELETE", queue), ("GET", "nodes")):
+        assert await celery.status(method, path) == 403
+    for path in ("queues/%2F", "bindings/%2F"):
+        assert await celery.get(path) == []
+    assert (await celery.get("definitions/%2F"))["queues"] == []
+    assert (await celery.get("overview"))["product_name"] == "quorumq"
+    denied = await celery.refusal("POST", "definitions", {"queues": [{"name": f"{name}2"}]})
+    assert "PERMISSION_DENIED" in denied[1]
+
+    users = {"users": [{"name": name, "password": PASSWORD}]}
+    assert await owner.status("POST", "definitions", users) == 403
+    root = ManagementCaller(node, "", secure.tls.root_token_file.read_text().strip())
+    assert await root.status("POST", "definitions", users) == 204
+    assert (await ManagementCaller(node, name, PASSWORD).get("whoami"))["name"] == name
+    assert await root.status("GET", "health/checks/certificate-expiration/1/days") == 200
+    assert await root.status("GET", "health/checks/certificate-expiration/99/years") == 503

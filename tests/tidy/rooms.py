@@ -270,10 +270,21 @@ ROOMS = (
             *("node.config", "node.observability.counters", "cluster.tasks", *TLS),
         ),
     ),
-    _protocol("http", "aiohttp", also=("node.console",)),
+    _protocol(
+        "http", "aiohttp", also=("node.console", "node.config_values", "node.rabbitmq_import")
+    ),
     _protocol("sqs", "aiohttp", "orjson"),
     _protocol("kafka", "aiokafka", "cramjam", "google_crc32c", "kafka", "zstandard"),
     _protocol("amqp"),
+    # The importer checks definitions by the broker's own rules before it calls the client library.
+    Room(
+        "rabbitmq import",
+        ("node.rabbitmq_import",),
+        (
+            *("node.rabbitmq_import", "node.protocols.amqp", "node.auth", "node.metadata"),
+            *("node.consume.queue.config", "node.rpc", "cluster.tasks", "quorumq"),
+        ),
+    ),
     # The migration rewrites stored rows of cluster/, so it needs their encodings.
     Room(
         "migration",

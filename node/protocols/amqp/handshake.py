@@ -10,6 +10,9 @@ from node.protocols.amqp.errors import not_allowed
 from node.protocols.amqp.options import CHANNELS_MAX, FRAME_BYTES_MAX, FRAME_BYTES_MIN, HEARTBEAT_S
 from node.protocols.connection.server import ServerParts
 
+PRODUCT = "quorumq"
+# Clients compare the server's version with RabbitMQ's. This release is the parity tests' reference.
+RABBITMQ_VERSION = "4.2.5"
 CAPABILITIES = (
     "publisher_confirms",
     "exchange_exchange_bindings",
@@ -26,8 +29,10 @@ TUNE = m.ConnectionTune(channel_max=CHANNELS_MAX, frame_max=FRAME_BYTES_MAX, hea
 
 def start_method(node: ServerParts, mechanisms: list[str]) -> m.ConnectionStart:
     properties = {
-        "product": "quorumq",
-        "version": node.version,
+        "product": PRODUCT,
+        "version": RABBITMQ_VERSION,
+        "product_version": node.version,
+        "information": f"{PRODUCT} {node.version}, compatible with RabbitMQ {RABBITMQ_VERSION}",
         "platform": "Python",
         "cluster_name": node.cluster_id(),
         "capabilities": dict.fromkeys(CAPABILITIES, True),

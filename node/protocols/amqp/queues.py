@@ -21,6 +21,9 @@ from node.protocols.amqp.queue_lookup import owner_of, owns_queue
 from quorumq.v1 import queues_pb2 as pb
 
 _COUNT_MAX = 2**32 - 1
+# NServiceBus 7 to 9 declares this stream to test for at-least-once dead-lettering, which RabbitMQ
+# ties to its streams. It never uses the stream, so an ordinary queue takes its place.
+_NSERVICEBUS_PROBE = "nsb.v2.verify-stream-flag-enabled"
 
 _Counts = tuple[int, int]  # ready messages and consumers
 
@@ -69,7 +72,7 @@ class QueueMethods:
         if await owns_queue(api, connection, name) and not method.exclusive:
             raise queue_locked(name, context.namespace)
         config = queue_config(
-            method.arguments,
+            {} if name == _NSERVICEBUS_PROBE else method.arguments,
             durable=method.durable and not method.exclusive,
             auto_delete=method.auto_delete,
         )

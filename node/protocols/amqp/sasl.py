@@ -15,7 +15,7 @@ from node.protocols.connection.login import (
 from node.rpc.errors import RequestRefused
 
 # Client libraries send this when the application has given no credentials.
-_GUEST = Password("guest", "guest")
+GUEST = Password("guest", "guest")
 
 
 def mechanisms(login: Login) -> list[str]:
@@ -34,12 +34,12 @@ async def log_in(login: Login, mechanism: str, response: bytes) -> None:
         raise AmqpError(ReplyCode.COMMAND_INVALID, text)
     try:
         credentials = _credentials(mechanism, response)
-        is_guest = credentials == _GUEST and login.auth_mode is AuthMode.PERMISSIVE
+        is_guest = credentials == GUEST and login.auth_mode is AuthMode.PERMISSIVE
         await login.complete(None if is_guest else credentials)
     except RequestRefused as refused:
         raise _login_error(mechanism, refused) from None
     if is_guest:
-        login.user = _GUEST.user  # The user_id property of a message must match this name.
+        login.user = GUEST.user  # The user_id property of a message must match this name.
 
 
 def _credentials(mechanism: str, response: bytes) -> Credentials | None:

@@ -34,6 +34,7 @@ class ServerParts:
     # This returns unpredictable bytes for generated names. The simulator seeds it.
     random_bytes: Callable[[int], bytes]
     on_failure: FailureReader
+    certificate_expires_at_ms: Callable[[], int | None] = lambda: None  # None without TLS
 
 
 class ServedConnection(Protocol):

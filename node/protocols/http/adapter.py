@@ -17,13 +17,14 @@ from node.protocols.http.openapi import openapi_endpoint
 from node.protocols.http.pipeline import RequestPipeline
 from node.protocols.http.producing import produce_endpoint
 from node.protocols.http.queues import QueueEndpoints
+from node.protocols.http.rabbitmq.routes import ManagementApi
 from node.protocols.http.reading import read_endpoint
 from node.protocols.http.server import HttpServer
 from node.protocols.http.sessions import BrowserSessions
 
 
 class HttpAdapter(HttpServer):
-    """Serves the JSON API and the console on one port."""
+    """Serves the JSON API, RabbitMQ's management API and the console on one port."""
 
     def __init__(self, node: ServerParts, port: Port) -> None:
         super().__init__(
@@ -36,7 +37,8 @@ class HttpAdapter(HttpServer):
         api, sessions = node.api, BrowserSessions(node)
         self._tasks = TaskGroup("http", on_failure=node.on_failure)
         self._queues = QueueEndpoints(api, self._tasks)
-        self._pipeline = RequestPipeline(self, sessions)
+        self._management = ManagementApi(self)
+        self._pipeline = RequestPipeline(self, sessions, self._management)
         endpoints = (
             produce_endpoint(api),
             read_endpoint(api),
@@ -62,6 +64,7 @@ class HttpAdapter(HttpServer):
             await self._runner.cleanup()
         await self._tasks.cancel_and_wait()
         self._pipeline.close()
+        self._management.close()
 
     def new_connection(self) -> asyncio.Protocol:
         assert self._runner.server is not None

@@ -72,7 +72,7 @@ class BrowserGuard:
         is_browser = "Origin" in headers or "Sec-Fetch-Site" in headers
         if method != "POST":
             self.check_host(headers)
-            is_browser = is_browser or headers.get("User-Agent", "").startswith("Mozilla/")
+            is_browser = is_from_browser(headers)
         if is_browser:
             raise denied("requests from web browsers must be signed with an access key")
 
@@ -82,6 +82,11 @@ class BrowserGuard:
             return False
         name = (match[1] or match[2]).removesuffix(".")
         return name in self._names or name.endswith(self._suffixes) or _is_address(name)
+
+
+def is_from_browser(headers: Mapping[str, str]) -> bool:
+    is_marked = "Origin" in headers or "Sec-Fetch-Site" in headers
+    return is_marked or headers.get("User-Agent", "").startswith("Mozilla/")
 
 
 def check_content_type(headers: Mapping[str, str]) -> None:

@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Any, Protocol, TypeVar
 
 from aiohttp import web
 
 from node.api.context import RequestContext
+from node.auth.credentials import Credentials
 from node.protocols.http.json_input import JsonObject
 from node.protocols.http.transfers import BodyTransfer
+from node.rpc.errors import RequestRefused
 
 T = TypeVar("T")
 
@@ -44,9 +46,12 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class JsonReply:
-    """Describes a response. `render` builds its document from about `size` bytes of messages."""
+    """Describes a response. `render` builds its document from about `size` bytes of messages.
 
-    render: Callable[[], JsonObject]
+    If it returns None, the response has no body.
+    """
+
+    render: Callable[[], Any]
     size: int = 0
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
@@ -63,3 +68,15 @@ class JsonEndpoint:
     body_bytes_max: int = BODY_BYTES_MAX
     is_public: bool = False  # The handler is called without authentication.
     is_guarded: bool = True  # Requests from other origins are rejected.
+    # This reinterprets the Authorization header.
+    credentials: Callable[[Credentials | None], Credentials | None] | None = None
+
+
+class ForeignApi(Protocol):
+    """Describes another product's API on the same port, which routes and words errors itself."""
+
+    route: str  # an aiohttp pattern for all its paths
+
+    def endpoint_of(self, request: web.Request) -> JsonEndpoint: ...
+
+    def error_reply(self, request: web.Request, refused: RequestRefused) -> JsonReply: ...

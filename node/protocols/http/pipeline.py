@@ -17,8 +17,7 @@ from aiohttp import web
 from node.protocols.http import json_input
 from node.protocols.http.browser_guard import SECURITY_HEADERS, check_content_type
 from node.protocols.http.errors import HttpRefused, error_headers, http_status
-from node.protocols.http.exchange import PREFIX, Exchange, JsonEndpoint
-from node.protocols.http.json_input import JsonObject
+from node.protocols.http.exchange import PREFIX, Exchange, ForeignApi, JsonEndpoint
 from node.protocols.http.proto_json import to_json
 from node.protocols.http.request_parts import receive_body, request_context, timeout_s
 from node.protocols.http.server import HttpServer
@@ -36,7 +35,9 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 class RequestPipeline:
     """Guards, serves, answers and counts requests."""
 
-    def __init__(self, server: HttpServer, sessions: BrowserSessions) -> None:
+    def __init__(self, server: HttpServer, sessions: BrowserSessions, foreign: ForeignApi) -> None:
+        self._foreign = foreign
+        self._foreign_route: object = None
         self._server = server
         self._sessions = sessions
         self._counters = server.node.counters
@@ -56,6 +57,9 @@ class RequestPipeline:
                 endpoint.method, PREFIX + endpoint.path, _unreached, expect_handler=_expect_later
             )
             self._endpoints[route] = endpoint
+        self._foreign_route = application.router.add_route(
+            "*", self._foreign.route, _unreached, expect_handler=_expect_later
+        )
         files = StaticFiles(static_root)
         application.router.add_get("/{path:(?!api/).*}", files.respond)
         return application
@@ -72,6 +76,11 @@ class RequestPipeline:
             request_context(request, transport),
             BodyTransfer(self._server.budget, transport),
         )
+        if is_foreign := request.match_info.route is self._foreign_route:
+            endpoint = self._foreign.endpoint_of(request)
+        if endpoint is not None and (reinterpret := endpoint.credentials) is not None:
+            given = context.credentials
+            context.credentials = lambda: reinterpret(given())
         exchange = Exchange(request, context, transfer, self._executor)
         try:
             try:
@@ -83,7 +92,7 @@ class RequestPipeline:
             except ConnectionError:
                 raise asyncio.CancelledError from None
             except Exception as failure:  # Bugs are logged by refused_of.
-                response = self._error_response(failure)
+                response = self._error_response(failure, request if is_foreign else None)
             operation = endpoint.operation if endpoint else "other"
             self._counters.count_http(operation, response.status, loop.time() - begun_at)
             if await self._send(exchange, response):
@@ -110,7 +119,7 @@ class RequestPipeline:
             with self._server.listener.busy(transport):
                 if not endpoint.is_public:
                     await self._sessions.authenticate(endpoint.operation, exchange)
-            if request.method == "POST":
+            if request.method in ("POST", "PUT"):
                 body = await receive_body(request, endpoint.body_bytes_max, exchange.transfer)
                 self._server.check_node(cluster_id)
             with self._server.listener.busy(transport):
@@ -124,7 +133,7 @@ class RequestPipeline:
             exchange.body = {}
         return web.Response(status=reply.status, body=body, headers=_JSON_HEADERS | reply.headers)
 
-    def _error_response(self, failure: Exception) -> web.Response:
+    def _error_response(self, failure: Exception, foreign: web.Request | None) -> web.Response:
         headers = dict(_JSON_HEADERS)
         if isinstance(failure, web.HTTPMethodNotAllowed):
             headers["Allow"] = ", ".join(sorted(failure.allowed_methods))
@@ -133,6 +142,10 @@ class RequestPipeline:
             failure = HttpRefused(404, f"there is no such path; see {PREFIX}/openapi.json")
         refused = refused_of(failure)
         self._counters.count_error(refused.reason)
+        if foreign is not None:
+            reply = self._foreign.error_reply(foreign, refused)
+            body = _encode(reply.render())
+            return web.Response(status=reply.status, body=body, headers=headers | reply.headers)
         return web.Response(
             status=http_status(refused),
             body=_encode({"error": to_json(refused.error)}),
@@ -155,8 +168,8 @@ class RequestPipeline:
         return True
 
 
-def _encode(document: JsonObject) -> bytes:
-    return f"{_ENCODER.encode(document)}\n".encode()
+def _encode(document: object) -> bytes:
+    return b"" if document is None else f"{_ENCODER.encode(document)}\n".encode()
 
 
 async def _unreached(_request: web.Request) -> web.StreamResponse:

@@ -249,6 +249,14 @@ def _with_counts(queue: NamedQueue, partitions: Sequence[pb.QueueInfo]) -> pb.Qu
     if all(one.HasField("delayed_messages") for one in partitions):  # Older leaders omit it.
         info.delayed_messages = sum(one.delayed_messages for one in partitions)
     info.consumers = max(one.consumers for one in partitions)
+    if all(one.HasField("activity") for one in partitions):
+        for name in ("published", "delivered", "acknowledged"):
+            meter, shares = (
+                getattr(info.activity, name),
+                [getattr(p.activity, name) for p in partitions],
+            )
+            meter.total = sum(share.total for share in shares)
+            meter.per_second = sum(share.per_second for share in shares)
     return info
 
 

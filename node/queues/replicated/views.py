@@ -184,6 +184,7 @@ def _counts(leader: QueueLeader) -> pb.QueueInfo:
         unacknowledged_messages=leader.queue.leased_records,
         delayed_messages=leader.queue.delayed_records - leader.scheduler.backlog.due_retry_records,
         consumers=leader.consumers.census.consumers,
+        activity=leader.activity.report(),
     )
 
 

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from cluster.api import RandomSource
 from cluster.interfaces import StorageError
 from node.consume.queue.leader import legacy_turns
+from node.consume.queue.leader.activity import ActivityMeter
 from node.consume.queue.leader.consumer_table import ConsumerTable
 from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.leader.dead_letter_progress import DeadLetterProgress
@@ -81,6 +82,7 @@ class QueueLeader:
         isolation = SuspectIsolation(queue, consumers)
         scheduler = self.scheduler = LeaseScheduler(queue, reader, settings(), isolation)
         self.supply = SupplyReporter(consumers)
+        self.activity = ActivityMeter(context)
         self.lease_expiry = LeaseExpiry(queue)
         self.dead_letters = DeadLetterProgress(context, scheduler)
         self.lifetime = QueueLifetime(context, consumers.census, self.dead_letters)
@@ -193,6 +195,7 @@ class QueueLeader:
         self.planner.update_hold()
         self.sessions.wake_standbys()
         self.planner.advance(elapsed_ms)
+        self.activity.observe()
 
     def next_due_ms(self, now: Stamp) -> int | None:
         """Returns the time until the next record is due or expires, or the next lease ends."""
@@ -240,6 +243,8 @@ class QueueLeader:
         self.consumers.selector.begin(index)
         self.settlements.turn_failed()
         self.scheduler.turn_ended()
+        if not self.consumers:  # The queue may become idle before the next tick.
+            self.activity.observe()
 
     def end(self, error: Exception, refusal: RequestRefused) -> None:
         """Fails pending and future calls with `error`, and detaches consumers with `refusal`."""

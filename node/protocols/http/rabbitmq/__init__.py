@@ -1,0 +1,1 @@
+"""Serves the part of RabbitMQ's management HTTP API that monitoring and scaling tools use."""

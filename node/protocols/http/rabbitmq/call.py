@@ -1,0 +1,116 @@
+"""Gives the handlers of the management API their request, and helps them to call the broker."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from node.api.broker import BrokerApi
+from node.api.context import RequestContext
+from node.protocols.amqp.vhosts import namespace_of
+from node.protocols.http import json_input
+from node.protocols.http.errors import HttpRefused
+from node.protocols.http.exchange import Exchange, JsonReply
+from node.protocols.http.json_input import JsonObject
+from node.protocols.http.rabbitmq.patterns import PatternMatcher
+from node.protocols.http.server import HttpServer
+from node.rpc.errors import bad_request
+from node.rpc.paging import PAGE_SIZE_MAX
+
+T = TypeVar("T")
+
+ITEM_BYTES = 300  # This estimates the JSON of one list item.
+
+
+@dataclass(frozen=True, slots=True)
+class ManagementCall:
+    """Holds one request. `path` has the decoded values of its route's placeholders."""
+
+    server: HttpServer
+    exchange: Exchange
+    path: Mapping[str, str]
+    patterns: PatternMatcher
+
+    @property
+    def api(self) -> BrokerApi:
+        return self.server.node.api
+
+    @property
+    def context(self) -> RequestContext:
+        return self.exchange.context
+
+    @property
+    def query(self) -> Mapping[str, str]:
+        return self.exchange.request.query
+
+    @property
+    def namespace(self) -> str:
+        """Returns the namespace of the path's virtual host, or an empty string if it has none."""
+        return namespace_of(self.path["vhost"]) if "vhost" in self.path else ""
+
+    @property
+    def scope(self) -> dict[str, Any]:
+        """Returns the fields that make a list request cover the path's virtual host, or all."""
+        return {"namespace": self.namespace, "all_namespaces": not self.namespace}
+
+    def is_set(self, parameter: str) -> bool:
+        return self.query.get(parameter) == "true"
+
+    def flag(self, field: str) -> bool:
+        """Returns a field of the body. As in RabbitMQ, it may be a string and defaults to false."""
+        value = self.exchange.body.get(field, False)
+        return (
+            value == "true" if value in ("true", "false") else json_input.as_boolean(value, field)
+        )
+
+    def text(self, field: str) -> str:
+        return json_input.as_text(self.exchange.body.get(field, ""), field)
+
+    def arguments(self) -> JsonObject:
+        """Returns the body's arguments. Erlang and PHP write an empty table as an empty list."""
+        arguments = self.exchange.body.get("arguments") or {}
+        if not isinstance(arguments, dict):
+            raise bad_request("arguments", "must be an object")
+        json_input.as_utf8(json.dumps(arguments, ensure_ascii=False), "arguments")
+        return arguments
+
+    async def all_pages(
+        self, list_page: Callable[[Any, RequestContext], Awaitable[Any]], request: Any, field: str
+    ) -> list[Any]:
+        """Repeats a list call of the broker API, and collects `field` of its responses."""
+        request.page_size = PAGE_SIZE_MAX
+        items: list[Any] = []
+        while True:
+            page = await list_page(request, self.context)
+            items += getattr(page, field)
+            if not page.next_page_token:
+                return items
+            request.page_token = page.next_page_token
+            await asyncio.sleep(0)
+
+    async def convert(self, count: int, work: Callable[[], T]) -> T:
+        """Runs work on `count` items, in a thread if it would hold up the event loop."""
+        return await self.exchange.convert(count * ITEM_BYTES, work)
+
+
+Handler = Callable[[ManagementCall], Awaitable[JsonReply]]
+
+
+def document(value: Any, *, status: int = 200) -> JsonReply:
+    return JsonReply(lambda: value, status=status)
+
+
+def no_content(*, is_created: bool = False, headers: dict[str, str] | None = None) -> JsonReply:
+    return JsonReply(lambda: None, status=201 if is_created else 204, headers=headers or {})
+
+
+def missing(text: str) -> HttpRefused:
+    return HttpRefused(404, text)
+
+
+def node_name(node_id: int) -> str:
+    """Returns a name in Erlang's form, which some tools split at the `@`."""
+    return f"quorumq@node{node_id}"

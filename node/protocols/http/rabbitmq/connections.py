@@ -1,0 +1,150 @@
+"""Serves the AMQP connections of the cluster, with their channels and consumers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from node.protocols.amqp.vhosts import vhost_of
+from node.protocols.http import json_input
+from node.protocols.http.exchange import JsonReply
+from node.protocols.http.json_input import JsonObject
+from node.protocols.http.rabbitmq import listing
+from node.protocols.http.rabbitmq.call import ManagementCall, missing, no_content, node_name
+from quorumq.v1 import connections_pb2 as pb
+
+_ARROW = " -> "
+_STATES = {"unread": "flow"}
+_REASON_BYTES_MAX = 200
+
+
+async def all_connections(call: ManagementCall) -> list[pb.ConnectionInfo]:
+    wanted = _filter(call, user=call.path.get("user", ""))
+    request = pb.ListConnectionsRequest(filter=wanted)
+    return await call.all_pages(call.api.admin.list_connections, request, "connections")
+
+
+async def consumer_items(call: ManagementCall, queue: str = "") -> list[JsonObject]:
+    """Describes the consumers that `basic.consume` has started."""
+    request = pb.ListConsumersRequest(filter=_filter(call, queue=queue))
+    found = await call.all_pages(call.api.admin.list_consumers, request, "consumers")
+    return await call.convert(
+        len(found), lambda: [_consumer(one) for one in found if one.kind == pb.CONSUMER_KIND_PUSH]
+    )
+
+
+async def list_connections(call: ManagementCall) -> JsonReply:
+    infos = await all_connections(call)
+    items = await call.convert(len(infos), lambda: [*map(_connection, infos)])
+    return await listing.listed(call, items)
+
+
+async def get_connection(call: ManagementCall) -> JsonReply:
+    return listing.single(call, _connection((await _described(call)).connection))
+
+
+async def close_connection(call: ManagementCall) -> JsonReply:
+    given = json_input.as_utf8(call.exchange.request.headers.get("X-Reason", ""), "X-Reason")
+    request = pb.CloseConnectionRequest(
+        connection_id=(await _described(call)).connection.connection_id,
+        reason=given[:_REASON_BYTES_MAX].decode(errors="ignore"),
+    )
+    await call.api.admin.close_connection(request, call.context)
+    return no_content()
+
+
+async def list_channels(call: ManagementCall) -> JsonReply:
+    found = await _described(call)
+    return await listing.listed(call, [_channel(found.connection, one) for one in found.channels])
+
+
+async def list_consumers(call: ManagementCall) -> JsonReply:
+    return await listing.listed(call, await consumer_items(call))
+
+
+async def _described(call: ManagementCall) -> pb.DescribeConnectionResponse:
+    """Accepts a connection's name, or its id alone."""
+    name = call.path["name"]
+    request = pb.DescribeConnectionRequest(connection_id=name.rpartition(_ARROW)[2])
+    found = await call.api.admin.describe_connection(request, call.context)
+    if found.connection.protocol != "amqp":
+        raise missing(f"'{name}' is not an AMQP connection")
+    return found
+
+
+def _filter(call: ManagementCall, **fields: Any) -> pb.ConnectionFilter:
+    return pb.ConnectionFilter(protocol="amqp", namespace=call.namespace, **fields)
+
+
+def _name(info: pb.ConnectionInfo) -> str:
+    """Has the id where RabbitMQ has the server's address, which several nodes may share."""
+    return f"{info.host}:{info.port}{_ARROW}{info.connection_id}"
+
+
+def _common(info: pb.ConnectionInfo) -> JsonObject:
+    return {
+        "node": node_name(info.node_id),
+        "user": info.user,
+        "vhost": vhost_of(info.namespace) if info.namespace else "",
+    }
+
+
+def _peer(info: pb.ConnectionInfo) -> JsonObject:
+    return {"peer_host": info.host, "peer_port": info.port}
+
+
+def _connection(info: pb.ConnectionInfo) -> JsonObject:
+    item: JsonObject = {
+        "name": _name(info),
+        **_common(info),
+        **_peer(info),
+        "type": "network",
+        "protocol": "AMQP 0-9-1",
+        "state": _STATES.get(info.state, info.state),
+        "ssl": info.is_encrypted,
+        "connected_at": info.connected_at_ms,
+        "timeout": info.heartbeat_ms // 1000,
+        "channels": info.channel_count,
+        "client_properties": {"product": info.client_library},
+        "recv_oct": info.totals.received_bytes,
+        "recv_oct_details": {"rate": info.rates.received_bytes},
+        "send_oct": info.totals.sent_bytes,
+        "send_oct_details": {"rate": info.rates.sent_bytes},
+    }
+    if info.client_name:
+        item["user_provided_name"] = item["client_properties"]["connection_name"] = info.client_name
+    return item
+
+
+def _channel(info: pb.ConnectionInfo, channel: pb.ChannelInfo) -> JsonObject:
+    return {
+        "name": f"{_name(info)} ({channel.number})",
+        "number": channel.number,
+        **_common(info),
+        "connection_details": {"name": _name(info), **_peer(info)},
+        "confirm": channel.is_confirming,
+        "transactional": channel.is_transactional,
+        "consumer_count": channel.consumer_count,
+        "prefetch_count": channel.consumer_prefetch,
+        "global_prefetch_count": channel.channel_prefetch,
+        "messages_unacknowledged": channel.held_messages,
+    }
+
+
+def _consumer(consumer: pb.ConsumerInfo) -> JsonObject:
+    info = consumer.connection
+    return {
+        "consumer_tag": consumer.name,
+        "queue": {"name": consumer.queue, "vhost": vhost_of(consumer.namespace)},
+        "ack_required": consumer.HasField("held_messages"),
+        "exclusive": consumer.is_exclusive,
+        "prefetch_count": consumer.prefetch,
+        "arguments": {"x-priority": consumer.priority} if consumer.priority else {},
+        "channel_details": {
+            "name": f"{_name(info)} ({consumer.channel})",
+            "number": consumer.channel,
+            "connection_name": _name(info),
+            "node": node_name(info.node_id),
+            "user": info.user,
+            **_peer(info),
+        },
+    }

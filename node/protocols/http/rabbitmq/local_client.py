@@ -1,0 +1,46 @@
+"""Lets code that is written for the client library run inside the node, as one request's caller."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import cast
+
+from node.api.broker import BrokerApi
+from node.api.context import RequestContext
+from node.protocols.http.proto_json import snake_case
+from node.rpc.errors import RequestRefused
+from quorumq.admin import Admin
+from quorumq.channel import Method, Q, R
+from quorumq.connection import Connection
+from quorumq.errors import from_message
+from quorumq.routing import Routing
+from quorumq.security import Security
+
+
+class LocalClient:
+    """Has the services of `quorumq.Client`. Each call is authorized and audited like any other."""
+
+    def __init__(self, api: BrokerApi, context: RequestContext) -> None:
+        connection = cast("Connection", _LocalConnection(api, context))
+        self.admin = Admin(connection)
+        self.routing = Routing(connection)
+        self.security = Security(connection)
+
+
+class _LocalConnection:
+    def __init__(self, api: BrokerApi, context: RequestContext) -> None:
+        self._api = api
+        self._context = context
+
+    async def call(self, method: Method[Q, R], request: Q, *, timeout_s: float) -> R:
+        """Raises a QuorumqError whose cause is the RequestRefused."""
+        service, _, name = method.path.removeprefix("/quorumq.v1.").partition("Service/")
+        serve = getattr(getattr(self._api, service.lower()), snake_case(name))
+        try:
+            # Without a deadline, each call gets the broker's default time.
+            return cast("R", await serve(request, replace(self._context, deadline=None)))
+        except RequestRefused as refused:
+            raise from_message(refused.error) from refused
+
+    def created(self, topic: str) -> None:
+        """Does nothing, because there is no cache of topics."""

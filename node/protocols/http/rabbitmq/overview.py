@@ -1,0 +1,134 @@
+"""Describes the broker as a whole: its overview, virtual hosts, feature flags and the caller."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from node.api.context import DEFAULT_NAMESPACE
+from node.auth.permissions import Action, Permission
+from node.config_values import port_of
+from node.protocols.amqp.arguments import DECLARABLE_TYPES
+from node.protocols.amqp.handshake import PRODUCT, RABBITMQ_VERSION
+from node.protocols.amqp.vhosts import namespace_of, vhost_of
+from node.protocols.http.exchange import JsonReply
+from node.protocols.http.json_input import JsonObject
+from node.protocols.http.rabbitmq import listing
+from node.protocols.http.rabbitmq.call import ManagementCall, document, node_name
+from node.protocols.http.rabbitmq.connections import all_connections
+from node.protocols.http.rabbitmq.exchanges import all_exchanges
+from node.protocols.http.rabbitmq.nodes import own_listeners
+from node.protocols.http.rabbitmq.queues import TOTALS, all_queues, message_stats_of, totals_of
+from quorumq.v1.queues_pb2 import QueueInfo
+from quorumq.v1.security_pb2 import WhoAmIRequest
+
+_FEATURE_FLAGS = {
+    "implicit_default_bindings": "Every queue is bound to the default exchange",
+    "quorum_queue": "Queues are replicated with Raft",
+    # RabbitMQ ties at-least-once dead-lettering to this flag, so NServiceBus requires it.
+    "stream_queue": "Dead-lettering is at least once; queues of type stream are not supported",
+}
+
+
+def versions(call: ManagementCall) -> JsonObject:
+    return {
+        "rabbitmq_version": RABBITMQ_VERSION,
+        "product_name": PRODUCT,
+        "product_version": call.server.node.version,
+    }
+
+
+async def get_overview(call: ManagementCall) -> JsonReply:
+    node = call.server.node
+    name = node_name(node.config.node_id)
+    overview = versions(call) | {
+        "management_version": RABBITMQ_VERSION,
+        "cluster_name": node.cluster_id(),
+        "node": name,
+        "rates_mode": "basic",
+        "disable_stats": False,
+        "enable_queue_totals": True,
+        "default_queue_type": "classic",
+        "exchange_types": [{"name": kind, "enabled": True} for kind in DECLARABLE_TYPES],
+        "listeners": [
+            {
+                "node": name,
+                "protocol": protocol,
+                "ip_address": endpoint.rpartition(":")[0].strip("[]"),
+                "port": port_of(endpoint),
+            }
+            for protocol, endpoint in own_listeners(call).items()
+        ],
+    }
+    if _wants_counts(call, "object_totals", "queue_totals"):
+        queues = await all_queues(call, with_counts=True)
+        overview["queue_totals"] = totals_of(queues)
+        overview["message_stats"] = message_stats_of(queues)
+        connections = await all_connections(call)
+        overview["object_totals"] = {
+            "connections": len(connections),
+            "channels": sum(connection.channel_count for connection in connections),
+            "queues": len(queues),
+            "exchanges": len(await all_exchanges(call)),
+            "consumers": sum(queue.consumers for queue in queues),
+        }
+    return listing.single(call, overview)
+
+
+async def list_vhosts(call: ManagementCall) -> JsonReply:
+    return await listing.listed(call, await _vhosts(call))
+
+
+async def get_vhost(call: ManagementCall) -> JsonReply:
+    (item,) = await _vhosts(call)
+    return listing.single(call, item)
+
+
+async def get_version(_call: ManagementCall) -> JsonReply:
+    return document(RABBITMQ_VERSION)
+
+
+async def get_cluster_name(call: ManagementCall) -> JsonReply:
+    return document({"name": call.server.node.cluster_id()})
+
+
+async def list_feature_flags(call: ManagementCall) -> JsonReply:
+    common = {"state": "enabled", "stability": "required", "provided_by": PRODUCT, "doc_url": ""}
+    flags = [{"name": name, "desc": text, **common} for name, text in _FEATURE_FLAGS.items()]
+    return await listing.listed(call, flags)
+
+
+async def who_am_i(call: ManagementCall) -> JsonReply:
+    context = call.context
+    name = (await call.api.security.who_am_i(WhoAmIRequest(), context)).principal
+    tag = "management"
+    if context.has(Permission(Action.DESCRIBE)):
+        tag = "administrator" if context.has(Permission(Action.ADMIN)) else "monitoring"
+    return document({"name": name, "tags": [tag]})
+
+
+async def _vhosts(call: ManagementCall) -> list[JsonObject]:
+    """Every virtual host exists, so a list has those that are configured or in use."""
+    with_counts = _wants_counts(call, *TOTALS)
+    queues: dict[str, list[QueueInfo]] = defaultdict(list)
+    for queue in await all_queues(call, with_counts=with_counts):
+        queues[queue.namespace].append(queue)
+    namespaces = {call.namespace}
+    if not call.namespace:
+        namespaces = {*map(namespace_of, call.server.node.config.amqp_virtual_hosts)} or {
+            DEFAULT_NAMESPACE,
+            *queues,
+            *(exchange.namespace for exchange in await all_exchanges(call)),
+        }
+    items = []
+    for namespace in namespaces:
+        item: JsonObject = {"name": vhost_of(namespace), "default_queue_type": "classic"}
+        item |= {"description": "", "tags": [], "tracing": False}
+        if with_counts:
+            own = queues[namespace]
+            item |= totals_of(own) | {"message_stats": message_stats_of(own)}
+        items.append(item)
+    return items
+
+
+def _wants_counts(call: ManagementCall, *fields: str) -> bool:
+    return not call.is_set("disable_stats") and listing.wants(call, ("message_stats", *fields))

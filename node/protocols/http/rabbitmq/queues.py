@@ -1,0 +1,185 @@
+"""Serves /api/queues."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+from node.api.topology import Topic
+from node.protocols.amqp.arguments import queue_config
+from node.protocols.amqp.declarations import RESERVED_PREFIX, rabbitmq_texts, reserved_text
+from node.protocols.amqp.errors import access_refused, not_found
+from node.protocols.amqp.queue_arguments import declared_arguments, policy_definition, queue_type
+from node.protocols.amqp.vhosts import vhost_of
+from node.protocols.http.exchange import JsonReply
+from node.protocols.http.json_input import JsonObject
+from node.protocols.http.rabbitmq import listing
+from node.protocols.http.rabbitmq.call import ITEM_BYTES, ManagementCall, no_content, node_name
+from node.protocols.http.rabbitmq.connections import consumer_items
+from node.rpc.paging import PAGE_SIZE_MAX
+from quorumq.v1 import queues_pb2 as pb
+
+TOTALS = ("messages", "messages_ready", "messages_unacknowledged")
+_COUNTED = (*TOTALS, "messages_delayed", "consumers", "message_stats", "state")
+_PLACED = ("node", "leader", "members", "online")
+
+
+async def all_queues(call: ManagementCall, *, with_counts: bool = False) -> list[pb.QueueInfo]:
+    request = pb.ListQueuesRequest(with_counts=with_counts, **call.scope)
+    return await call.all_pages(call.api.queues.list_queues, request, "queues")
+
+
+async def named_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
+    """Returns a queue without its counts, for which it needs no leader."""
+    request = pb.ListQueuesRequest(names=[name], **call.scope)
+    for info in (await call.api.queues.list_queues(request, call.context)).queues:
+        return info
+    return await _counted_queue(call, name)  # This tells a missing queue from a hidden one.
+
+
+async def list_queues(call: ManagementCall) -> JsonReply:
+    infos = await all_queues(call)
+    items = await call.convert(len(infos), lambda: [_settings(info) for info in infos])
+    by_name = {(item["vhost"], item["name"]): info for item, info in zip(items, infos, strict=True)}
+    return await listing.listed(call, items, partial(_complete, call, by_name))
+
+
+async def get_queue(call: ManagementCall) -> JsonReply:
+    info = await _counted_queue(call, call.path["name"])
+    item = _settings(info) | _counts(info)
+    await _add_places(call, [(item, info)])
+    if not call.is_set("disable_stats") and listing.wants(call, ["consumer_details"]):
+        item["consumer_details"] = await consumer_items(call, info.name)
+    return listing.single(call, item, size=info.consumers * ITEM_BYTES)
+
+
+async def declare_queue(call: ManagementCall) -> JsonReply:
+    name = call.path["name"]
+    if name.startswith(RESERVED_PREFIX):
+        raise access_refused(reserved_text("queue", name))
+    with rabbitmq_texts("queue", name, call.namespace):
+        config = queue_config(
+            call.arguments(), durable=call.flag("durable"), auto_delete=call.flag("auto_delete")
+        )
+        request = pb.DeclareQueueRequest(name=name, namespace=call.namespace, config=config)
+        response = await call.api.queues.declare_queue(request, call.context)
+    return no_content(is_created=not response.already_existed)
+
+
+async def delete_queue(call: ManagementCall) -> JsonReply:
+    request = pb.DeleteQueueRequest(
+        name=call.path["name"],
+        namespace=call.namespace,
+        if_unused=call.is_set("if-unused"),
+        if_empty=call.is_set("if-empty"),
+    )
+    with rabbitmq_texts("queue", request.name, call.namespace):
+        if not (await call.api.queues.delete_queue(request, call.context)).existed:
+            raise not_found("queue", request.name, call.namespace)
+    return no_content()
+
+
+async def purge_queue(call: ManagementCall) -> JsonReply:
+    request = pb.PurgeQueueRequest(name=call.path["name"], namespace=call.namespace)
+    with rabbitmq_texts("queue", request.name, call.namespace):
+        await call.api.queues.purge_queue(request, call.context)
+    return no_content()
+
+
+def policy_name(info: pb.QueueInfo) -> str:
+    """Names the settings that apply to one queue in place of its arguments."""
+    return f"queue.{info.name}"
+
+
+def totals_of(infos: Sequence[pb.QueueInfo]) -> JsonObject:
+    ready = sum(info.ready_messages for info in infos)
+    held = sum(info.unacknowledged_messages for info in infos)
+    return dict(zip(TOTALS, (ready + held, ready, held), strict=True))
+
+
+def message_stats_of(infos: Sequence[pb.QueueInfo]) -> JsonObject:
+    stats: JsonObject = {}
+    for name, field in (
+        ("publish", "published"),
+        ("deliver_get", "delivered"),
+        ("ack", "acknowledged"),
+    ):
+        meters = [getattr(info.activity, field) for info in infos]
+        stats[name] = sum(meter.total for meter in meters)
+        stats[f"{name}_details"] = {"rate": round(sum((m.per_second for m in meters), 0.0), 3)}
+    return stats
+
+
+async def _counted_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
+    request = pb.GetQueueRequest(name=name, namespace=call.namespace)
+    with rabbitmq_texts("queue", name, call.namespace):
+        return (await call.api.queues.get_queue(request, call.context)).queue
+
+
+async def _complete(
+    call: ManagementCall, infos: dict[tuple[str, str], pb.QueueInfo], items: list[JsonObject]
+) -> None:
+    """Adds what the request wants to the listed queues only, since a count wakes their leaders."""
+    by_name = {(item["vhost"], item["name"]): item for item in items}
+    if listing.wants(call, _PLACED):
+        await _add_places(call, [(item, infos[key]) for key, item in by_name.items()])
+    is_off = call.is_set("disable_stats") and not call.is_set("enable_queue_totals")
+    if is_off or not listing.wants(call, _COUNTED):
+        return
+    names = sorted({name for _, name in by_name})
+    for first in range(0, len(names), PAGE_SIZE_MAX):
+        request = pb.ListQueuesRequest(
+            names=names[first : first + PAGE_SIZE_MAX], with_counts=True, **call.scope
+        )
+        for info in await call.all_pages(call.api.queues.list_queues, request, "queues"):
+            by_name.get((vhost_of(info.namespace), info.name), {}).update(_counts(info))
+
+
+async def _add_places(
+    call: ManagementCall, queues: Iterable[tuple[JsonObject, pb.QueueInfo]]
+) -> None:
+    topology = call.api.admin.topology
+    replicated = {info.topic: item for item, info in queues if info.topic}
+    topics = await topology.find_topics(replicated, call.context, within_s=0, is_for_sending=False)
+    for name, topic in topics.items():
+        if isinstance(topic, Topic):
+            place = topology.places(topic)[0]
+            replicated[name] |= {
+                "node": node_name(place.leader or place.replicas[0]),
+                "leader": node_name(place.leader) if place.leader else None,
+                "members": [*map(node_name, place.replicas)],
+                "online": [*map(node_name, place.live_replicas)],
+            }
+
+
+def _settings(info: pb.QueueInfo) -> JsonObject:
+    # There is no `delivery_limit`: NServiceBus would answer any value with a new policy.
+    definition = policy_definition(info.policy)
+    item = {
+        "name": info.name,
+        "vhost": vhost_of(info.namespace),
+        "type": queue_type(info.config),
+        "durable": info.config.durable,
+        "auto_delete": info.config.auto_delete,
+        "exclusive": info.HasField("exclusive_node_id"),
+        "arguments": declared_arguments(info.config),
+        "policy": policy_name(info) if definition else None,
+        "operator_policy": None,
+        "effective_policy_definition": definition,
+    }
+    if item["exclusive"]:
+        item["node"] = node_name(info.exclusive_node_id)
+    return item
+
+
+def _counts(info: pb.QueueInfo) -> JsonObject:
+    if not info.HasField("ready_messages"):
+        return {"state": "down"}
+    counts = totals_of([info]) | {
+        "state": "running",
+        "messages_delayed": info.delayed_messages,
+        "consumers": info.consumers,
+    }
+    if info.HasField("activity"):
+        counts["message_stats"] = message_stats_of([info])
+    return counts

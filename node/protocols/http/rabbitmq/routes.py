@@ -1,0 +1,206 @@
+"""Finds the handler of a request, and words credentials and errors as RabbitMQ does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from urllib.parse import unquote
+
+from aiohttp import web
+
+from node.auth.credentials import Credentials, Password
+from node.auth.options import AuthMode
+from node.protocols.amqp.errors import AmqpError, ReplyCode
+from node.protocols.amqp.sasl import GUEST
+from node.protocols.connection.login import TOKEN_USER, credentials_of
+from node.protocols.http.browser_guard import is_from_browser
+from node.protocols.http.errors import HttpRefused, error_headers, http_status
+from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
+from node.protocols.http.rabbitmq import (
+    bindings,
+    connections,
+    definitions,
+    exchanges,
+    health,
+    nodes,
+    overview,
+    queues,
+)
+from node.protocols.http.rabbitmq.call import Handler, ManagementCall, missing
+from node.protocols.http.rabbitmq.patterns import PatternMatcher
+from node.protocols.http.server import HttpServer
+from node.rpc.errors import RequestRefused
+
+_OPERATION = "RabbitmqManagement"
+_CHECKS = "health/checks/"
+_ROUTES: dict[str, dict[str, Handler]] = {
+    "overview": {"GET": overview.get_overview},
+    "version": {"GET": overview.get_version},
+    "cluster-name": {"GET": overview.get_cluster_name},
+    "feature-flags": {"GET": overview.list_feature_flags},
+    "whoami": {"GET": overview.who_am_i},
+    "vhosts": {"GET": overview.list_vhosts},
+    "vhosts/:vhost": {"GET": overview.get_vhost},
+    "nodes": {"GET": nodes.list_nodes},
+    "nodes/:name": {"GET": nodes.get_node},
+    "queues": {"GET": queues.list_queues},
+    "queues/detailed": {"GET": queues.list_queues},
+    "queues/:vhost": {"GET": queues.list_queues},
+    "queues/:vhost/:name": {
+        "GET": queues.get_queue,
+        "PUT": queues.declare_queue,
+        "DELETE": queues.delete_queue,
+    },
+    "queues/:vhost/:name/contents": {"DELETE": queues.purge_queue},
+    "queues/:vhost/:name/bindings": {"GET": bindings.list_of_queue},
+    "exchanges": {"GET": exchanges.list_exchanges},
+    "exchanges/:vhost": {"GET": exchanges.list_exchanges},
+    "exchanges/:vhost/:name": {
+        "GET": exchanges.get_exchange,
+        "PUT": exchanges.declare_exchange,
+        "DELETE": exchanges.delete_exchange,
+    },
+    "exchanges/:vhost/:name/bindings/source": {"GET": bindings.list_from_exchange},
+    "exchanges/:vhost/:name/bindings/destination": {"GET": bindings.list_to_exchange},
+    "bindings": {"GET": bindings.list_bindings},
+    "bindings/:vhost": {"GET": bindings.list_bindings},
+    "bindings/:vhost/e/:source/q/:queue": {"GET": bindings.list_between, "POST": bindings.bind},
+    "bindings/:vhost/e/:source/e/:exchange": {"GET": bindings.list_between, "POST": bindings.bind},
+    "bindings/:vhost/e/:source/q/:queue/:key": {
+        "GET": bindings.get_binding,
+        "DELETE": bindings.unbind,
+    },
+    "bindings/:vhost/e/:source/e/:exchange/:key": {
+        "GET": bindings.get_binding,
+        "DELETE": bindings.unbind,
+    },
+    "connections": {"GET": connections.list_connections},
+    "connections/:name": {
+        "GET": connections.get_connection,
+        "DELETE": connections.close_connection,
+    },
+    "connections/username/:user": {"GET": connections.list_connections},
+    "connections/:name/channels": {"GET": connections.list_channels},
+    "vhosts/:vhost/connections": {"GET": connections.list_connections},
+    "consumers": {"GET": connections.list_consumers},
+    "consumers/:vhost": {"GET": connections.list_consumers},
+    "policies": {"GET": definitions.list_policies},
+    "policies/:vhost": {"GET": definitions.list_policies},
+    "policies/:vhost/:name": {"GET": definitions.get_policy},
+    "definitions": {"GET": definitions.export, "POST": definitions.load},
+    "definitions/:vhost": {"GET": definitions.export, "POST": definitions.load},
+    "aliveness-test/:vhost": {"GET": health.check_ready},
+    "healthchecks/node": {"GET": health.check_ready},
+    _CHECKS + "virtual-hosts": {"GET": health.check_ready},
+    _CHECKS + "is-in-service": {"GET": health.check_ready},
+    _CHECKS + "metadata-store/initialized": {"GET": health.check_ready},
+    _CHECKS + "metadata-store/initialized/with-data": {"GET": health.check_ready},
+    _CHECKS + "ready-to-serve-clients": {"GET": health.check_ready_for_clients},
+    _CHECKS + "below-node-connection-limit": {"GET": health.check_connection_limit},
+    _CHECKS + "alarms": {"GET": health.check_alarms},
+    _CHECKS + "local-alarms": {"GET": health.check_local_alarms},
+    _CHECKS + "node-is-quorum-critical": {"GET": health.check_quorum_critical},
+    _CHECKS + "port-listener/:port": {"GET": health.check_port},
+    _CHECKS + "protocol-listener/:names": {"GET": health.check_protocols},
+    _CHECKS + "certificate-expiration/:count/:unit": {"GET": health.check_certificate},
+}
+_TEMPLATES = [(route.split("/"), handlers) for route, handlers in _ROUTES.items()]
+_ADVICE = {
+    "policies": "there are no policies that match by pattern; use arguments, or import definitions",
+    "vhosts": "every virtual host exists without being created",
+    "channels": "use /api/connections/NAME/channels",
+    "users": "use `quorumq user`",
+    "permissions": "use `quorumq acl`",
+}
+_STATUS_BY_CODE = {ReplyCode.NOT_FOUND: 404, ReplyCode.ACCESS_REFUSED: 403}
+_ERROR_BY_STATUS = {
+    401: "not_authorized",
+    403: "not_authorised",
+    404: "Object Not Found",
+    405: "method_not_allowed",
+    429: "too_many_requests",
+    500: "internal_server_error",
+    503: "service_unavailable",
+    504: "timeout",
+}
+
+
+class ManagementApi:
+    """Implements `ForeignApi`."""
+
+    # This leaves the versions of quorumq's own API alone.
+    route = r"/api/{path:(?!v\d+(?:/|$))[\s\S]*}"
+
+    def __init__(self, server: HttpServer) -> None:
+        self._server = server
+        self._patterns = PatternMatcher()
+
+    def endpoint_of(self, request: web.Request) -> JsonEndpoint:
+        handle = partial(self._handle, request)
+        return JsonEndpoint(request.method, "", _OPERATION, handle, credentials=self._credentials)
+
+    def error_reply(self, request: web.Request, refused: RequestRefused) -> JsonReply:
+        status, headers = http_status(refused), error_headers(refused.error)
+        if status == 409:  # RabbitMQ reports conflicts as bad requests.
+            status = 400
+        # .NET sends no password until it is asked. A browser would show a dialog and remember it.
+        if status == 401 and not is_from_browser(request.headers):
+            headers["WWW-Authenticate"] = 'Basic realm="quorumq"'
+        if status == 405:
+            headers["Allow"] = ", ".join(_resolve(request)[0])
+        error = {
+            "error": _ERROR_BY_STATUS.get(status, "bad_request"),
+            "reason": refused.error.message,
+        }
+        return JsonReply(lambda: error, status=status, headers=headers)
+
+    def close(self) -> None:
+        self._patterns.close()
+
+    async def _handle(self, request: web.Request, exchange: Exchange) -> JsonReply:
+        handlers, path = _resolve(request)
+        handler = handlers.get("GET" if request.method == "HEAD" else request.method)
+        if handler is None:
+            advice = _ADVICE.get(_segments(request)[0], "see the manual for the supported part")
+            what = f"{request.method} {request.rel_url.raw_path[:200]!a}"
+            text = f"quorumq does not serve {what} of RabbitMQ's management API; {advice}"
+            raise HttpRefused(405 if handlers else 404, text)
+        node = self._server.node
+        if node.api.callers.auth_mode is AuthMode.PERMISSIVE:  # Wrong credentials must fail.
+            await node.api.callers.authenticate(_OPERATION, exchange.context)
+        listed = node.config.amqp_virtual_hosts
+        if listed and "vhost" in path and path["vhost"] not in listed:
+            raise missing(f"vhost {path['vhost']} not found")
+        try:
+            return await handler(ManagementCall(self._server, exchange, path, self._patterns))
+        except AmqpError as error:
+            raise HttpRefused(_STATUS_BY_CODE.get(error.code, 400), error.text) from None
+
+    def _credentials(self, given: Credentials | None) -> Credentials | None:
+        """Reads a name and a password as AMQP does, because tools use one pair for both."""
+        if not isinstance(given, Password):
+            return given
+        if given == GUEST and self._server.node.api.callers.auth_mode is AuthMode.PERMISSIVE:
+            return None
+        # The name `:token` cannot be sent, because the colon separates it from the password.
+        return credentials_of(given.user or TOKEN_USER, given.password)
+
+
+def _segments(request: web.Request) -> list[str]:
+    """Splits the path before decoding it, because `%2F` is the usual virtual host."""
+    raw = request.rel_url.raw_path.removesuffix("/").split("/")[2:]
+    try:
+        return [unquote(segment, errors="strict") for segment in raw] or [""]
+    except UnicodeDecodeError:
+        raise RequestRefused("BAD_REQUEST", "the path is not valid UTF-8") from None
+
+
+def _resolve(request: web.Request) -> tuple[Mapping[str, Handler], dict[str, str]]:
+    """Returns the handlers of a path by method, and the values of its placeholders."""
+    segments = _segments(request)
+    for template, handlers in _TEMPLATES:
+        if len(template) == len(segments):
+            pairs = list(zip(template, segments, strict=True))
+            if all(given if part[0] == ":" else given == part for part, given in pairs):
+                return handlers, {part[1:]: given for part, given in pairs if part[0] == ":"}
+    return {}, {}

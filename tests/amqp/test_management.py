@@ -1,0 +1,181 @@
+"""Checks RabbitMQ's management API on real nodes. Each test has a virtual host of its own."""
+
+from __future__ import annotations
+
+import asyncio
+
+import aio_pika
+import pytest
+
+from node.config_values import port_of
+from tests.amqp.management import ManagementCaller, segment
+from tests.kafka.waiting import PATIENCE_S
+
+ARGUMENTS = {"x-queue-type": "quorum", "x-max-length": 0, "x-overflow": "reject-publish-dlx"}
+DELAYED = {"type": "x-delayed-message", "durable": True, "arguments": {"x-delayed-type": "headers"}}
+MATCH = {"x-match": "any", "pages": 3, "tags": ["a", {"b": True}]}
+
+
+@pytest.fixture
+def api(cluster) -> ManagementCaller:
+    return ManagementCaller(cluster.nodes[1])
+
+
+async def test_a_topology_is_declared_listed_and_deleted(api, name) -> None:
+    own = segment("a/b ü+%")
+    queue, exchange = f"queues/{name}/{own}", f"exchanges/{name}/x"
+    between = f"bindings/{name}/e/x/q/{own}"
+    for path, body in ((queue, {"durable": "true", "arguments": ARGUMENTS}), (exchange, DELAYED)):
+        assert [await api.status("PUT", path, body) for _ in range(2)] == [201, 204]
+        assert (await api.get(path))["arguments"] == body["arguments"]
+    assert (await api.get(exchange))["type"] == "x-delayed-message"
+    assert len((await api.get(queue))["members"]) == 3
+
+    added = await api.send("POST", between, {"routing_key": "a.# ~", "arguments": MATCH})
+    located = f"bindings/{name}/e/x/q/{added.headers['Location']}"
+    assert (added.status, (await api.get(located))["arguments"]) == (201, MATCH)
+    assert await api.status("POST", f"bindings/{name}/e/amq.topic/e/x", {}) == 201
+    assert [one["source"] for one in await api.get(f"{queue}/bindings")] == ["", "x"]
+    (incoming,) = await api.get(f"{exchange}/bindings/destination")
+    assert (incoming["source"], incoming["properties_key"]) == ("amq.topic", "~")
+    assert len(await api.get(f"bindings/{name}")) == 3
+    assert len(await api.get(f"exchanges/{name}/amq.default/bindings/source")) == 1
+    assert {"name": name} in await api.get("vhosts?columns=name")
+
+    in_use = 400, f"exchange 'x' in vhost '{name}' in use"
+    assert await api.refusal("DELETE", f"{exchange}?if-unused=true") == in_use
+    assert await api.status("DELETE", f"{queue}/contents") == 204
+    for path in (located, exchange, queue):
+        assert [await api.status(m, path) for m in ("DELETE", "DELETE", "GET")] == [204, 404, 404]
+
+
+async def test_bad_requests_are_refused_with_the_cause(api, name) -> None:
+    queue = f"queues/{name}/q"
+    await api.send("PUT", queue, {})
+    for method, path, body, status, cause in (
+        ("PUT", queue, {"durable": True}, 400, "inequivalent arg 'durable'"),
+        ("PUT", queue, {"durable": 1}, 400, "true or false"),
+        ("PUT", queue, {"arguments": {"x-expires": "1"}}, 400, "invalid arg 'x-expires'"),
+        ("PUT", queue, {"arguments": {"x-overflow": "\ud800"}}, 400, "surrogate"),
+        ("PUT", queue, [], 400, "JSON object"),
+        ("PUT", f"queues/{name}/amq.q", {}, 403, "reserved prefix"),
+        ("PUT", f"exchanges/{name}/x", {"type": "other"}, 400, "unknown exchange type"),
+        ("POST", f"bindings/{name}/e/amq.topic/q/none", {}, 404, "none"),
+        ("POST", f"bindings/{name}/e/amq.topic/q/q", {"arguments": {"n": 2**64}}, 400, "encoded"),
+        ("GET", f"queues/{name}/none/bindings", None, 404, "no queue 'none'"),
+        ("GET", f"queues/{name}/%FF", None, 400, "UTF-8"),
+        ("GET", "queues?page=0", None, 400, "page"),
+        ("GET", "queues?page=1&page_size=501", None, 400, "page_size"),
+        ("GET", "queues?page=1&use_regex=true&name=(", None, 400, "not a regular expression"),
+        ("GET", "shovels", None, 404, "does not serve GET '/api/shovels'"),
+        ("PUT", f"policies/{name}/p", {}, 405, "no policies that match by pattern"),
+        ("POST", "definitions", {"queues": [{}]}, 400, "queues[0] has no name"),
+    ):
+        found = await api.refusal(method, path, body)
+        assert found[0] == status, found
+        assert cause in found[1]
+    assert (await api.send("GET", "v1/other")).refusal == (404, "BAD_REQUEST")
+
+
+async def test_web_pages_cannot_use_the_api(api, name) -> None:
+    for headers in (
+        {"Origin": "http://other.example"},
+        {"Sec-Fetch-Site": "cross-site"},
+        {"Host": "other.example"},
+    ):
+        assert await api.status("GET", "overview", headers=headers) == 403
+        assert await api.status("PUT", f"queues/{name}/q", {}, headers=headers) == 403
+    plain = {"Content-Type": "text/plain"}
+    assert await api.status("POST", "definitions", {"queues": []}, headers=plain) == 415
+    assert await api.get(f"queues/{name}") == []
+
+
+async def test_exported_definitions_recreate_the_topology(api, name) -> None:
+    ends = {"source": "x", "destination": "q.(1)", "destination_type": "queue"}
+    given = {
+        "queues": [{"name": "q.(1)", "arguments": ARGUMENTS}],
+        "exchanges": [{"name": "x", **DELAYED}],
+        "bindings": [{**ends, "arguments": MATCH}],
+        "policies": [
+            {
+                "name": "all",
+                "pattern": r"^(?!amq\.)",
+                "definition": {"message-ttl": 5, "alternate-exchange": "rest"},
+            }
+        ],
+    }
+    assert await api.status("POST", f"definitions/{name}", given) == 204
+    queue = await api.get(f"queues/{name}/q.(1)")
+    assert queue["effective_policy_definition"] == {"message-ttl": 5}
+    policy = await api.get(f"policies/{name}/{segment(queue['policy'])}")
+    assert policy["pattern"] == r"^q\.\(1\)$"
+
+    exported = await api.get(f"definitions/{name}")
+    assert [len(exported[section]) for section in given] == [1, 1, 1, 2]
+    assert await api.status("POST", f"definitions/{name}2", exported) == 204
+    assert await api.get(f"definitions/{name}2") == exported | {"original_vhost_name": f"{name}2"}
+    assert {"name": name} in (await api.get("definitions"))["vhosts"]
+
+    queues = [{"name": "s", "arguments": {"x-queue-type": "stream"}}, {"name": "plain"}]
+    partly = await api.send("POST", f"definitions/{name}", {"queues": queues})
+    assert (partly.status, partly.body["queues"]["created"]) == (400, 1)
+    assert "the queue 's': Queues of type stream are not supported" in partly.body["reason"]
+
+
+async def test_a_connection_is_found_and_closed_through_another_node(api, cluster, name) -> None:
+    properties = {"connection_name": "stuck"}
+    url = f"amqp://{cluster.nodes[2].amqp_endpoint}/{name}"
+    connection = await aio_pika.connect(url, client_properties=properties)
+    async with connection:
+        channel = await connection.channel()
+        await channel.set_qos(1)
+        queue, held = await channel.declare_queue("q"), asyncio.Queue()
+        await channel.default_exchange.publish(aio_pika.Message(b"one"), "q")
+        await queue.consume(held.put, consumer_tag="tag")
+        await asyncio.wait_for(held.get(), PATIENCE_S)
+
+        (listed,) = await api.get(f"vhosts/{name}/connections")
+        assert (listed["user_provided_name"], listed["node"]) == ("stuck", "quorumq@node2")
+        (consumer,) = await api.get(f"consumers/{name}")
+        assert (consumer["consumer_tag"], consumer["prefetch_count"]) == ("tag", 1)
+        assert consumer["ack_required"]
+        assert consumer["channel_details"]["connection_name"] == listed["name"]
+        assert (await api.get(f"queues/{name}/q"))["consumer_details"] == [consumer]
+        path = f"connections/{segment(listed['name'])}"
+        (shown,) = await api.get(f"{path}/channels")
+        assert shown["messages_unacknowledged"] == 1
+        assert (await api.get("overview"))["object_totals"]["channels"] >= 1
+
+        assert await api.status("DELETE", path, headers={"X-Reason": "stuck"}) == 204
+        assert (await api.get(f"queues/{name}/q"))["messages_ready"] == 1
+        assert await api.status("GET", path) == 404
+
+
+async def test_health_checks_pass_and_fail(api, cluster) -> None:
+    amqp_port = port_of(cluster.nodes[1].amqp_endpoint)
+    for check in (
+        *("alarms", "local-alarms", "virtual-hosts", "is-in-service", "ready-to-serve-clients"),
+        *(f"port-listener/{amqp_port}", "protocol-listener/amqp091,http"),
+        "certificate-expiration/1/years",
+    ):
+        assert (await api.get(f"health/checks/{check}"))["status"] == "ok"
+    assert await api.get("aliveness-test/%2F") == {"status": "ok"}
+    for check in ("port-listener/1", "protocol-listener/mqtt"):
+        assert await api.refusal("GET", f"health/checks/{check}") == (503, "No active listener")
+    assert (await api.get("nodes/quorumq@node3"))["disk_free_alarm"] is False
+
+
+@pytest.mark.exhaustive
+async def test_health_checks_follow_the_loss_of_nodes(api, cluster, name) -> None:
+    async def answers(path: str, status: int):
+        async with asyncio.timeout(PATIENCE_S):
+            while (answer := await api.send("GET", path)).status != status:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+        return answer.body
+
+    await api.send("PUT", f"queues/{name}/q", {})
+    await answers("health/checks/node-is-quorum-critical", 200)
+    cluster.nodes[3].kill()
+    assert (await answers("health/checks/node-is-quorum-critical", 503))["queues"]
+    cluster.nodes[2].kill()
+    assert "no leader" in (await answers("aliveness-test/%2F", 503))["reason"]
