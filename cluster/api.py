@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
 from cluster.calls import PeerMethod, peer_method
+from cluster.claims import Claims, MistakenFounding
 from cluster.controller import commands as c
 from cluster.controller.access import ControllerAccess, ControllerUnavailable
 from cluster.controller.catalog import Catalog
@@ -48,6 +49,7 @@ from cluster.interfaces import (
     StorageError,
     Transport,
     WriteBatch,
+    shown,
 )
 from cluster.member_directory import MemberDirectory
 from cluster.raft.configuration import Configuration
@@ -73,6 +75,7 @@ __all__ = [
     "Group",
     "HostOptions",
     "Leadership",
+    "MistakenFounding",
     "NotAMember",
     "NotLeader",
     "PeerError",
@@ -192,6 +195,9 @@ class Cluster:
         self._initial_peers = InitialPeers(
             me=me, peers=bootstrap.initial_peers, calls=self.calls, controller=self.controller
         )
+        self._claims = Claims(
+            me, host, self.controller, self._founding, self._write_membership, platform.failed
+        )
         propose = self.controller.propose
         self.driver = PartitionDriver(host, self.catalog, propose)
         self.reconciler = Reconciler(host, self.machine, propose)
@@ -207,8 +213,10 @@ class Cluster:
         Raises StorageError, UnknownMachineVersion or NotAMember.
         """
         is_restart = self._founding.membership is not None
+        self._claims.check_stored_claim()
         membership = await self._founding.find_place()
         self._bootstrap.bind_cluster(membership.cluster_id)
+        logger.info("this node belongs to cluster %s", shown(membership.cluster_id))
         for node_id, endpoint in self._bootstrap.initial_peers.items():
             self._directory.set_peer(node_id, endpoint)
         for number, founder in enumerate(membership.founders, start=1):
@@ -238,6 +246,7 @@ class Cluster:
         self._tasks.start(self._registration.run(membership), name="registration")
         self._tasks.start(watch_reach(self.host, self.me.peer_endpoint), name="reach")
         self._tasks.start(self._directory.seek_unreached(), name="directory")
+        self._tasks.start(self._claims.run(), name="claims")
         self._tasks.start(self.driver.run(), name="driver")
         self._tasks.start(self.reconciler.run(), name="reconciler")
         self._tasks.start(self._balance.run(), name="leader-balance")
@@ -252,12 +261,15 @@ class Cluster:
         await self._tasks.cancel_and_wait()
         await self.host.close()
 
-    async def _store_membership(self, membership: Membership) -> None:
+    def _write_membership(self, membership: Membership) -> None:
         engine = self.platform.engine
         batch = engine.new_batch()
         batch.put(MEMBERSHIP_KEY, membership.encode())
         engine.write(batch)
-        await engine.sync()
+
+    async def _store_membership(self, membership: Membership) -> None:
+        self._write_membership(membership)
+        await self.platform.engine.sync()
 
     def task_failed(self, name: str, error: BaseException) -> None:
         """Stops the node. It is the failure handler for task groups that the node depends on."""
@@ -349,6 +361,16 @@ class Cluster:
     def trouble(self, node_id: int) -> PeerError | None:
         """Returns why this node cannot send to another, even if it still receives from it."""
         return self.host.transport.trouble(node_id)
+
+    def occupant(self, node_id: int) -> pb.Occupant | None:
+        """Returns the empty or foreign node that answers at a member's address, if any."""
+        return self._claims.occupant(node_id)
+
+    @property
+    def lists_no_peers(self) -> bool:
+        """Whether the settings name no other node although the cluster has some. With an empty
+        disk, this node would then find its cluster only if a member claims it in time."""
+        return len(self._bootstrap.initial_peers) == 1 < len(self.catalog.members())
 
     def replicas_at_work(self, group: Group) -> int:
         """Counts the voters that are in sync in a group that this node leads."""
@@ -504,6 +526,7 @@ class Cluster:
 
     def peer_lost(self, node_id: int) -> None:
         self.host.peer_lost(node_id)
+        self._claims.peer_lost()
 
     async def call(self, node_id: int, method: str, request: bytes) -> bytes:
         if method == REGISTER.name:

@@ -60,3 +60,4 @@ MANY_GROUPS: Final = 11  # Stream subscriptions have limits of their own.
 IDLE_MARKS: Final = 11  # The catalog records since when a subscription has been unused.
 KAFKA_SECURITY: Final = 11  # The ACL actions of Kafka's bindings, and single SCRAM credentials.
 KAFKA_CONFIGS: Final = 11  # A topic's settings include its configs as Kafka clients gave them.
+PENDING_REPLICATION: Final = 11  # Topics get their replicas when the cluster has grown.

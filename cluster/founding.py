@@ -1,11 +1,12 @@
 """Bootstraps an empty node, which either founds a cluster or joins the existing one.
 
-The node polls its initial peers until one of these conditions holds:
+The node polls its initial peers, and the members that have claimed it (claims.py), until one of
+these conditions holds:
 
     a peer has a founding record that names this incarnation     -> adopt the record
     a peer belongs to a cluster                                  -> join as a new member
     all peers have answered, are empty and list the same peers,
-    and this node has the lowest id                              -> found a cluster
+    no member has claimed it, and it has the lowest id           -> found a cluster
     otherwise                                                    -> keep polling, with warnings
 
 Only the node with the lowest id can found a cluster, and it makes the founding record durable
@@ -28,9 +29,9 @@ from google.protobuf.message import DecodeError
 from cluster.calls import PeerCalls, peer_method
 from cluster.controller import commands as c
 from cluster.controller.codec import CODEC
-from cluster.controller.model import UnknownMachineVersion
+from cluster.controller.model import ENDPOINT_CHARS_MAX, MEMBERS_MAX, UnknownMachineVersion
 from cluster.identity import GREET_METHOD
-from cluster.interfaces import PeerError
+from cluster.interfaces import PeerError, shown
 from cluster.v1 import calls_pb2 as pb
 from cluster.v1 import catalog_pb2
 
@@ -43,6 +44,9 @@ _CALL_TIMEOUT_S = 2.0
 _REGISTER_TIMEOUT_S = 10.0
 _PAUSE_S = 0.2
 _WARN_EVERY_ROUNDS = 25
+# A node without other peers waits this many pauses before it founds a cluster. Members redial every
+# 0.2 s and claim it 0.1 s later. Counting pauses makes a stall of this process count only once.
+FOUNDING_ROUNDS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,24 +54,26 @@ class Membership:
     """This node's membership in a cluster, as stored on its disk.
 
     `founders` lists the members in the founding record by node id. It is empty on a node that
-    joined later.
+    joined later. `claimed_by` is the id of the cluster in place of which it founded this one.
     """
 
     cluster_id: str
     controller_replica_id: int
     founders: tuple[c.Announcement, ...] = ()
+    claimed_by: str = ""
 
     def message(self) -> pb.Membership:
         return pb.Membership(
             cluster_id=self.cluster_id,
             controller_replica_id=self.controller_replica_id,
             founders=map(_announcement, self.founders),
+            claimed_by=self.claimed_by,
         )
 
     @classmethod
     def of(cls, message: pb.Membership) -> Membership:
         founders = tuple(map(announced, message.founders))
-        return cls(message.cluster_id, message.controller_replica_id, founders)
+        return cls(message.cluster_id, message.controller_replica_id, founders, message.claimed_by)
 
     def encode(self) -> bytes:
         return self.message().SerializeToString()
@@ -79,6 +85,11 @@ class Membership:
             return cls.of(pb.Membership.FromString(data))
         except DecodeError as error:
             raise ValueError(f"not a membership: {error}") from error
+
+    def was_founded_alone_by(self, me: c.Announcement) -> bool:
+        """Returns whether this node was the only founder, at the address that it has now."""
+        founders = [(founder.node_id, founder.peer_endpoint) for founder in self.founders]
+        return founders == [(me.node_id, me.peer_endpoint)]
 
     def is_known_to(self, asker: pb.GreetRequest) -> bool:
         """Returns whether the caller presents the cluster id or a founder's incarnation."""
@@ -134,8 +145,19 @@ class Founding:
         self._calls = calls
         self._store_membership = keep
         self._new_cluster_id = new_cluster_id
+        self._claimants: dict[str, None] = {}  # the endpoints of members that are not in `peers`
         self.membership = membership
         calls.serve(GREET, self._serve_greet)
+
+    def add_claimant(self, endpoint: str) -> None:
+        """Notes that the member at `endpoint` has a member with this node's id and address."""
+        is_new = endpoint not in self._claimants and endpoint not in self._peers.values()
+        has_room = len(self._claimants) < MEMBERS_MAX and 0 < len(endpoint) <= ENDPOINT_CHARS_MAX
+        if is_new and has_room:
+            self._claimants[endpoint] = None
+            logger.warning(
+                "the node at %r reports that this empty node was a member of its cluster", endpoint
+            )
 
     async def _serve_greet(self, asker: pb.GreetRequest) -> pb.GreetResponse:
         """Identifies this node to the caller, as far as the caller is entitled to know."""
@@ -146,7 +168,7 @@ class Founding:
             has_cluster=membership is not None,
             member=_announcement(self._me),
             peers=self._peers,
-            may_found=self._may_found,
+            may_found=self._may_found and not self._claimants,
             membership=None if membership is None else membership.message(),
         )
 
@@ -156,7 +178,8 @@ class Founding:
         rounds = 0
         while self.membership is None:
             found = await self._poll_peers(
-                warn=rounds % _WARN_EVERY_ROUNDS == _WARN_EVERY_ROUNDS - 1
+                has_waited=len(self._peers) > 1 or rounds >= FOUNDING_ROUNDS,
+                warn=rounds % _WARN_EVERY_ROUNDS == _WARN_EVERY_ROUNDS - 1,
             )
             if found is not None:
                 await self._store_membership(found)
@@ -166,17 +189,14 @@ class Founding:
             await asyncio.sleep(_PAUSE_S)
         return self.membership
 
-    async def _poll_peers(self, *, warn: bool) -> Membership | None:
+    async def _poll_peers(self, *, has_waited: bool, warn: bool) -> Membership | None:
         empty: list[c.Announcement] = [self._me]
         problems: list[str] = []
         for node_id, endpoint in self._peers.items():
             if node_id == self._me.node_id:
                 continue
             try:
-                request = pb.GreetRequest(incarnation=self._me.incarnation)
-                greeting = await self._calls.ask(
-                    0, GREET, request, timeout_s=_CALL_TIMEOUT_S, endpoint=endpoint
-                )
+                greeting = await self._greet(endpoint)
                 if greeting.has_cluster:
                     return self._adopt_founding(greeting) or await self._join(endpoint)
                 member = announced(greeting.member)
@@ -192,14 +212,34 @@ class Founding:
                     empty.append(member)
             except PeerError as error:
                 problems.append(f"node {node_id} at {endpoint}: {error}")
+        if joined := await self._poll_claimants(problems):
+            return joined
         if not self._may_found:
             problems.append("this node lost its data and belongs to a cluster that it does not see")
-        if not problems and self._me.node_id == min(self._peers):
+        is_founder = self._me.node_id == min(self._peers) and has_waited
+        if is_founder and not problems and not self._claimants:
             return self._found(empty)
         if warn:
             what = "; ".join(problems) or f"node {min(self._peers)} founds the cluster"
             logger.warning("node %d waits to find its cluster: %s", self._me.node_id, what)
         return None
+
+    async def _poll_claimants(self, problems: list[str]) -> Membership | None:
+        """Joins through a claimant if possible, and otherwise adds the reasons to `problems`."""
+        for endpoint in list(self._claimants):
+            try:
+                if (await self._greet(endpoint)).has_cluster:
+                    return await self._join(endpoint)
+                del self._claimants[endpoint]  # its data was deleted too
+            except PeerError as error:
+                problems.append(f"the member at {endpoint}: {error}")
+        return None
+
+    async def _greet(self, endpoint: str) -> pb.GreetResponse:
+        request = pb.GreetRequest(incarnation=self._me.incarnation)
+        return await self._calls.ask(
+            0, GREET, request, timeout_s=_CALL_TIMEOUT_S, endpoint=endpoint
+        )
 
     def _found(self, empty: list[c.Announcement]) -> Membership:
         founders = tuple(sorted(empty, key=lambda member: member.node_id))
@@ -225,7 +265,7 @@ class Founding:
             raise PeerError(reply.reason, reply.message)
         if not isinstance(reply, c.MemberRegistered):
             raise PeerError("CORRUPT", f"not an answer to a registration: {reply}")
-        logger.info("joining cluster %s", reply.cluster_id)
+        logger.info("joining cluster %s", shown(reply.cluster_id))
         return Membership(reply.cluster_id, reply.controller_replica_id)
 
 

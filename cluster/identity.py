@@ -18,6 +18,7 @@ GOOD, REFUSED = b"\0", b"\1"
 # Nodes without a cluster may make and answer these calls.
 OPEN_METHODS_PREFIX = "founding."
 GREET_METHOD = "founding.greet"
+CLAIM_METHOD = "founding.claim"  # the only call that is allowed between different clusters
 
 
 class Identity:
@@ -73,13 +74,13 @@ class Identity:
             to_node_id=to_node_id,
         ).SerializeToString()
 
-    def admit(self, hello: pb.Hello, *, is_open: bool = False) -> Peer:
+    def admit(self, hello: pb.Hello, *, method: str = "") -> Peer:
         """Returns the peer that sent `hello`.
 
-        Raises PeerError if it is not in this cluster or is addressing another node. `is_open` marks
-        requests that are also allowed while either node has no cluster yet.
+        Raises PeerError if it is not in this cluster or is addressing another node. `method` is the
+        method of a call, and empty for other requests.
         """
-        if not may_talk(self._cluster_id, hello.cluster_id, is_open=is_open):
+        if not may_talk(self._cluster_id, hello.cluster_id, method):
             belongs = "belongs to another cluster" if self._cluster_id else "has no cluster yet"
             raise PeerError(  # the message omits the cluster id, which only members may know
                 "WRONG_CLUSTER", f"node {self.node_id} {belongs}, node {hello.node_id} may not ask"
@@ -92,7 +93,7 @@ class Identity:
 
     def is_member(self, hello: pb.Hello) -> bool:
         """Returns whether `hello` comes from a node of the same cluster."""
-        return may_talk(self._cluster_id, hello.cluster_id, is_open=False)
+        return may_talk(self._cluster_id, hello.cluster_id)
 
 
 def decode_hello(frame: bytes) -> pb.Hello:
@@ -106,13 +107,15 @@ def decode_hello(frame: bytes) -> pb.Hello:
     return hello
 
 
-def may_talk(mine: str, theirs: str, *, is_open: bool) -> bool:
+def may_talk(mine: str, theirs: str, method: str = "") -> bool:
     """Returns whether nodes with these cluster ids may communicate. "" means no cluster yet.
 
-    Different clusters never do. Otherwise a node given another cluster's data directory or peers
-    would be mistaken for a member that has lost its disk.
+    Different clusters exchange only claims. Otherwise a node given another cluster's data directory
+    or peers would be mistaken for a member that has lost its disk.
     """
-    return mine == theirs != "" or (is_open and not (mine and theirs))
+    if mine == theirs != "" or method == CLAIM_METHOD:
+        return True
+    return method.startswith(OPEN_METHODS_PREFIX) and not (mine and theirs)
 
 
 def refusal(error: PeerError) -> bytes:

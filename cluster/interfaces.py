@@ -15,6 +15,7 @@ All of them are used from one event loop on one thread. Only `async` methods sus
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
@@ -452,6 +453,12 @@ class Receiver(Protocol):
 
     def catch_up(self, request: CatchUpRequest) -> AsyncIterator[CatchUpChunk]:
         """Serves a catch-up. Raises PeerError."""
+
+
+def shown(identity: str) -> str:
+    """Hashes a cluster id or an incarnation for clients and logs. With the real value, anyone who
+    can reach the peer port could impersonate a member."""
+    return hashlib.sha256(identity.encode()).hexdigest()[:32] if identity else ""
 
 
 class PeerError(Exception):

@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 from google.protobuf.message import DecodeError
 
 from cluster.frames import FRAME_BYTES_MAX, QUEUED_BYTES_MAX, Frames, address_of, encode_frame
-from cluster.identity import GOOD, OPEN_METHODS_PREFIX, Identity, decode_hello, refusal
+from cluster.identity import GOOD, Identity, decode_hello, refusal
 from cluster.interfaces import CatchUpChunk, Peer, PeerError, Receiver
 from cluster.multiplexer import Multiplexer, SharedStream
 from cluster.peer_tls import PeerTls, check_node_id
@@ -281,8 +281,7 @@ class PeerServer:
             except DecodeError as error:
                 raise ValueError(f"no call: {error}") from error
             try:
-                is_open = call.method.startswith(OPEN_METHODS_PREFIX)
-                peer = self._identity.admit(hello, is_open=is_open)
+                peer = self._identity.admit(hello, method=call.method)
                 body = await self._receiver.call(peer.node_id, call.method, call.body)
             except PeerError as error:
                 frames.send(refusal(error))

@@ -15,7 +15,7 @@ from cluster.controller.access import ControllerAccess, ControllerUnavailable
 from cluster.controller.model import CONTROLLER_GROUP_ID, UnknownMachineVersion
 from cluster.founding import REGISTER, Membership
 from cluster.host import Host
-from cluster.interfaces import PeerError
+from cluster.interfaces import PeerError, shown
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +57,8 @@ class Registration:
                 )
             await asyncio.sleep(_FOUND_RETRY_S)
         assert catalog.cluster_id == membership.cluster_id, (
-            f"the controller is of cluster {catalog.cluster_id}, this node of {membership}"
+            f"the controller is of cluster {shown(catalog.cluster_id)}, this node of"
+            f" {shown(membership.cluster_id)}"
         )
         registration = c.RegisterMember(member=self._me)
         while True:

@@ -17,6 +17,12 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "No other node hears from node {{ $labels.peer_id }}. Start it, check its network, or replace it."
+      - alert: QuorumqForeignNode
+        expr: max by (job, peer_id) (quorumq_peer_foreign) == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "A node of another cluster answers at the address of node {{ $labels.peer_id }}. Records that clients send there do not reach this cluster. Stop that node."
       - alert: QuorumqNoTargets
         expr: absent(up{job=~"quorumq.*"})
         for: 5m
@@ -42,6 +48,13 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} partitions of {{ $labels.topic }} lack a replica that is in sync: `quorumq cluster health` says which nodes are in trouble."
+      - alert: QuorumqFragileTopics
+        # Raise the limit by the number of topics that have fewer replicas on purpose.
+        expr: max by (job) (quorumq_fragile_topics) > 0
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} topics have fewer than three replicas, so the failure of one node can stop them. `quorumq cluster health` names them."
       - alert: QuorumqRequestsHeld
         expr: quorumq_waiting_requests > 0
         for: 1m

@@ -22,6 +22,7 @@ import grpc
 from cluster.api import (
     Bootstrap,
     HostOptions,
+    MistakenFounding,
     NotAMember,
     Platform,
     RaftOptions,
@@ -397,14 +398,17 @@ async def run(config: NodeConfig) -> int:
     while True:
         node = Node(config)
         error = await _run_until(node, signalled)
-        if not isinstance(error, _DATA_LOST):
+        rejoins = None
+        if isinstance(error, MistakenFounding) and error.is_unused:
+            rejoins = error.claimed_by
+        elif not isinstance(error, _DATA_LOST):
             break
         reason, error = str(error), None
         del node  # with the engine's files, which whoever still reads them keeps locked
         gc.unfreeze()
         gc.collect()
         folder = _open_folder(config)
-        folder.set_aside(reason)
+        folder.set_aside(reason, rejoins=rejoins)
         folder.close()
     if error is None:
         return startup.EXIT_OK

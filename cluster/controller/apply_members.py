@@ -47,7 +47,7 @@ def found(tables: Tables, command: Found) -> CatalogReply:
     if tables.cluster_id:
         if tables.cluster_id == command.cluster_id:
             return Founded(cluster_id=command.cluster_id)
-        return _refused(CatalogReason.OPERATION_CONFLICT, f"founded as {tables.cluster_id} already")
+        return _refused(CatalogReason.OPERATION_CONFLICT, "another cluster was founded already")
     node_ids = [announcement.node_id for announcement in command.members]
     if not command.cluster_id or not node_ids or len(node_ids) > MEMBERS_MAX:
         return _refused(CatalogReason.BAD_REQUEST, "a cluster needs an id and 1 to 64 members")

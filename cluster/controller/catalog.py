@@ -58,6 +58,11 @@ class Catalog(Tables):
             self.put(replace(self.counters, version=self.version + 1))
         return replace(reply, version=self.version)
 
+    @property
+    def is_unused(self) -> bool:
+        """Whether the catalog holds nothing that clients have created."""
+        return not self.partition_count
+
     def take_segments(self) -> list[tuple[bytes, list[Any]]]:
         """Returns the segments changed since the last call; see Table.take_dirty."""
         return [segment for table in self.tables() for segment in table.take_dirty()]

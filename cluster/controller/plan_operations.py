@@ -53,7 +53,8 @@ def _add_node(catalog: Catalog, view: ClusterView, operation: Operation) -> list
         for group in _partitions_on(catalog, operation.node_id)
         if not group.is_settled() and not is_lost(catalog, group)
     ]
-    left = len(coming) + _imbalance(catalog, view)
+    left = len(coming) + _unplanned_replicas(catalog, view, member.node_id)
+    left += _imbalance(catalog, view)
     if left:
         return _progress(operation, left=left, text=f"{left} replicas to move")
     text = "its disk has no room for more" if operation.node_id in view.full else ""
@@ -236,6 +237,21 @@ def _progress_of(
 
 def _partitions_on(catalog: Catalog, node_id: int) -> list[CatalogGroup]:
     return [g for g in catalog.groups_on(node_id) if g.group_id != CONTROLLER_GROUP_ID]
+
+
+def _unplanned_replicas(catalog: Catalog, view: ClusterView, node_id: int) -> int:
+    """Counts the working groups that lack a replica which the node could take."""
+    if node_id not in view.homes:
+        return 0
+    return sum(
+        len(group.desired) < owner.replication_factor
+        and node_id not in group.desired_nodes()
+        and view.homes.issuperset(group.desired_nodes())
+        and view.leader_of(group.group_id) != 0
+        for owner in catalog.owners()
+        for group in map(catalog.group, owner.group_ids)
+        if group is not None
+    )
 
 
 def _imbalance(catalog: Catalog, view: ClusterView) -> int:

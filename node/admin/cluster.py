@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from itertools import islice
 
 from google.protobuf.empty_pb2 import Empty
 
@@ -17,6 +18,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.objects.endpoints import endpoints_of
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.replication import fragile_topics
 from node.records import ingest
 from node.rpc.call import Call, Deadline
 from node.rpc.fan_out import ask_all
@@ -29,6 +31,7 @@ _DISK = peer_method("admin.disk", Empty, pb.NodeInfo)
 
 _CLUSTER_TIMEOUT_S = 3.0
 _NODE_TIMEOUT_S = 0.5
+_FRAGILE_NAMES_MAX = 10
 _GROUPS_AT_ONCE = 1_000  # looked at before the loop gets its turn
 
 
@@ -57,6 +60,9 @@ class AdminCluster:
         await self._access.fresh(deadline)
         response = await self.seen(deadline)
         response.answering_node_id = self._cluster.node_id
+        names = [topic.name for topic in fragile_topics(self._access.catalog)]
+        response.fragile_topic_count = len(names)
+        response.fragile_topics.extend(islice(filter(call.may_list, names), _FRAGILE_NAMES_MAX))
         return response
 
     async def seen(self, deadline: Deadline) -> pb.GetClusterResponse:
@@ -127,6 +133,10 @@ class AdminCluster:
         )
         if (trouble := self._cluster.trouble(node_id)) is not None:
             info.connection_trouble = str(trouble)
+        if (occupant := self._cluster.occupant(node_id)) is not None:
+            info.has_empty_successor = not occupant.has_cluster
+            if occupant.has_cluster:
+                info.foreign_cluster_id = occupant.shown_cluster_id
         info.MergeFrom(room)
         return info
 
@@ -174,6 +184,7 @@ class AdminCluster:
             disk_full=room.full,
             under_replicated_partitions=short,
             out_of_sync_node_ids=sorted(missing),
+            lists_no_peers=self._cluster.lists_no_peers,
         )
 
     async def _count(self, told: Mapping[int, int]) -> tuple[dict[int, int], pb.ClusterCounts]:

@@ -76,6 +76,7 @@ async def totals_of(
     totals = pb.StatisticsTotals(topics=len(topics), subscriptions=len(subscriptions))
     for number, topic in enumerate(topics, start=1):
         totals.partitions += topic.partitions
+        totals.unreported_partitions += topic.partitions - topic.reported_partitions
         totals.leaderless_partitions += topic.leaderless_partitions
         totals.under_replicated_partitions += topic.under_replicated_partitions
         totals.stored_bytes += topic.stored_bytes
@@ -119,6 +120,7 @@ def _subscription(
         name=row.name,
         kind=pb.SubscriptionKind.Name(row.kind),
         is_partial=sum(partitions for partitions, _ in parts) < topic.partitions,
+        is_unknown=not any(partitions for partitions, _ in parts),
     )
     for _, part in parts:
         for descriptor, value in part.sums.ListFields():

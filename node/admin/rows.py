@@ -6,6 +6,7 @@ from cluster.controller.model import Operation, OperationKind
 from node.metadata.catalog_access import public_reason
 from node.metadata.topics import subscription_settings
 from node.metadata.topics.model import Subscription, Topic
+from node.metadata.topics.replication import pending_factor
 from node.metadata.topics.topic_settings import with_defaults
 from node.rpc.errors import KIND_OF
 from quorumq.v1 import admin_pb2 as pb
@@ -34,6 +35,7 @@ def topic_info(topic: Topic) -> pb.TopicInfo:
         created_at_ms=topic.created_at_ms,
         partition_epoch=topic.partition_epoch,
         hash_slots=topic.hash_slots,
+        pending_replication_factor=pending_factor(topic) or None,
     )
 
 

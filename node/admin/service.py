@@ -17,6 +17,7 @@ from node.admin.moves import MoveChecks
 from node.admin.operations import AdminOperations
 from node.admin.partition_views import PartitionViews
 from node.admin.partitions import AdminPartitions
+from node.admin.pending_replication import PendingReplication
 from node.admin.placement import AdminPlacement
 from node.admin.record_views import RecordViews
 from node.admin.records import AdminRecords
@@ -62,6 +63,7 @@ class AdminService:
         subscription_views = SubscriptionViews(router, find_queue)
         added = AddedSubscriptions(router, subscription_views.begin, tasks)
         growth = GrowthDriver(cluster, router, access, added, tasks)
+        self._replication = PendingReplication(cluster, access.catalog, tasks)
         self.topics = AdminTopics(cluster, router, access, growth)
         self.metadata = MetadataService(cluster, router, access)
         self.topology = Topology(cluster, access)

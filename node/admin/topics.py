@@ -18,6 +18,7 @@ from node.metadata.partition_router import PartitionRouter, full_name
 from node.metadata.topics import commands as t
 from node.metadata.topics.growth import grown
 from node.metadata.topics.model import REPLICATION_FACTOR, Topic, TopicGrowth, is_short_name
+from node.metadata.topics.replication import pending_factor
 from node.metadata.topics.subscription_settings import effective_config
 from node.metadata.topics.topic_settings import feature_level_of, violations, with_defaults
 from node.rpc.call import HOLD_S, Call, Deadline
@@ -108,7 +109,7 @@ class AdminTopics:
             name=name,
             partitions=partitions,
             replication_factor=factor,
-            settings=_settings(config, self._feature_level),
+            settings=_settings(config, self._feature_level, _pending_default(config, factor)),
             assignment=assignment,
         )
 
@@ -225,10 +226,13 @@ class AdminTopics:
         active = sum(member.state == MemberState.ACTIVE for member in members)
         if factor > max(active, topic.replication_factor):
             raise RequestRefused("NOT_ENOUGH_NODES", f"{factor} replicas on {active} active nodes")
+        named = request.update_mask.paths or [f.name for f, _ in request.config.ListFields()]
+        is_chosen = "replication_factor" in named
+        pending = _pending_default(new, factor) if is_chosen else pending_factor(topic)
         command = t.AlterTopic(
             topic_id=topic.topic_id,
             settings_version=topic.settings_version,
-            settings=_settings(new, self._feature_level),
+            settings=_settings(new, self._feature_level, pending),
             replication_factor=factor,
         )
         return topic, command, new.partitions
@@ -295,13 +299,21 @@ def _refuse_other_settings(topic: Topic, config: pb.TopicConfig) -> None:
     refuse_others(f"topic {topic.name}", asked=asked, there=there)
 
 
-def _settings(config: pb.TopicConfig, feature_level: int) -> bytes:
-    """What the catalog keeps: the fields that were given, and the feature level, so that it does
-    not rise with the software."""
+def _pending_default(config: pb.TopicConfig, factor: int) -> int:
+    """Returns the default factor if `config` asks for it and got the lower `factor`, or else 0."""
+    is_short = not config.HasField("replication_factor") and factor < REPLICATION_FACTOR
+    return REPLICATION_FACTOR if is_short else 0
+
+
+def _settings(config: pb.TopicConfig, feature_level: int, pending: int) -> bytes:
+    """Returns what the catalog keeps: the fields that were given, the pending replication factor,
+    and the feature level, so that it does not rise with the software."""
     kept = pb.TopicConfig()
     kept.CopyFrom(config)
     kept.ClearField("partitions")
     kept.ClearField("replication_factor")
+    if pending:
+        kept.replication_factor = pending
     if not kept.dedup_overflow:
         kept.ClearField("dedup_overflow")  # older nodes could not read UNSPECIFIED
     if not kept.HasField("feature_level"):

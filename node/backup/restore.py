@@ -153,14 +153,20 @@ class BackupRestore:
         return topics
 
     def _choose_replication(self, row: Topic, active_nodes: int) -> None:
-        if self._replication_factor is not None:
-            row.replication_factor = self._replication_factor
-        elif row.replication_factor > active_nodes:
+        """The settings hold the pending factor; see node/metadata/topics/replication.py."""
+        config = TopicConfig.FromString(row.settings)
+        wanted = self._replication_factor or max(row.replication_factor, config.replication_factor)
+        factor = min(wanted, active_nodes)
+        if factor < row.replication_factor and factor < wanted:
             self.warnings.append(
-                f"{row.name} gets replication factor {active_nodes} instead of"
-                f" {row.replication_factor}, because the cluster has too few nodes"
+                f"{row.name} gets replication factor {factor} instead of {wanted}, because the"
+                " cluster has too few nodes. It gets the other replicas when the cluster has grown"
             )
-            row.replication_factor = active_nodes
+        config.ClearField("replication_factor")
+        if factor < wanted:
+            config.replication_factor = wanted
+        row.replication_factor = factor
+        row.settings = config.SerializeToString(deterministic=True)
 
     def _choose_retention(self, row: Topic) -> None:
         """Records keep their append times, so retention may delete them at once."""

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 from collections.abc import Awaitable
 from typing import Any
 
 import click
 
-from node.cli import failures
+from node.cli import failures, recovery
 from node.cli.completion import complete_topic
 from node.cli.groups import CommandGroup
 from node.cli.operations import operate, show_operation, wait_option
-from node.cli.output import Output, as_dict, enum_name, shown_bytes, table
+from node.cli.output import Output, as_dict, enum_name, shown, shown_bytes, table
 from node.cli.session import confirm, options, run, settings_of, target_of, yes_option
 from node.cli.target import ClusterTarget
 from node.config_values import ValueRefused, parse_endpoint
@@ -93,23 +94,30 @@ def status(ctx: click.Context) -> None:
 
 
 @command.command("health")
+@click.option("--strict", is_flag=True, help="Also exit with code 1 if there are warnings.")
 @click.pass_context
-def health(ctx: click.Context) -> int:
+def health(ctx: click.Context, strict: bool) -> int:
     """Check cluster health; exit with code 1 if unhealthy.
 
     A cluster is healthy when the controller has a leader, every node is reachable with enough disk
     space and an accurate clock, and every partition has a leader and all replicas in sync.
+
+    Warnings name risks that waiting does not resolve, such as topics with too few replicas to
+    survive the failure of a node. They go to standard error.
     """
     cluster = run(ctx, lambda client: _seen(client, target_of(ctx)))
     problems, seen_by = problems_of(cluster), _viewer(cluster)
+    warnings = warnings_of(cluster)
     output = Output(settings_of(ctx).output)
     if output.form != "table":
-        output.one({"healthy": not problems, "problems": problems, "seen_by": seen_by})
-    elif problems:
-        print("\n".join([f"as node {seen_by} sees it:", *problems]))
+        verdict = {"healthy": not problems, "problems": problems, "warnings": warnings}
+        output.one({**verdict, "seen_by": seen_by})
     else:
-        print("healthy")
-    return failures.OTHER if problems else failures.OK
+        print("\n".join([f"as node {seen_by} sees it:", *problems]) if problems else "healthy")
+        sys.stdout.flush()
+        for warning in warnings:
+            failures.warn(warning)
+    return failures.OTHER if problems or (strict and warnings) else failures.OK
 
 
 @command.command("operations")
@@ -173,13 +181,16 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
     if not cluster.HasField("controller"):
         problems.append("the controller has no leader")
     for node in cluster.nodes:
+        occupant = _occupant_problem(node)
         if node.state == pb.NODE_STATE_DEAD:
             problems.append(f"node {node.node_id} is dead: silent for {node.silent_ms // 1000} s")
-        elif node.connection_trouble:
+        elif node.connection_trouble and not occupant:
             problems.append(
                 f"node {node.node_id} gets nothing: it cannot be reached at {node.peer_endpoint}"
                 f" ({node.connection_trouble}). Check its peer_advertise"
             )
+        if occupant:
+            problems.append(occupant)
         if node.disk_full:
             room = shown_bytes(node.disk_free_bytes)
             problems.append(f"node {node.node_id} refuses records: its disk has {room} free")
@@ -193,6 +204,44 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
         where = f", on {', '.join(f'node {n}' for n in missing)}" if missing else ""
         problems.append(f"{count} partitions lack a replica that is in sync{where}")
     return problems
+
+
+def _occupant_problem(node: pb.NodeInfo) -> str:
+    """Describes the node that answers in place of a member. Returns "" if there is none."""
+    where = f"{node.peer_endpoint}, the address of node {node.node_id}"
+    if node.HasField("foreign_cluster_id"):
+        which = f" ({shown(node.foreign_cluster_id)})" if node.foreign_cluster_id else ""
+        return (
+            f"a node of another cluster{which} answers at {where}. Records sent there do not reach"
+            " this cluster: stop it, and start it with its own or an empty data directory"
+        )
+    if node.has_empty_successor:
+        return f"an empty node waits to rejoin at {where}. Its log says what it waits for"
+    return ""
+
+
+def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
+    """Returns the risks of a cluster that may be working as configured, one line each."""
+    warnings = []
+    if count := cluster.fragile_topic_count:
+        names = list(cluster.fragile_topics)
+        if names and count > len(names):
+            names.append(f"and {count - len(names):,} more")
+        remedy = "Add a third node"
+        if len(cluster.nodes) > 2:
+            remedy = "Run `quorumq topic alter TOPIC --replication-factor 3`"
+        warnings.append(
+            f"{count:,} {'topic has' if count == 1 else 'topics have'} fewer than 3 replicas and"
+            f" cannot survive the failure of a node{': ' * bool(names)}{', '.join(names)}. {remedy}"
+        )
+    peers = ",".join(f"{node.node_id}={node.peer_endpoint}" for node in cluster.nodes)
+    warnings += [
+        f"node {node.node_id} has no other node in `peers`. If it loses its disk while the others"
+        f" are down, it founds a second cluster. Set its peers to {peers} and restart it"
+        for node in cluster.nodes
+        if node.lists_no_peers
+    ]
+    return warnings
 
 
 def _node_row(node: pb.NodeInfo) -> list[str]:
@@ -211,7 +260,7 @@ def _node_row(node: pb.NodeInfo) -> list[str]:
         f"{node.replica_count:,}",
         f"{node.leader_count:,}",
         room,
-        str(node.clock_skew_ms),
+        "-" if node.state == pb.NODE_STATE_DEAD else str(node.clock_skew_ms),
     ]
 
 
@@ -312,6 +361,13 @@ def move_replica(
 @click.argument("topic", shell_complete=complete_topic, required=False)
 @click.argument("partition", type=click.IntRange(0), required=False)
 @click.option(
+    "--all",
+    "everything",
+    is_flag=True,
+    help="Recover the controller, remove the lost nodes and recover every topic.",
+)
+@click.option("--dry-run", is_flag=True, help="With --all, only show what would be done.")
+@click.option(
     "--controller",
     is_flag=True,
     help="Recover the controller. Do this before recovering partitions.",
@@ -321,7 +377,7 @@ def move_replica(
     "lost_nodes",
     type=int,
     multiple=True,
-    help="With --controller, the id of a permanently lost node. Can be repeated.",
+    help="With --all or --controller, the id of a permanently lost node. Can be repeated.",
 )
 @yes_option
 @click.pass_context
@@ -329,20 +385,28 @@ def recover(
     ctx: click.Context,
     topic: str | None,
     partition: int | None,
+    everything: bool,
+    dry_run: bool,
     controller: bool,
     lost_nodes: tuple[int, ...],
     yes: bool,
 ) -> None:
-    """Recover partitions that permanently lost their majority.
+    """Recover from the permanent loss of a majority.
 
-    Without PARTITION, all leaderless partitions of TOPIC are recovered.
+    With --all, show a preview and then recover the whole cluster. Otherwise recover the controller,
+    one PARTITION, or all leaderless partitions of TOPIC; remove the lost nodes with remove-node
+    --force before recovering a topic.
 
     Records stored only on the lost nodes are discarded, even if they were acknowledged. Restart
-    those nodes instead if possible. Otherwise remove them first with remove-node --force, and never
-    start them again.
+    those nodes instead if possible. After a recovery, never start them with their old data.
     """
-    if controller == (topic is not None):
-        raise click.UsageError("give TOPIC, or --controller")
+    if everything + controller + (topic is not None) != 1:
+        raise click.UsageError("give --all, TOPIC, or --controller")
+    if everything:
+        _recover_all(ctx, lost_nodes, dry_run=dry_run, yes=yes)
+        return
+    if dry_run:
+        raise click.UsageError("--dry-run needs --all")
     if topic is None:
         doing = "recovering the controller"
         question = "Give up what only lost nodes knew of topics, members and settings?"
@@ -374,6 +438,44 @@ def recover(
         output.items([{"leader": row["leader"]} for row in rows], (("leader", "leader"),))
     else:
         output.items(rows, (("partition", "partition"), ("leader", "leader")))
+
+
+def _recover_all(
+    ctx: click.Context, lost_nodes: tuple[int, ...], *, dry_run: bool, yes: bool
+) -> None:
+    target, output = target_of(ctx), Output(settings_of(ctx).output)
+
+    async def preview(client: Client) -> recovery.RecoveryPlan:
+        cluster = await _seen(client, target)
+        lost = lost_nodes or (recovery.silent_nodes(cluster) if dry_run else ())
+        plan = await recovery.plan_recovery(client, cluster, lost)
+        # A node that is only cut off from its peers could continue as a second cluster.
+        nodes = [node for node in cluster.nodes if node.node_id in plan.lost]
+        views = await asyncio.gather(*(_seen_through(target, n.client_endpoint) for n in nodes))
+        for view in views:
+            is_member = view is not None and view.cluster_id == cluster.cluster_id
+            if view is not None and is_member and view.answering_node_id in plan.lost:
+                raise failures.CommandFailed(
+                    "OPERATION_CONFLICT",
+                    f"node {view.answering_node_id} still answers clients: repair the network"
+                    " between the nodes, or stop it for good",
+                )
+        return plan
+
+    plan = run(ctx, preview)
+    if dry_run or plan.is_empty:
+        recovery.show_plan(output, plan, is_done=False)
+        return
+    if not yes:
+        with contextlib.redirect_stdout(sys.stderr):
+            recovery.show_plan(Output("table"), plan, is_done=False)
+        confirm(yes, "recovering the cluster", "Give up what only the lost nodes had?")
+        # A node may have come back while the question was open.
+        if run(ctx, preview).lost != plan.lost:
+            raise failures.CommandFailed("OPERATION_CONFLICT", "the nodes have changed: try again")
+    run(ctx, lambda client: recovery.carry_out(client, plan), changes=True)
+    recovery.show_plan(output, plan, is_done=True)
+    recovery.check_outcome(plan)
 
 
 @command.command("transfer-leader")

@@ -13,7 +13,6 @@ from node.cli.groups import CommandGroup
 from node.cli.numbers import Milliseconds
 from node.cli.output import Output, as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.session import confirm, options, run, settings_of, yes_option
-from node.metadata.topics.model import REPLICATION_FACTOR
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 
@@ -86,10 +85,15 @@ def create(ctx: click.Context, /, name: str, more: tuple[str, ...], **given: Any
     topic = run(ctx, work, changes=True)
     Output(settings_of(ctx).output).one(_topic_dict(topic))
     factor = topic.config.replication_factor
-    if factor < REPLICATION_FACTOR and "replication_factor" not in wanted:
+    if pending := topic.pending_replication_factor:
         failures.warn(
-            f"the cluster has nodes for {factor} of {REPLICATION_FACTOR} replicas. When it has"
-            f" more: quorumq topic alter {name} --replication-factor {REPLICATION_FACTOR}"
+            f"the cluster has nodes for {factor} of {pending} replicas. The topic gets the others"
+            f" when the cluster has {pending} nodes"
+        )
+    elif factor % 2 == 0:
+        failures.warn(
+            f"a majority of the replicas must be up, so {factor} survive no more failures than"
+            f" {factor - 1}"
         )
 
 
@@ -220,10 +224,12 @@ def purge(
 
 
 def _topic_dict(topic: pb.TopicInfo) -> dict[str, Any]:
+    pending = topic.pending_replication_factor
     return {
         "name": topic.name,
         "topic_id": topic.topic_id,
         **as_dict(topic.config),
+        **({"pending_replication_factor": pending} if pending else {}),
         "hash_slots": topic.hash_slots,
         "partition_epoch": topic.partition_epoch,
         "created_at_ms": topic.created_at_ms,

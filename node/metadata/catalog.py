@@ -27,6 +27,7 @@ class TopicCatalog(RoutingTables, Catalog):
         **Catalog.handlers,
         t.CreateTopic: apply_topics.create_topic,
         t.AlterTopic: apply_topics.alter_topic,
+        t.RaiseReplication: apply_topics.raise_replication,
         t.BeginGrowth: apply_growth.begin_growth,
         t.FinishGrowth: apply_growth.finish_growth,
         t.DeleteTopic: apply_topics.delete_topic,
@@ -59,6 +60,11 @@ class TopicCatalog(RoutingTables, Catalog):
         x.DropBindings: apply_routing.drop_bindings,
         x.ImportTopology: apply_routing.import_topology,
     }
+
+    @property
+    def is_unused(self) -> bool:
+        rows = self.users, self.acls, self.quotas, self.exchanges, self.bindings
+        return super().is_unused and not any(rows)
 
     def place_of(self, group_id: int) -> tuple[str, int] | None:
         """Returns a group's topic name and partition; None for the controller or a deleted one."""

@@ -3,7 +3,6 @@ with retries, and refusals translated into public errors."""
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
@@ -17,6 +16,7 @@ from cluster.controller.model import (
     REPLICAS_MAX,
     RUNNING_OPERATIONS_MAX,
 )
+from cluster.interfaces import shown as shown
 from node.metadata.catalog import TopicCatalog
 from node.metadata.objects import commands as o
 from node.metadata.objects.model import ALL_OBJECTS_BYTES_MAX, OBJECTS_MAX
@@ -55,12 +55,6 @@ _PUBLIC_REASONS: dict[str, str] = {
 
 def public_reason(reason: str) -> str:
     return _PUBLIC_REASONS.get(reason, str(reason))
-
-
-def shown(identity: str) -> str:
-    """Hashes a cluster id or an incarnation for display to clients. With the real value, anyone who
-    can reach the peer port could impersonate a member."""
-    return hashlib.sha256(identity.encode()).hexdigest()[:32] if identity else ""
 
 
 class CatalogAccess:

@@ -24,6 +24,7 @@ from prometheus_client.registry import Collector
 
 from cluster.api import Cluster
 from node.metadata.catalog import TopicCatalog
+from node.metadata.topics.replication import fragile_topics
 from node.observability.counters import Histogram, NodeCounters
 from node.observability.replica_metrics import gauge, replica_metrics
 from node.observability.tls_metrics import tls_metrics
@@ -116,6 +117,7 @@ class NodeCollector(Collector):
         for node_id in cluster.peers:
             alive.add_metric([str(node_id)], cluster.is_alive(node_id))
         yield alive
+        yield from _membership(sources)
         yield gauge(
             "clock_skew_seconds",
             "This node's wall clock minus the median of all nodes' clocks.",
@@ -184,6 +186,23 @@ _ROCKSDB = (
     ),
     ("block_cache_bytes", "Memory that RocksDB's block cache takes.", "block-cache-usage"),
 )
+
+
+def _membership(sources: Sources) -> Iterator[Metric]:
+    foreign = GaugeMetricFamily(
+        "quorumq_peer_foreign",
+        "1 while a node of another cluster answers at the other node's address, else 0.",
+        labels=["peer_id"],
+    )
+    for node_id in sources.cluster.peers:
+        occupant = sources.cluster.occupant(node_id)
+        foreign.add_metric([str(node_id)], occupant is not None and occupant.has_cluster)
+    yield foreign
+    yield gauge(
+        "fragile_topics",
+        "Topics with fewer than three replicas, in a cluster of more than one node.",
+        len(fragile_topics(sources.catalog)),
+    )
 
 
 def _requests(counters: NodeCounters) -> Iterator[Metric]:

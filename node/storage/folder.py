@@ -28,7 +28,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from cluster.interfaces import LostDurableData, StorageError
+from cluster.interfaces import LostDurableData, StorageError, shown
 from node.config import default_of
 from node.startup import (
     DataFolderInUse,
@@ -150,18 +150,22 @@ class DataFolder:
         bound = self._identity.cluster_id or self._identity.former_cluster_id
         if bound is not None and bound != cluster_id:
             raise WrongDataFolder(
-                f"{self.path} belongs to cluster {bound}, not to {cluster_id}: check the peers"
-                " configured, or use another folder"
+                f"{self.path} belongs to cluster {shown(bound)}, not to {shown(cluster_id)}: check"
+                " the peers configured, or use another folder"
             )
         if self._identity.cluster_id is None:
             self._write_identity(replace(self._identity, cluster_id=cluster_id))
 
-    def set_aside(self, reason: str) -> None:
+    def set_aside(self, reason: str, *, rejoins: str | None = None) -> None:
         """Quarantines all data after a loss, such as a corrupt log or checkpoint, and continues
-        with a new incarnation and a new, empty `engine`. Raises StartupError."""
+        with a new incarnation and a new, empty `engine`. Raises StartupError.
+
+        `rejoins` is the id of the cluster to return to, if it is not that of the data.
+        """
         self.engine.close()
         self._set_aside(reason)
-        self._initialise(self._identity)
+        former = rejoins or self._identity.former_cluster_id
+        self._initialise(replace(self._identity, former_cluster_id=former))
 
     def disk_free_bytes(self) -> int:
         status = os.statvfs(self.path)

@@ -77,6 +77,8 @@ CASES = {
         ],
         {**JOB, "peer_id": "3"},
     ),
+    "QuorumqForeignNode": gauge("quorumq_peer_foreign", 1, 1, 0, labels={**JOB, "peer_id": "3"}),
+    "QuorumqFragileTopics": gauge("quorumq_fragile_topics", 60, 2, 0, "2", JOB),
     "QuorumqNoTargets": AlertCase(6, [("up", NODE, "1 stale", "0x200")], {}),
     "QuorumqNotReady": gauge("quorumq_ready", 1, 0, 1),
     # Neither one isolated node nor a healthy topic of the same name elsewhere may decide.

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from cluster.identity import OPEN_METHODS_PREFIX, Identity, may_talk
+from cluster.identity import Identity, may_talk
 from cluster.interfaces import CatchUpChunk, CatchUpRequest, Envelope, PeerError, Receiver
 from cluster.peer_server import closing
 from cluster.tasks import FailureReader, TaskGroup
@@ -298,6 +298,7 @@ class SimTransport:
         self._links: dict[int, asyncio.Task[None]] = {}
         self._outgoing: dict[int, _Stream] = {}
         self._incoming: dict[int, _Stream] = {}
+        self._refusals: dict[int, PeerError] = {}  # of the latest attempt to open a stream
 
     def set_peer(self, node_id: int, endpoint: str | None) -> None:
         if self.closed or self._endpoints.get(node_id) == endpoint:
@@ -326,7 +327,8 @@ class SimTransport:
         stream = self._outgoing.get(node_id)
         if node_id not in self._endpoints or (stream is not None and stream.alive):
             return None
-        return PeerError("UNREACHABLE", f"no stream to node {node_id}")
+        unreachable = PeerError("UNREACHABLE", f"no stream to node {node_id}")
+        return self._refusals.get(node_id, unreachable)
 
     async def call(
         self, node_id: int, method: str, request: bytes, *, timeout_ms: int, endpoint: str = ""
@@ -379,11 +381,11 @@ class SimTransport:
         if self._incoming.get(stream.sender.node_id) is stream:
             del self._incoming[stream.sender.node_id]
 
-    def admit(self, caller: Identity, to_node_id: int, *, is_open: bool = False) -> None:
+    def admit(self, caller: Identity, to_node_id: int, method: str = "") -> None:
         """The rules of cluster/peer_service.py."""
         mine = self.identity
         theirs = caller.cluster_id
-        if not may_talk(mine.cluster_id, theirs, is_open=is_open):
+        if not may_talk(mine.cluster_id, theirs, method):
             raise PeerError("WRONG_CLUSTER", f"{mine.cluster_id!r} here, {theirs!r} there")
         if to_node_id not in (0, mine.node_id):
             raise PeerError("WRONG_NODE", f"this is node {mine.node_id}, not node {to_node_id}")
@@ -407,13 +409,16 @@ class SimTransport:
         try:
             target = self._network.listener(endpoint)
             if target is None or target is self:
+                self._refusals.pop(node_id, None)
                 return None
             await self._network.cross(self, target)
             target.admit(self.identity, node_id)
             stream = _Stream(self._network, self, target)
             target.accept(stream)
-        except PeerError:
+        except PeerError as error:
+            self._refusals[node_id] = error
             return None
+        self._refusals.pop(node_id, None)
         try:
             await self._network.cross(target, self)
         except PeerError:
@@ -447,7 +452,7 @@ class SimTransport:
         if lost and network.chance(0.5):
             await asyncio.get_running_loop().create_future()  # until the caller's timeout
         await network.cross(self, target, len(request))
-        target.admit(self.identity, node_id, is_open=method.startswith(OPEN_METHODS_PREFIX))
+        target.admit(self.identity, node_id, method)
         answer = await self._served(target, target.serve(self.node_id, method, request), method)
         if lost:
             await asyncio.get_running_loop().create_future()

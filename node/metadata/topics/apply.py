@@ -5,7 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster import features
-from cluster.controller.apply_groups import create_groups, delete_groups, refuse_groups
+from cluster.controller.apply_groups import (
+    create_groups,
+    delete_groups,
+    refuse_groups,
+    refuse_replication,
+)
 from cluster.controller.apply_operations import start_replication_change
 from cluster.controller.commands import CatalogReason, CatalogRefused, CatalogReply, Done
 from cluster.controller.model import identity
@@ -22,6 +27,7 @@ from node.metadata.topics.commands import (
     NamedProducerOpened,
     OpenNamedProducer,
     ProducerIdsAllocated,
+    RaiseReplication,
     SetIdleMarks,
     SubscriptionAltered,
     SubscriptionCreated,
@@ -125,6 +131,27 @@ def alter_topic(tables: TopicTables, command: AlterTopic) -> CatalogReply:
         )
     )
     return TopicAltered(settings_version=version, operation_id=operation_id)
+
+
+def may_raise_replication(tables: TopicTables, topic: Topic, factor: int) -> bool:
+    # A restore or a growth has placed its partitions for the present factor.
+    if factor <= topic.replication_factor or topic.is_hidden or topic.pending_partitions:
+        return False
+    added = (factor - topic.replication_factor) * len(topic.group_ids)
+    return refuse_replication(tables, factor, added=added) is None
+
+
+def raise_replication(tables: TopicTables, command: RaiseReplication) -> CatalogReply:
+    """Starts no operations, because thousands of topics would fill their list for a day."""
+    factor = command.replication_factor
+    for topic_id, version in zip(command.topic_ids, command.settings_versions, strict=False):
+        topic = tables.topic_by_id(topic_id)
+        if topic is None or topic.settings_version != version:
+            continue
+        if may_raise_replication(tables, topic, factor):
+            # The new settings version makes an alteration that carries the old factor stale.
+            tables.put(replace(topic, replication_factor=factor, settings_version=version + 1))
+    return Done()
 
 
 def delete_topic(tables: TopicTables, command: DeleteTopic) -> CatalogReply:

@@ -53,6 +53,16 @@ class AlterTopic(CatalogCommand):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RaiseReplication(CatalogCommand):
+    """Raises the replication factor of each topic that still has its entry of `settings_versions`,
+    if the cluster allows it. A repeat changes nothing."""
+
+    topic_ids: tuple[str, ...]
+    settings_versions: tuple[int, ...]
+    replication_factor: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class BeginGrowth(CatalogCommand):
     """Notes that the topic is to have this many partitions, unless it has them or is growing.
 

@@ -229,10 +229,12 @@ async def with_a_lone_cluster(random: Random) -> tuple[SimCluster, SimNode]:
     await cluster.nodes[3].crash()
     alone = SimNode(cluster, 3)
     alone.incarnation = "x"
+    address, alone.endpoint = alone.endpoint, "founded-here:9500"
     alone.initial_peers = {3: alone.endpoint}
     alone.start()
     await cluster.until(lambda: alone.broker and alone.broker.controller.catalog.members(), "it")
     await alone.stop()
+    alone.endpoint, alone.initial_peers = address, {3: address}
     return cluster, alone
 
 
@@ -312,7 +314,7 @@ def test_a_foreign_node_at_a_former_members_address_ends_nobody() -> None:
         foreign.incarnation = "x"
         foreign.initial_peers = {3: foreign.endpoint}
         me = c.Announcement(
-            node_id=3, incarnation="x", peer_endpoint="node-3:9500", advertised="node-3:9400"
+            node_id=3, incarnation="x", peer_endpoint="founded-here:9500", advertised="node-3:9400"
         )
         batch = foreign.engine.new_batch()
         batch.put(MEMBERSHIP_KEY, Membership("other", 1, (me,)).encode())

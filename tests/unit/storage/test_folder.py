@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from cluster.interfaces import shown
 from node.startup import (
     DataFolderInUse,
     DataFolderUnusable,
@@ -105,7 +106,7 @@ def test_a_folder_of_another_node_is_refused(tmp_path: Path) -> None:
 def test_a_folder_of_another_cluster_is_refused(tmp_path: Path) -> None:
     folder = opened(tmp_path)
     folder.bind_cluster("one")
-    with pytest.raises(WrongDataFolder, match="belongs to cluster one, not to two"):
+    with pytest.raises(WrongDataFolder, match=f"cluster {shown('one')}, not to {shown('two')}"):
         folder.bind_cluster("two")
     folder.close()
 
@@ -220,7 +221,7 @@ async def test_a_folder_that_lost_durable_data_is_set_aside_and_never_deleted(
     assert set(left) < set(names(aside))
     assert json.loads((aside / IDENTITY).read_text())["incarnation"] == incarnation
     assert (aside / "reason.txt").read_text().strip() == folder.lost_durable_data
-    with pytest.raises(WrongDataFolder, match="belongs to cluster one"):
+    with pytest.raises(WrongDataFolder, match=f"belongs to cluster {shown('one')}"):
         folder.bind_cluster("two")
     folder.bind_cluster("one")
     folder.close()

@@ -50,10 +50,25 @@ function* clusterProblems(cluster, sample) {
     yield leadingTo("View nodes", href(["nodes"]))(
       "critical",
       "The controller has no leader",
-      `Most nodes are down, or node ${cluster.answering_node_id} is cut off from them. Start the missing nodes and check the network. Until then, topics and users cannot be changed.`,
+      `Most nodes are down, or node ${cluster.answering_node_id} is cut off from them. Start the missing nodes and check the network. Until then, topics and users cannot be changed. If the nodes are lost for good, preview a recovery with quorumq cluster recover --all --dry-run.`,
     );
   }
   for (const node of cluster.nodes) yield* nodeProblems(node, sample);
+  if (cluster.fragile_topic_count) yield fragileTopicsProblem(cluster);
+}
+
+/** @param {Api.GetClusterResponse} cluster */
+function fragileTopicsProblem({ fragile_topic_count: total, fragile_topics: names, nodes }) {
+  const only = total === 1 ? names[0] : undefined;
+  const problem = only
+    ? leadingTo("View settings", topicHref(only, "settings"))
+    : leadingTo("View topics", href(["topics"], { sort: "Replicas" }));
+  const remedy = nodes.length > 2 ? "Raise the replicas to 3." : "Add a third node.";
+  return problem(
+    "warning",
+    `${only ? shortName(only) : plural(total, "topic")} cannot survive the failure of a node`,
+    `A majority of the replicas must be up, so 1 or 2 replicas tolerate no failure. ${remedy}`,
+  );
 }
 
 /** @param {Api.NodeInfo} node
@@ -62,10 +77,28 @@ export function* nodeProblems(node, sample) {
   const problem = leadingTo("View node", href(["nodes", node.node_id]));
   const name = `Node ${node.node_id}`;
   const silent = sample?.unreachable_nodes.find((it) => it.node_id === node.node_id);
+  if (typeof node.foreign_cluster_id === "string") {
+    const which = node.foreign_cluster_id
+      ? `cluster ${node.foreign_cluster_id}`
+      : "another cluster";
+    const advice = `The node at ${node.peer_endpoint} belongs to ${which}, and records sent there do not reach this one. Stop it, and start it with its own or an empty data directory.`;
+    yield problem("critical", `Another cluster answers in place of node ${node.node_id}`, advice);
+    return;
+  }
+  if (node.has_empty_successor) {
+    const advice = "It waits to rejoin the cluster. Its log says what it waits for.";
+    yield problem("critical", `${name} has an empty data directory`, advice);
+    return;
+  }
   if (node.state === "NODE_STATE_DEAD") {
     const advice = `It has been silent for ${duration(node.silent_ms)}. Start it again, or remove it if its disk is lost.`;
     yield problem("critical", `${name} is down`, advice);
     return;
+  }
+  if (node.lists_no_peers) {
+    const advice =
+      "If it loses its disk while the others are down, it founds a second cluster. List all nodes in its peers setting and restart it.";
+    yield problem("warning", `${name} has no other node in its peers`, advice);
   }
   if (node.connection_trouble || silent) {
     const cause = node.connection_trouble || silent?.message;

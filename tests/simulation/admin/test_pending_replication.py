@@ -1,0 +1,118 @@
+"""Topics that took the default replication factor get their replicas when the cluster grows."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+from cluster import features
+from node.cli.cluster import problems_of, warnings_of
+from quorumq import Client
+from tests.conformance.delivery_backends import ClusterBackend
+from tests.simulation.admin_harness import play
+from tests.simulation.backup.harness import BackupScene
+from tests.simulation.cluster import SimCluster
+from tests.simulation.loop import run_simulation
+from tests.simulation.replication.test_claims import grow
+from tests.simulation.sqs.harness import Sqs
+from tests.simulation.whole.environment import repeatable_process
+
+
+async def factors(client: Client) -> dict[str, tuple[int, int]]:
+    """Returns the present and the pending replication factor of each topic."""
+    return {
+        topic.name.removeprefix("default/"): (
+            topic.config.replication_factor,
+            topic.pending_replication_factor,
+        )
+        for topic in await client.admin.list_topics()
+    }
+
+
+def test_defaults_follow_the_cluster_and_chosen_factors_are_reported() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with await ClusterBackend(cluster).connect() as client:
+            admin = client.admin
+            await admin.create_topic("altered")
+            await admin.alter_topic("altered", partitions=2, retention_ms=60_000)
+            await admin.create_topic("chosen", replication_factor=1)
+            await admin.create_topic("pinned")
+            await admin.alter_topic("pinned", replication_factor=1)
+            await admin.create_topic("reset", replication_factor=1)
+            await admin.alter_topic("reset", reset=["replication_factor"])
+            await client.routing.declare_queue("declared")
+            await Sqs(cluster).call("CreateQueue", QueueName="sqs")
+            await client.send("altered", b"early", partition=1)
+            following = ("altered", "reset", "declared", "sqs")
+            chosen = dict.fromkeys(("chosen", "pinned"), (1, 0))
+            assert warnings_of(await admin.get_cluster()) == []
+
+            await grow(cluster, 2)
+            assert await factors(client) == dict.fromkeys(following, (1, 3)) | chosen
+            assert warnings_of(await admin.get_cluster())[0].endswith("Add a third node")
+
+            await grow(cluster, 3)
+            assert await factors(client) == dict.fromkeys(following, (3, 0)) | chosen
+            seen = await admin.get_cluster()
+            assert problems_of(seen) == [], "add-node has waited for the replicas"
+            assert warnings_of(seen)[0].startswith(
+                "2 topics have fewer than 3 replicas and cannot survive the failure of a node:"
+                " default/chosen, default/pinned."
+            )
+            assert len(await admin.list_operations()) == 2, "only those of the new nodes"
+            await admin.create_topic("altered", partitions=2, retention_ms=60_000)
+
+            await admin.alter_topic("reset", replication_factor=1)
+            await cluster.nodes[1].crash()
+        await asyncio.sleep(2.0)
+        async with await ClusterBackend(cluster).connect() as client:
+            assert (await client.admin.get_record("altered", 1, 0)).value == b"early"
+            assert (await factors(client))["reset"] == (1, 0)
+
+    play(scenario, nodes=1)
+
+
+@pytest.mark.longer
+def test_a_topic_restored_on_too_few_nodes_regains_its_factor() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        async with await ClusterBackend(cluster).connect() as client:
+            await client.admin.create_topic("default")
+            await client.admin.create_topic("one", replication_factor=1)
+            scene = BackupScene(cluster, client)
+            await scene.create()
+            async with scene.restored() as small:
+                assert await factors(small) == {"default": (1, 3), "one": (1, 0)}
+            await grow(cluster, 2, 3)
+            await scene.restore(client, {"default": "from-one-node"})
+            assert (await factors(client))["from-one-node"] == (3, 0)
+            await client.admin.create_topic("three", replication_factor=3)
+            await scene.create()
+            async with scene.restored() as small:
+                assert (await factors(small))["three"] == (1, 3)
+
+    with repeatable_process(1):
+        play(scenario, nodes=1)
+
+
+@pytest.mark.longer
+def test_the_factor_rises_only_after_the_upgrade() -> None:
+    async def scenario(random: Random) -> None:
+        cluster = SimCluster(random, nodes=1)
+        first = cluster.nodes[1]
+        first.machine_version_max = features.PENDING_REPLICATION - 1
+        await cluster.start()
+        async with await ClusterBackend(cluster).connect() as client:
+            await client.admin.create_topic("t")
+            await grow(cluster, 2, 3)
+            await asyncio.sleep(2.0)
+            assert await factors(client) == {"t": (1, 3)}
+            await first.stop()
+            first.machine_version_max = features.MACHINE_VERSION
+            first.start()
+            await asyncio.sleep(3.0)
+            assert await factors(client) == {"t": (3, 0)}
+        await cluster.close()
+
+    run_simulation(scenario, seed=1)

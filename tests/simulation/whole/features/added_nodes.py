@@ -1,0 +1,23 @@
+"""Grows a cluster of one node to three during the traffic, which replicates every topic."""
+
+from tests.simulation.whole.environment import WholeNode
+
+
+async def operate(world, random):
+    cluster = world.cluster
+    if world.has_faults or len(cluster.nodes) > 1 or random.random() < 0.8:
+        return
+    await world.some_time(random)
+    for node_id in (2, 3):
+        node = WholeNode(cluster, node_id)
+        node.initial_peers = {**cluster.initial_peers, node_id: node.endpoint}
+        cluster.nodes[node_id] = node
+        node.start()
+    catalog = cluster.nodes[1].broker.catalog
+
+    def is_replicated():
+        groups = [catalog.group(n) for topic in catalog.topics() for n in topic.group_ids]
+        return all(len(group.observed.voters) == 3 for group in groups)
+
+    await cluster.until(is_replicated, "three replicas of every topic")
+    world.facts["nodes added"] += 1
