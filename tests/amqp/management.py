@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from urllib.parse import quote
 
 import aiohttp
 
 from node.local_node import LocalNode
 from tests.integration.http_client import HttpAnswer, HttpCaller
+from tests.kafka.waiting import PATIENCE_S
 
 
 def segment(name: str) -> str:
@@ -32,6 +34,12 @@ class ManagementCaller:
         answer = await self.send("GET", path)
         assert answer.status == 200, answer.body
         return answer.body
+
+    async def until(self, path: str, is_wanted) -> HttpAnswer:
+        async with asyncio.timeout(PATIENCE_S):
+            while not is_wanted(answer := await self.send("GET", path)):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+        return answer
 
     async def refusal(self, method: str, path: str, body=None, **options) -> tuple[int, str]:
         answer = await self.send(method, path, body, **options)

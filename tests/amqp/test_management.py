@@ -8,6 +8,7 @@ import aio_pika
 import pytest
 
 from node.config_values import port_of
+from node.local_cluster import LocalCluster
 from tests.amqp.management import ManagementCaller, segment
 from tests.kafka.waiting import PATIENCE_S
 
@@ -145,6 +146,7 @@ async def test_a_connection_is_found_and_closed_through_another_node(api, cluste
         (shown,) = await api.get(f"{path}/channels")
         assert shown["messages_unacknowledged"] == 1
         assert (await api.get("overview"))["object_totals"]["channels"] >= 1
+        await api.until(f"vhosts/{name}", lambda one: one.body["messages_unacknowledged"] == 1)
 
         assert await api.status("DELETE", path, headers={"X-Reason": "stuck"}) == 204
         assert (await api.get(f"queues/{name}/q"))["messages_ready"] == 1
@@ -168,10 +170,7 @@ async def test_health_checks_pass_and_fail(api, cluster) -> None:
 @pytest.mark.exhaustive
 async def test_health_checks_follow_the_loss_of_nodes(api, cluster, name) -> None:
     async def answers(path: str, status: int):
-        async with asyncio.timeout(PATIENCE_S):
-            while (answer := await api.send("GET", path)).status != status:  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
-        return answer.body
+        return (await api.until(path, lambda answer: answer.status == status)).body
 
     await api.send("PUT", f"queues/{name}/q", {})
     await answers("health/checks/node-is-quorum-critical", 200)
@@ -179,3 +178,17 @@ async def test_health_checks_follow_the_loss_of_nodes(api, cluster, name) -> Non
     assert (await answers("health/checks/node-is-quorum-critical", 503))["queues"]
     cluster.nodes[2].kill()
     assert "no leader" in (await answers("aliveness-test/%2F", 503))["reason"]
+    assert await api.status("GET", f"queues/{name}/q", headers={"Quorumq-Timeout-Ms": "500"}) == 503
+
+
+@pytest.mark.exhaustive
+async def test_permissive_logins_listed_virtual_hosts_and_the_audit_log(tmp_path) -> None:
+    audit = tmp_path / "audit.log"
+    settings = {"auth_mode": "permissive", "amqp_virtual_hosts": "/", "audit_file": str(audit)}
+    async with LocalCluster(1, http=True, settings=settings) as cluster:
+        guest, other = (ManagementCaller(cluster.nodes[1], u, "guest") for u in ("guest", "other"))
+        assert await other.status("GET", "version") == 401
+        assert await guest.refusal("GET", "queues/shop") == (404, "vhost shop not found")
+        assert await guest.status("POST", "definitions", {"queues": [{"name": "q"}]}) == 204
+        assert await guest.status("GET", "health/checks/ready-to-serve-clients") == 503
+    assert "DeclareQueue" in audit.read_text()

@@ -17,10 +17,12 @@ from node.protocols.http.rabbitmq.call import ManagementCall, document, node_nam
 from node.protocols.http.rabbitmq.connections import all_connections
 from node.protocols.http.rabbitmq.exchanges import all_exchanges
 from node.protocols.http.rabbitmq.nodes import own_listeners
-from node.protocols.http.rabbitmq.queues import TOTALS, all_queues, message_stats_of, totals_of
+from node.protocols.http.rabbitmq.queues import TOTALS, all_queues, totals_of
+from quorumq.v1.admin_pb2 import GetStatisticsRequest
 from quorumq.v1.queues_pb2 import QueueInfo
 from quorumq.v1.security_pb2 import WhoAmIRequest
 
+_TOPICS_PER_CALL = 500
 _FEATURE_FLAGS = {
     "implicit_default_bindings": "Every queue is bound to the default exchange",
     "quorum_queue": "Queues are replicated with Raft",
@@ -59,18 +61,8 @@ async def get_overview(call: ManagementCall) -> JsonReply:
             for protocol, endpoint in own_listeners(call).items()
         ],
     }
-    if _wants_counts(call, "object_totals", "queue_totals"):
-        queues = await all_queues(call, with_counts=True)
-        overview["queue_totals"] = totals_of(queues)
-        overview["message_stats"] = message_stats_of(queues)
-        connections = await all_connections(call)
-        overview["object_totals"] = {
-            "connections": len(connections),
-            "channels": sum(connection.channel_count for connection in connections),
-            "queues": len(queues),
-            "exchanges": len(await all_exchanges(call)),
-            "consumers": sum(queue.consumers for queue in queues),
-        }
+    if _wants_counts(call, "object_totals", "queue_totals", "message_stats"):
+        overview |= await _overview_totals(call)
     return listing.single(call, overview)
 
 
@@ -106,11 +98,46 @@ async def who_am_i(call: ManagementCall) -> JsonReply:
     return document({"name": name, "tags": [tag]})
 
 
+async def _overview_totals(call: ManagementCall) -> JsonObject:
+    queues, connections = await _sampled_queues(call), await all_connections(call)
+    rates = [connection.rates for connection in connections]
+    return {
+        "queue_totals": totals_of(queues),
+        "message_stats": {
+            "publish_details": {"rate": sum((one.published_messages for one in rates), 0.0)},
+            "deliver_get_details": {"rate": sum((one.delivered_messages for one in rates), 0.0)},
+        },
+        "object_totals": {
+            "connections": len(connections),
+            "channels": sum(connection.channel_count for connection in connections),
+            "consumers": sum(connection.consumer_count for connection in connections),
+            "queues": len(queues),
+            "exchanges": len(await all_exchanges(call)),
+        },
+    }
+
+
+async def _sampled_queues(call: ManagementCall) -> list[QueueInfo]:
+    """Takes counts from the cluster's shared sample, because probes must not wake every queue."""
+    queues = await all_queues(call)
+    by_place = {(queue.topic, queue.subscription): queue for queue in queues if queue.topic}
+    topics = sorted({topic for topic, _ in by_place})
+    for first in range(0, len(topics), _TOPICS_PER_CALL):
+        request = GetStatisticsRequest(
+            topics=topics[first : first + _TOPICS_PER_CALL], max_items=2 * _TOPICS_PER_CALL
+        )
+        for one in (await call.api.admin.get_statistics(request, call.context)).subscriptions:
+            if (queue := by_place.get((one.topic, one.name))) is not None:
+                queue.ready_messages = one.backlog_records
+                queue.unacknowledged_messages = one.leased_records
+    return queues
+
+
 async def _vhosts(call: ManagementCall) -> list[JsonObject]:
     """Every virtual host exists, so a list has those that are configured or in use."""
     with_counts = _wants_counts(call, *TOTALS)
     queues: dict[str, list[QueueInfo]] = defaultdict(list)
-    for queue in await all_queues(call, with_counts=with_counts):
+    for queue in await (_sampled_queues(call) if with_counts else all_queues(call)):
         queues[queue.namespace].append(queue)
     namespaces = {call.namespace}
     if not call.namespace:
@@ -124,11 +151,10 @@ async def _vhosts(call: ManagementCall) -> list[JsonObject]:
         item: JsonObject = {"name": vhost_of(namespace), "default_queue_type": "classic"}
         item |= {"description": "", "tags": [], "tracing": False}
         if with_counts:
-            own = queues[namespace]
-            item |= totals_of(own) | {"message_stats": message_stats_of(own)}
+            item |= totals_of(queues[namespace])
         items.append(item)
     return items
 
 
 def _wants_counts(call: ManagementCall, *fields: str) -> bool:
-    return not call.is_set("disable_stats") and listing.wants(call, ("message_stats", *fields))
+    return not call.is_set("disable_stats") and listing.wants(call, fields)

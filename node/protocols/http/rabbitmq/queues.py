@@ -24,8 +24,8 @@ _COUNTED = (*TOTALS, "messages_delayed", "consumers", "message_stats", "state")
 _PLACED = ("node", "leader", "members", "online")
 
 
-async def all_queues(call: ManagementCall, *, with_counts: bool = False) -> list[pb.QueueInfo]:
-    request = pb.ListQueuesRequest(with_counts=with_counts, **call.scope)
+async def all_queues(call: ManagementCall) -> list[pb.QueueInfo]:
+    request = pb.ListQueuesRequest(**call.scope)
     return await call.all_pages(call.api.queues.list_queues, request, "queues")
 
 
@@ -95,19 +95,6 @@ def totals_of(infos: Sequence[pb.QueueInfo]) -> JsonObject:
     ready = sum(info.ready_messages for info in infos)
     held = sum(info.unacknowledged_messages for info in infos)
     return dict(zip(TOTALS, (ready + held, ready, held), strict=True))
-
-
-def message_stats_of(infos: Sequence[pb.QueueInfo]) -> JsonObject:
-    stats: JsonObject = {}
-    for name, field in (
-        ("publish", "published"),
-        ("deliver_get", "delivered"),
-        ("ack", "acknowledged"),
-    ):
-        meters = [getattr(info.activity, field) for info in infos]
-        stats[name] = sum(meter.total for meter in meters)
-        stats[f"{name}_details"] = {"rate": round(sum((m.per_second for m in meters), 0.0), 3)}
-    return stats
 
 
 async def _counted_queue(call: ManagementCall, name: str) -> pb.QueueInfo:
@@ -181,5 +168,16 @@ def _counts(info: pb.QueueInfo) -> JsonObject:
         "consumers": info.consumers,
     }
     if info.HasField("activity"):
-        counts["message_stats"] = message_stats_of([info])
+        counts["message_stats"] = _message_stats(info.activity)
     return counts
+
+
+def _message_stats(activity: pb.QueueActivity) -> JsonObject:
+    stats: JsonObject = {}
+    for name, meter in (
+        ("publish", activity.published),
+        ("deliver_get", activity.delivered),
+        ("ack", activity.acknowledged),
+    ):
+        stats |= {name: meter.total, f"{name}_details": {"rate": round(meter.per_second, 3)}}
+    return stats
