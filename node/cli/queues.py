@@ -232,6 +232,8 @@ def _show(ctx: click.Context, queue: pb.QueueInfo) -> None:
     if output.form == "table":
         shown |= _notable(shown.pop("config", None) or {})
         shown["policy"] = _notable(shown.pop("policy", {})) or None
+        for name, meter in shown.pop("activity", {}).items():
+            shown[name] = f"{meter['total']:,} ({meter['per_second']:,.1f}/s)"
     output.one(shown)
 
 
