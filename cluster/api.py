@@ -179,6 +179,7 @@ class Cluster:
         self._founding = Founding(
             me=me,
             may_found=bootstrap.may_found,
+            wait_ms=options.host.founding_wait_ms,
             peers=bootstrap.initial_peers,
             calls=self.calls,
             membership=Membership.decode(stored) if stored else None,
@@ -198,9 +199,8 @@ class Cluster:
         self._claims = Claims(
             me, host, self.controller, self._founding, self._write_membership, platform.failed
         )
-        propose = self.controller.propose
-        self.driver = PartitionDriver(host, self.catalog, propose)
-        self.reconciler = Reconciler(host, self.machine, propose)
+        self.driver = PartitionDriver(host, self.catalog, self.controller.propose)
+        self.reconciler = Reconciler(host, self.machine, self.controller.propose)
         self._balance = LeaderBalance(host, self.machine, self.driver.ask_transfer, options.balance)
         self.machine.on_change(self._catalog_changed)
         self.calls.serve(REGISTER, self._register)

@@ -38,7 +38,7 @@ _CLAIM = peer_method(CLAIM_METHOD, pb.ClaimRequest, pb.Occupant)
 _TIMEOUT_S = 3.0
 _LOCAL_TIMEOUT_MS = 1_000  # for each of the two steps of giving way
 _IDLE_INTERVAL_S = 1.0
-_WATCH_INTERVAL_S = 0.1  # while a member is unreachable; see FOUNDING_ROUNDS in founding.py
+_WATCH_INTERVAL_S = 0.1  # while a member is unreachable; well below founding_wait_ms
 _REPEAT_S = 0.5
 
 

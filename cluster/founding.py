@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict, dataclass, fields
 
@@ -44,9 +45,6 @@ _CALL_TIMEOUT_S = 2.0
 _REGISTER_TIMEOUT_S = 10.0
 _PAUSE_S = 0.2
 _WARN_EVERY_ROUNDS = 25
-# A node without other peers waits this many pauses before it founds a cluster. Members redial every
-# 0.2 s and claim it 0.1 s later. Counting pauses makes a stall of this process count only once.
-FOUNDING_ROUNDS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +125,7 @@ class Founding:
         *,
         me: c.Announcement,
         may_found: bool,
+        wait_ms: int,
         peers: Mapping[int, str],
         calls: PeerCalls,
         membership: Membership | None,
@@ -135,6 +134,7 @@ class Founding:
     ) -> None:
         """`may_found` is False for a node that has lost its data, which must wait for its cluster.
 
+        `wait_ms` is how long a node without other peers waits for a claim before it founds one.
         `peers` maps the ids of all initial members, including this node, to their peer endpoints.
         `keep` stores a membership and returns once it is durable.
         """
@@ -142,6 +142,8 @@ class Founding:
         self._me = me
         self._may_found = may_found
         self._peers = dict(sorted(peers.items()))
+        # Counting pauses instead of time makes a stall of this process count only once.
+        self._rounds_min = math.ceil(wait_ms / (1000 * _PAUSE_S)) if len(peers) == 1 else 0
         self._calls = calls
         self._store_membership = keep
         self._new_cluster_id = new_cluster_id
@@ -178,7 +180,7 @@ class Founding:
         rounds = 0
         while self.membership is None:
             found = await self._poll_peers(
-                has_waited=len(self._peers) > 1 or rounds >= FOUNDING_ROUNDS,
+                has_waited=rounds >= self._rounds_min,
                 warn=rounds % _WARN_EVERY_ROUNDS == _WARN_EVERY_ROUNDS - 1,
             )
             if found is not None:

@@ -14,6 +14,8 @@ class HostOptions:
     peer_silence_ticks      silence after which a peer counts as down
     dead_after_ms           silence after which a peer may be removed, or replaced by an empty node;
                             a paused or restarting node is back by then
+    founding_wait_ms        wait for a claim before a node without other peers founds a cluster;
+                            members redial every 200 ms and claim it 100 ms later (claims.py)
     checkpoint_entries_max  entries applied since the last checkpoint that trigger the next one
     checkpoint_bytes_max    the same in bytes; the limit reached first applies
     replay_entries_max      entries that a restart would replay, over all groups; beyond this, the
@@ -35,6 +37,7 @@ class HostOptions:
     beat_ticks: int = 2
     peer_silence_ticks: int = 10
     dead_after_ms: int = 30_000
+    founding_wait_ms: int = 600
     checkpoint_entries_max: int = 10_000
     checkpoint_bytes_max: int = 64 << 20
     replay_entries_max: int = 25_000

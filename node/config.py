@@ -372,6 +372,12 @@ class NodeConfig:
         " with the same id. Must be equal on all nodes.",
         least=1_000,
     )
+    founding_wait_ms: int = _duration(
+        600,
+        "Time that an empty node with no other `peers` waits for members of its former cluster"
+        " before it founds a new one.",
+        least=0,
+    )
     clock_skew_ms_max: int = _duration(
         500,
         "Maximum deviation from the cluster's median time at which a leader still uses its own"

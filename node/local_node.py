@@ -152,6 +152,8 @@ class LocalNode:
         """Returns at once; see `wait_ready`."""
         assert not self.is_running, f"node {self.node_id} runs already"
         environment = {**os.environ, **self.environment, PARENT_VARIABLE: str(os.getpid())}
+        if self._process is None:  # A node that never ran has no former cluster to wait for.
+            environment.setdefault(config.variable_of("founding_wait_ms"), "0")
         with self.log_path.open("ab") as log:
             self._log_began = log.tell()
             self._process = self._spawn(environment, log)

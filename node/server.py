@@ -495,6 +495,7 @@ def broker_options(config: NodeConfig) -> BrokerOptions:
             beat_ticks=config.heartbeat_ticks,
             peer_silence_ticks=config.election_ticks,
             dead_after_ms=config.dead_after_ms,
+            founding_wait_ms=config.founding_wait_ms,
             checkpoint_entries_max=config.checkpoint_entries_max,
             checkpoint_bytes_max=config.checkpoint_bytes_max,
             replay_entries_max=config.replay_entries_max,

@@ -8,6 +8,7 @@ import pytest
 
 from node.cli import failures
 from node.local_cluster import LocalCluster
+from node.startup import WrongDataFolder
 from quorumq import connect
 from tests.integration.load import WITHIN_S
 from tests.integration.test_cli import quorumq
@@ -54,6 +55,26 @@ async def test_an_unused_second_cluster_is_abandoned(
         strict = await quorumq(cluster, "cluster", "health", "--strict")
         assert (strict.code, strict.out) == (failures.OTHER, "healthy\n")
         assert "node 1 has no other node in `peers`" in strict.err
+
+
+@pytest.mark.exhaustive
+async def test_a_second_cluster_with_data_stops_and_stays_stopped() -> None:
+    async with LocalCluster(1) as cluster:
+        first, second = cluster.nodes[1], cluster.nodes[await cluster.add_node()]
+        await healthy(cluster)
+        del first.settings["peers"]
+        for node_id in cluster.nodes:
+            cluster.kill(node_id)
+        cluster.wipe(1)
+        first.start()
+        await cluster.wait_ready([1])
+        assert (await quorumq(cluster, "topic", "create", "stray")).code == failures.OK
+        second.start()
+        assert await first.wait_ended(timeout_s=WITHIN_S) == WrongDataFolder.exit_code
+        second.kill()
+        first.start()
+        assert await first.wait_ended(timeout_s=WITHIN_S) == WrongDataFolder.exit_code
+        assert "What clients stored here is not in that cluster" in first.log_path.read_text()
 
 
 @pytest.mark.exhaustive

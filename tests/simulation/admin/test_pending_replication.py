@@ -6,14 +6,19 @@ import asyncio
 from random import Random
 
 import pytest
+from kafka.protocol import admin as wire
 
 from cluster import features
 from node.cli.cluster import problems_of, warnings_of
+from node.metadata.topics.replication import pending_factor
 from quorumq import Client
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.admin_harness import play
 from tests.simulation.backup.harness import BackupScene
 from tests.simulation.cluster import SimCluster
+from tests.simulation.kafka.admin import SET, alter
+from tests.simulation.kafka.harness import KafkaCluster, simulate
+from tests.simulation.kafka.test_topic_admin import new, stored
 from tests.simulation.loop import run_simulation
 from tests.simulation.replication.test_claims import grow
 from tests.simulation.sqs.harness import Sqs
@@ -116,3 +121,16 @@ def test_the_factor_rises_only_after_the_upgrade() -> None:
         await cluster.close()
 
     run_simulation(scenario, seed=1)
+
+
+@pytest.mark.longer
+def test_a_kafka_topic_keeps_its_pending_factor_through_config_changes() -> None:
+    async def scenario(cluster: KafkaCluster) -> None:
+        client = cluster.connect()
+        request = wire.CreateTopicsRequest(topics=[new("orders", configs=[("segment.ms", "5")])])
+        assert (await client.call(request, 7)).topics[0].error_code == 0
+        await alter(client, ("retention.ms", SET, "60000"))
+        assert stored(cluster).settings_version == 2
+        assert pending_factor(stored(cluster)) == 3
+
+    simulate(scenario, nodes=1)

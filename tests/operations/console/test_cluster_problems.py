@@ -1,0 +1,24 @@
+"""The overview names the risks that `quorumq cluster health` warns of."""
+
+from __future__ import annotations
+
+import pytest
+
+import quorumq
+from node.local_cluster import LocalCluster
+from tests.operations.console.driver import Console
+
+pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.exhaustive]
+
+
+async def test_fragile_topics_and_an_emptied_node(
+    console: Console, client: quorumq.Client, cluster: LocalCluster
+) -> None:
+    await client.admin.create_topic("pair", replication_factor=2)
+    await console.open("")
+    await console.shows("pair cannot survive the failure of a node")
+    cluster.kill(3)
+    cluster.wipe(3)
+    cluster.nodes[3].start()
+    await console.shows("Node 3 has an empty data directory")
+    await console.photograph("cluster-problems")
