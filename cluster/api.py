@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 from cluster.calls import PeerMethod, peer_method
 from cluster.claims import Claims, MistakenFounding
+from cluster.cluster_time import ClusterTime, SavedTime
 from cluster.controller import commands as c
 from cluster.controller.access import ControllerAccess, ControllerUnavailable
 from cluster.controller.catalog import Catalog
@@ -69,6 +70,7 @@ __all__ = [
     "Changes",
     "Cluster",
     "ClusterOptions",
+    "ClusterTime",
     "Codec",
     "ControllerAccess",
     "ControllerUnavailable",
@@ -87,6 +89,7 @@ __all__ = [
     "RaftRefused",
     "RandomSource",
     "RecoveryRefused",
+    "SavedTime",
     "Throttled",
     "Transferring",
     "UnknownMachineVersion",
@@ -175,6 +178,7 @@ class Cluster:
             failed=platform.failed,
         )
         self.calls = host.calls
+        self.time = host.time
         stored = platform.engine.get(MEMBERSHIP_KEY)
         self._founding = Founding(
             me=me,
@@ -419,6 +423,10 @@ class Cluster:
     def running_clock(self) -> Clock:
         """A clock whose monotonic time excludes pauses of this process."""
         return self.host.running_clock
+
+    def request_flush(self) -> None:
+        """Makes the engine's writes durable soon, without waiting for that."""
+        self.host.request_flush()
 
     def clock_ahead_ms(self) -> int:
         """Returns this node's wall clock minus the median of all nodes' clocks."""

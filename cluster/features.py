@@ -61,3 +61,5 @@ IDLE_MARKS: Final = 11  # The catalog records since when a subscription has been
 KAFKA_SECURITY: Final = 11  # The ACL actions of Kafka's bindings, and single SCRAM credentials.
 KAFKA_CONFIGS: Final = 11  # A topic's settings include its configs as Kafka clients gave them.
 PENDING_REPLICATION: Final = 11  # Topics get their replicas when the cluster has grown.
+TIME_CORRECTION: Final = 11  # The wall time of a partition or the catalog can be set back.
+QUEUE_IDLE_MARKS: Final = 11  # A partition knows since when its queues have been unused.

@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Callable
 
 from cluster.calls import PeerCalls
 from cluster.checkpointer import Checkpointer
+from cluster.cluster_time import ClusterTime
 from cluster.commit_notifier import CommitNotifier
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.entry_repair import EntryRepairer
@@ -87,6 +88,7 @@ class Host:
         self.calls = PeerCalls(transport)
         self.clock = clock
         self.running_clock = RunningClock(clock, tick_ms=options.tick_ms)
+        self.time = ClusterTime(clock, grace_ms=options.clock_jump_grace_ms)
         self.options = options
         self.groups: dict[int, Group] = {}
         self.peers = Peers(node_id, clock, silence_ticks=options.peer_silence_ticks)
@@ -102,7 +104,7 @@ class Host:
         self._turn_scheduled = self._flushing = False
         self._flush_requested = asyncio.Event()
         self._outbox = Outbox(
-            self.peers, transport, clock, posted_bytes_max=options.posted_bytes_max
+            self.peers, transport, self.time, posted_bytes_max=options.posted_bytes_max
         )
         self._ticks = 0
         self._stopped = False
@@ -371,6 +373,12 @@ class Host:
             self._schedule_turn()
         return applied
 
+    def request_flush(self) -> None:
+        """Starts a flush for writes that belong to no group, unless one is running."""
+        if not self._stopped:
+            self._flushing = True
+            self._flush_requested.set()
+
     async def _flush_loop(self) -> None:
         while True:
             await self._flush_requested.wait()
@@ -408,6 +416,7 @@ class Host:
     async def _tick(self) -> None:
         self._ticks += 1
         self.running_clock.tick()
+        self.time.tick()
         if len(self._pending_groups) < _ELECTION_BACKLOG_MAX:
             self._clocks.process_node_failures()
             for group in self._clocks.probe(self._ticks):
@@ -437,6 +446,8 @@ class Host:
         if self._stopped:
             return
         heard = self.peers.heard(peer, envelope.beat)
+        if envelope.beat is not None:
+            self.time.heard(peer.node_id, envelope.beat)
         if heard is News.ANOTHER_PROCESS:
             self._clocks.node_gone(peer.node_id)  # it restarted, so its groups have no leader
         elif heard is News.BACK:

@@ -16,6 +16,7 @@ class HostOptions:
                             a paused or restarting node is back by then
     founding_wait_ms        wait for a claim before a node without other peers founds a cluster;
                             members redial every 200 ms and claim it 100 ms later (claims.py)
+    clock_jump_grace_ms     how long the time skipped by a clock jump stays unconfirmed
     checkpoint_entries_max  entries applied since the last checkpoint that trigger the next one
     checkpoint_bytes_max    the same in bytes; the limit reached first applies
     replay_entries_max      entries that a restart would replay, over all groups; beyond this, the
@@ -38,6 +39,7 @@ class HostOptions:
     peer_silence_ticks: int = 10
     dead_after_ms: int = 30_000
     founding_wait_ms: int = 600
+    clock_jump_grace_ms: int = 600_000
     checkpoint_entries_max: int = 10_000
     checkpoint_bytes_max: int = 64 << 20
     replay_entries_max: int = 25_000

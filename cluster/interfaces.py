@@ -392,6 +392,8 @@ class NodeBeat:
     avoids_leadership   it should not be made a leader
     asks_leads          it needs the complete list of groups that the receiver leads
     disk_full           it rejects records, and may soon reject other entries too
+    ignored_jump_ms     its wall clock minus its steady clock (cluster_time.py)
+    unconfirmed_ms      its steady clock minus its confirmed time
     """
 
     wall_ms: int
@@ -399,6 +401,8 @@ class NodeBeat:
     avoids_leadership: bool = False
     asks_leads: bool = False
     disk_full: bool = False
+    ignored_jump_ms: int = 0
+    unconfirmed_ms: int = 0
 
 
 @dataclass(slots=True)

@@ -8,8 +8,9 @@ lacks them. A write batch per group would cost 3 us per group and turn, while bu
 
 from __future__ import annotations
 
+from cluster.cluster_time import ClusterTime
 from cluster.group import Group
-from cluster.interfaces import Clock, Envelope, NodeBeat, Transport, WriteBatch
+from cluster.interfaces import Envelope, NodeBeat, Transport, WriteBatch
 from cluster.peers import Peers
 from cluster.raft.messages import AppendEntries, Message
 from cluster.wire import data_bytes
@@ -69,12 +70,12 @@ class Outbox:
     """
 
     def __init__(
-        self, peers: Peers, transport: Transport, clock: Clock, *, posted_bytes_max: int
+        self, peers: Peers, transport: Transport, time: ClusterTime, *, posted_bytes_max: int
     ) -> None:
         self.avoids_leadership = False
         self._peers = peers
         self._transport = transport
-        self._clock = clock
+        self._time = time
         self._posted_bytes_max = posted_bytes_max
         self._messages: dict[int, list[tuple[int, Message]]] = {}  # by node id
         self._posted_bytes: dict[int, int] = {}  # entry bytes in those messages
@@ -111,7 +112,6 @@ class Outbox:
                 leads = self._peers.leads_for(node_id)
                 asks = self._peers.asks_leads(node_id)
                 full = self._peers.node_id in self._peers.full
-                node_beat = NodeBeat(
-                    self._clock.wall_ms(), leads, self.avoids_leadership, asks, full
-                )
+                wall_ms, *jumps_ms = self._time.own_times_ms()
+                node_beat = NodeBeat(wall_ms, leads, self.avoids_leadership, asks, full, *jumps_ms)
             self._transport.send(node_id, Envelope(node_beat, messages))

@@ -268,6 +268,8 @@ def _encode_beat(beat: NodeBeat) -> pb.NodeBeat:
         avoids_leadership=beat.avoids_leadership,
         asks_leads=beat.asks_leads,
         disk_full=beat.disk_full,
+        ignored_jump_ms=beat.ignored_jump_ms,
+        unconfirmed_ms=beat.unconfirmed_ms,
     )
     if beat.leads is not None:
         wire.leads.version, wire.leads.since = beat.leads.version, beat.leads.since
@@ -386,7 +388,8 @@ def _decode_beat(wire: pb.NodeBeat) -> NodeBeat:
             raise ValueError(f"{len(group_ids)} led groups with {len(terms)} terms")
         groups = tuple(zip(group_ids, terms, strict=True))
         leads = Leads(groups, wire.leads.version, wire.leads.since)
-    return NodeBeat(wire.wall_ms, leads, wire.avoids_leadership, wire.asks_leads, wire.disk_full)
+    flags = wire.avoids_leadership, wire.asks_leads, wire.disk_full
+    return NodeBeat(wire.wall_ms, leads, *flags, wire.ignored_jump_ms, wire.unconfirmed_ms)
 
 
 def _decode_meta(wire: pb.CheckpointMeta) -> CheckpointMeta:

@@ -113,6 +113,12 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The clock of {{ $labels.instance }} is {{ $value | humanizeDuration }} off the others'."
+      - alert: QuorumqClockJumped
+        # It does not wait, because data is safe only for clock_jump_grace_ms.
+        expr: max by (job) (quorumq_clock_jump_seconds) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "The clocks of {{ $labels.job }} jumped forward by {{ $value | humanizeDuration }}. If they are wrong, correct them before retention and expiry delete data."
       - alert: QuorumqThrottling
         expr: rate(quorumq_throttled_requests_total[5m]) > 0
         for: 10m

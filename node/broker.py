@@ -28,6 +28,8 @@ from node.replica.local import LocalReplica, LocalReplicas
 from node.replica.maintenance import LeaderMaintenance
 from node.replica.store import PartitionStore
 from node.replica.sweeper import CompactionSweeper
+from node.replica.time_corrector import TimeCorrector
+from node.replica.uptime import Uptime
 from node.storage.checkpoints import CheckpointStore
 from node.storage.raft_log import RaftLog
 from node.storage.reclaim import Reclaimer, ReclaimOptions
@@ -83,6 +85,8 @@ class Broker:
             on_deleted=self.reclaimer.deleted,
             damaged=platform.failed,
         )
+        self._uptime = Uptime(cluster)
+        self._corrector = TimeCorrector(self.replicas, interval_ms=options.retention_interval_ms)
         self.router = PartitionRouter(cluster, catalog, self.replicas)
         self.maintenance = LeaderMaintenance(
             self.replicas,
@@ -105,6 +109,8 @@ class Broker:
         self._tasks.start(self.replicas.sweep(), name="sweep")
         self._tasks.start(self.maintenance.run(), name="maintenance")
         self._tasks.start(self.reclaimer.run(), name="reclaim")
+        self._tasks.start(self._uptime.run(), name="uptime")
+        self._tasks.start(self._corrector.run(), name="time-corrector")
         self._start_compaction()
 
     def _start_compaction(self) -> None:
@@ -158,7 +164,10 @@ class Broker:
             reader=self.engine,
             log=log,
             clock=self.cluster.running_clock,
-            clock_offset_ms=self.cluster.clock_ahead_ms,
+            clock_offset_ms=self.cluster.time.offset_ms,
+            unconfirmed_ms=lambda: self.cluster.time.unconfirmed_ms,
+            uptime_since_ms=self._uptime.since_ms,
+            request_correction=self._corrector.request,
             clock_skew_ms_max=self._options.clock_skew_ms_max,
             counters=self.counters,
         )

@@ -383,6 +383,12 @@ class NodeConfig:
         "Maximum deviation from the cluster's median time at which a leader still uses its own"
         " clock.",
     )
+    clock_jump_grace_ms: int = _duration(
+        600_000,
+        "How long retention and expiry ignore the time skipped by a forward jump of the clocks, or"
+        " by a downtime longer than this.",
+        least=0,
+    )
     grace_ms: int = _duration(
         10_000,
         "Time allowed at shutdown to transfer leadership and finish requests.",

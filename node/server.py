@@ -183,7 +183,7 @@ class Node:
         self._tasks.start(opened, name="garbage collector")
         # Before it has found its cluster, which may take long: a supervisor must see that it lives.
         await self._show_metrics(broker, folder, watch, services)
-        self._listeners.prepare(self._server_parts(services), self._tls)
+        self._listeners.prepare(self._server_parts(broker, services), self._tls)
         await self._listen_to_peers(config.peer_listen)
         try:
             await broker.start()
@@ -266,7 +266,7 @@ class Node:
         self._health.add_to(server)
         await self._serve(server, self.config.listen)
 
-    def _server_parts(self, services: Services) -> ServerParts:
+    def _server_parts(self, broker: Broker, services: Services) -> ServerParts:
         return ServerParts(
             config=self.config,
             version=version("quorumq-server"),
@@ -274,7 +274,7 @@ class Node:
             counters=self.counters,
             registry=services.connections,
             cluster_id=lambda: self._grpc_adapter.cluster_id,
-            wall_ms=self.clock.wall_ms,
+            wall_ms=broker.cluster.time.now_ms,
             random_bytes=secrets.token_bytes,
             on_failure=self._task_failed,
             certificate_expires_at_ms=self._certificate_expires_at_ms,
@@ -496,6 +496,7 @@ def broker_options(config: NodeConfig) -> BrokerOptions:
             peer_silence_ticks=config.election_ticks,
             dead_after_ms=config.dead_after_ms,
             founding_wait_ms=config.founding_wait_ms,
+            clock_jump_grace_ms=config.clock_jump_grace_ms,
             checkpoint_entries_max=config.checkpoint_entries_max,
             checkpoint_bytes_max=config.checkpoint_bytes_max,
             replay_entries_max=config.replay_entries_max,

@@ -116,7 +116,7 @@ class Services:
         )
         self._publisher = self._new_publisher(cluster, router, options)
         self._offsets = Offsets(router)
-        wall_ms = cluster.platform.clock.wall_ms
+        wall_ms = cluster.time.now_ms
         self._reading = ReadService(
             ReadContext(router, self._offsets, self._channels, self.draining, counters, wall_ms),
             streams_max=options.read_streams_max,
@@ -129,6 +129,7 @@ class Services:
             channels=self._channels,
             draining=self.draining,
             platform=cluster.platform,
+            wall_ms=wall_ms,
             counters=counters,
             tasks=self._tasks,
             reading=self._reading,
@@ -184,7 +185,7 @@ class Services:
             self._routing,
             names_of=declarations.directory.names_of,
             tasks=tasks,
-            wall_ms=cluster.platform.clock.wall_ms,
+            wall_ms=cluster.time.now_ms,
             counters=counters,
             window=self._publisher.window,
         )
@@ -221,7 +222,7 @@ class Services:
         admin: AdminService,
         options: SecurityOptions,
     ) -> BrokerApi:
-        wall_ms = cluster.platform.clock.wall_ms
+        wall_ms = cluster.time.now_ms
         authenticator = Authenticator(access, options, wall_ms=wall_ms, tasks=self._tasks)
         admission = Admission(
             access, options, authenticator=authenticator, audit=self._audit, counters=counters

@@ -177,12 +177,9 @@ class ControllerAccess:
         )
 
     def _stamp(self) -> c.CatalogStamp:
-        """Returns the times for a command. The wall time is the median of the nodes' clocks:
-        catalog time never decreases, so a single clock running ahead would have a lasting effect.
-        """
-        clock, peers = self._host.clock, self._host.peers
-        elapsed = clock.monotonic_ms() - self._base_monotonic_ms
-        wall_ms = clock.wall_ms() - peers.clock_ahead_ms(peers.node_id)
+        """Returns the times for a command. The wall time is the cluster's, not this node's."""
+        elapsed = self._host.clock.monotonic_ms() - self._base_monotonic_ms
+        wall_ms = self._host.time.now_ms()
         return c.CatalogStamp(log_time_ms=self._base_log_ms + elapsed, wall_ms=wall_ms)
 
     def _leadership_changed(self, term: int, is_leader: bool) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
+from cluster import features
 from cluster.controller.model import (
     CONTROLLER_GROUP_ID,
     GONE_MEMBERS_MAX,
@@ -25,6 +26,8 @@ from cluster.controller.model import (
 from cluster.controller.table import Table
 
 Row = TypeVar("Row")
+
+_AHEAD_MS_MAX = 3_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -216,9 +219,12 @@ class Tables:
         return number
 
     def stamp(self, *, log_time_ms: int, wall_ms: int) -> None:
-        """Advances the catalog's times. Unlike `put`, this does not count as a change."""
+        """Advances the catalog's times. Wall time goes back only if it was far ahead. Unlike `put`,
+        this does not count as a change."""
         now = self.counters
-        log_time_ms, wall_ms = max(now.log_time_ms, log_time_ms), max(now.wall_ms, wall_ms)
+        log_time_ms = max(now.log_time_ms, log_time_ms)
+        if now.machine_version < features.TIME_CORRECTION or now.wall_ms - wall_ms <= _AHEAD_MS_MAX:
+            wall_ms = max(now.wall_ms, wall_ms)
         if (log_time_ms, wall_ms) != (now.log_time_ms, now.wall_ms):
             self._counters.put(replace(now, log_time_ms=log_time_ms, wall_ms=wall_ms))
 

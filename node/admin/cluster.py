@@ -108,6 +108,8 @@ class AdminCluster:
             controller=self._router.leader(CONTROLLER_GROUP_ID),
             nodes=nodes,
             counts=counts,
+            clock_jump_ms=self._cluster.time.jump_ms,
+            clock_jump_may_be_downtime=self._cluster.time.may_be_downtime,
             features=_features(),
             codecs=[records_pb2.CODEC_ZSTD],
             limits=[errors_pb2.Limit(name=n, value=v) for n, v in sorted(self._limits.items())],

@@ -130,7 +130,7 @@ class LeaderSampler:
     def _add_age(self, sums: pb.SubscriptionStatistics, local: LocalReplica, offset: int) -> None:
         with suppress(CorruptRow):
             if (row := local.store.find(offset)) is not None:
-                age_ms = self._cluster.platform.clock.wall_ms() - row.append_time_ms
+                age_ms = self._cluster.time.now_ms() - row.append_time_ms
                 sums.oldest_unsettled_ms = max(sums.oldest_unsettled_ms, age_ms)
 
     async def _step(self, count: int = 1) -> None:

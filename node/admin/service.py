@@ -92,7 +92,7 @@ class AdminService:
         self.records = AdminRecords(
             access=access, router=router, offsets=offsets, views=RecordViews(router, find_queue)
         )
-        wall_ms = cluster.platform.clock.wall_ms
+        wall_ms = cluster.time.now_ms
         self.traces = AdminTraces(
             access,
             TraceOperations(

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Awaitable
+from datetime import timedelta
 from typing import Any
 
 import click
@@ -180,6 +181,8 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
     problems = []
     if not cluster.HasField("controller"):
         problems.append("the controller has no leader")
+    if cluster.clock_jump_ms and not cluster.clock_jump_may_be_downtime:
+        problems.append(_clock_jump(cluster))
     for node in cluster.nodes:
         occupant = _occupant_problem(node)
         if node.state == pb.NODE_STATE_DEAD:
@@ -206,6 +209,17 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
     return problems
 
 
+def _clock_jump(cluster: pb.GetClusterResponse) -> str:
+    span = timedelta(seconds=round(abs(cluster.clock_jump_ms) / 1000))
+    if cluster.clock_jump_ms < 0:
+        return f"the clocks jumped back by {span}. The cluster follows unless they are corrected"
+    cause = ", or the cluster was down that long" if cluster.clock_jump_may_be_downtime else ""
+    return (
+        f"the clocks jumped forward by {span}{cause}. Correct them if they are wrong: after"
+        " clock_jump_grace_ms, retention and expiry delete data by the new time"
+    )
+
+
 def _occupant_problem(node: pb.NodeInfo) -> str:
     """Describes the node that answers in place of a member. Returns "" if there is none."""
     where = f"{node.peer_endpoint}, the address of node {node.node_id}"
@@ -222,7 +236,7 @@ def _occupant_problem(node: pb.NodeInfo) -> str:
 
 def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
     """Returns the risks of a cluster that may be working as configured, one line each."""
-    warnings = []
+    warnings = [_clock_jump(cluster)] if cluster.clock_jump_may_be_downtime else []
     if count := cluster.fragile_topic_count:
         names = list(cluster.fragile_topics)
         if names and count > len(names):

@@ -138,10 +138,11 @@ class IdleSubscriptions:
         if (local := self._router.led_here(topic.group_ids[0])) is None:
             raise RequestRefused("NO_LEADER", "another node leads partition 0")
         wall_ms = local.store.stamp().wall_time_ms
+        has_jumped = local.store.confirmed_ms() < wall_ms
         marks, expired = [], []
         for clock, digest in zip(clocks, digests, strict=True):
             mark = self._observe(clock, digest, wall_ms)
-            if self._schedule(clock, wall_ms):
+            if self._schedule(clock, wall_ms) and not (has_jumped and clock.is_inherited):
                 expired.append(clock.row)
             elif self._is_news(mark, clock.row):
                 marks.append(mark)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
@@ -68,6 +68,7 @@ class ConsumeService:
         draining: asyncio.Event,
         counters: NodeCounters,
         platform: Platform,
+        wall_ms: Callable[[], int],
         tasks: TaskGroup,
         reading: ReadService,
         disk: DiskRoom,
@@ -78,7 +79,7 @@ class ConsumeService:
         self._draining = draining
         self._counters = counters
         self._random = platform.random
-        self._clock = platform.clock
+        self._wall_ms = wall_ms
         self.dead_letters = DeadLetterMover(router, tasks, disk, counters)
         self.dispatchers = DispatcherRegistry(
             router=router,
@@ -147,7 +148,7 @@ class ConsumeService:
             call,
             send,
             draining=draining,
-            wall_ms=self._clock.wall_ms,
+            wall_ms=self._wall_ms,
             count_error=self._counters.count_error,
             hold_ms=_hold_ms(request.consumer, request.subscription),
             partitions=request.partitions,
@@ -259,7 +260,7 @@ class ConsumeService:
             message_bytes_max=check_message_bytes(opened.max_message_bytes),
             accepts_zstd=accepts_zstd(opened.accept_codecs),
             node_id=self._router.node_id,
-            opened_at_ms=self._clock.wall_ms(),
+            opened_at_ms=self._wall_ms(),
             priority=opened.priority,
             is_pooled=True,
         )

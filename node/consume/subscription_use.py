@@ -66,23 +66,26 @@ class SubscriptionUseProbe:
         self, local: LocalReplica, request: pb.SubscriptionUseRequest
     ) -> pb.SubscriptionUse:
         await local.group.read_index()
-        return self._use(local, request.subscription_id)
+        return await self._use(local, request.subscription_id)
 
     async def _many_here(
         self, local: LocalReplica, request: pb.SubscriptionUsesRequest
     ) -> pb.SubscriptionUses:
         await local.group.read_index()
-        return pb.SubscriptionUses(uses=[self._use(local, one) for one in request.subscription_ids])
+        uses = [await self._use(local, one) for one in request.subscription_ids]
+        return pb.SubscriptionUses(uses=uses)
 
-    def _use(self, local: LocalReplica, subscription_id: str) -> pb.SubscriptionUse:
+    async def _use(self, local: LocalReplica, subscription_id: str) -> pb.SubscriptionUse:
         machine = local.store.machine
         if (queue := machine.queues.get(subscription_id)) is not None:
             _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
-            # Pulls that found nothing are known to one leader only.
+            if queue.sessions or leader.supply.watchers:
+                return pb.SubscriptionUse(is_used=True)
+            if mark := await leader.idle_mark.place():
+                return pb.SubscriptionUse(marks=(mark, queue.next_session))
+            # Without a mark, pulls that found nothing are known to one leader only.
             marks = local.store.leader_term, leader.lifetime.pull_count, queue.next_session
-            return pb.SubscriptionUse(
-                is_used=bool(queue.sessions or leader.supply.watchers), marks=marks
-            )
+            return pb.SubscriptionUse(marks=marks)
         if (position := machine.positions.get(subscription_id)) is None:
             return pb.SubscriptionUse()
         return pb.SubscriptionUse(

@@ -123,6 +123,11 @@ class NodeCollector(Collector):
             "This node's wall clock minus the median of all nodes' clocks.",
             cluster.clock_ahead_ms() / 1000,
         )
+        yield gauge(
+            "clock_jump_seconds",
+            "How far the clocks of most nodes have jumped, until the cluster has accepted that.",
+            cluster.time.jump_ms / 1000,
+        )
 
     def _disk(self) -> Iterator[Metric]:
         engine = self._sources.engine

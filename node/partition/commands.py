@@ -79,7 +79,7 @@ class Reason(StrEnum):
 @dataclass(slots=True)
 class Stamp:
     """Carries the proposing leader's clocks, so that replicas never read their own. Log time drives
-    expiry and never jumps; wall time dates records. The machine lets neither decrease."""
+    expiry and never jumps; wall time dates records. Only CorrectTime lets it decrease."""
 
     log_time_ms: int
     wall_time_ms: int
@@ -436,6 +436,25 @@ class FenceSlotMap:
     partition_epoch: int
 
 
+@dataclass(slots=True)
+class CorrectTime:
+    """Sets wall time back to that of the stamp. If that is not earlier, it revokes the corrections
+    that the stamp refutes; see time_corrections.py."""
+
+    stamp: Stamp
+
+
+@dataclass(slots=True)
+class MarkIdle:
+    """Records that the queue with this number has been unused for `idle_ms` of log time. Without
+    `is_idle`, it removes that mark."""
+
+    stamp: Stamp
+    queue: int
+    is_idle: bool
+    idle_ms: int
+
+
 Command = (
     Append
     | SkipOffsets
@@ -459,6 +478,8 @@ Command = (
     | ExpireProducers
     | Configure
     | SetMachineVersion
+    | CorrectTime
+    | MarkIdle
 )
 
 
@@ -625,6 +646,11 @@ class SlotMapFenced:
     boundary_offset: int
 
 
+@dataclass(slots=True)
+class Noted:
+    """Confirms a command that has no result."""
+
+
 Reply = (
     Appended
     | AppendedInPart
@@ -645,6 +671,7 @@ Reply = (
     | ProducersExpired
     | Configured
     | MachineVersionSet
+    | Noted
 )
 
 

@@ -49,6 +49,13 @@ class CompactionProgress:
             del self._marks[0]
         self._has_changed = True
 
+    def restart_retention(self, now_ms: int) -> None:
+        """Restarts the retention of all tombstones, because their times are not reliable."""
+        if self.ended_at_ms:
+            self._marks = [mark._replace(at_ms=now_ms) for mark in self._marks[-1:]]
+            self.ended_at_ms = min(self.ended_at_ms, now_ms)
+            self.expired_until_ms, self._has_changed = 0, True
+
     def expired_offset(self, until_ms: int) -> int:
         """Returns the offset below which all tombstones have been alone since `until_ms`."""
         return max((mark.offset for mark in self._marks if mark.at_ms <= until_ms), default=0)

@@ -21,14 +21,11 @@ class DueTrims:
         self._consumed = ConsumedBatches()
         self._delayed = DelayedBatches()
 
-    def _scan_aged(
-        self, machine: PartitionMachine, stamp: Stamp, batch_at: FindBatch, retention_ms: int
-    ) -> int:
+    def _scan_aged(self, machine: PartitionMachine, batch_at: FindBatch, cutoff_ms: int) -> int:
         """Checks more of the batches that are too old by append time for delayed records.
 
         Returns the end of those checked so far. Sets `is_partial` if more remain.
         """
-        cutoff_ms = stamp.wall_time_ms - retention_ms
         end = first_offset_by_time(
             batch_at,
             first_offset=machine.first_offset,
@@ -45,12 +42,13 @@ class DueTrims:
         stamp: Stamp,
         batch_at: FindBatch,
         *,
-        retention_ms: int,
+        cutoff_ms: int | None,
         retention_bytes: int,
         consumed_by: Sequence[str],
     ) -> Trim | None:
-        """Returns the trim that is due, if any. A limit of 0 is disabled. The trim also covers
-        redriven dead letters, and records that all subscriptions in `consumed_by` have settled."""
+        """Returns the trim that is due, if any. Records from before `cutoff_ms` are too old, and
+        a size limit of 0 is disabled. The trim also covers redriven dead letters, and records that
+        all subscriptions in `consumed_by` have settled."""
         first_offset, self.is_partial = machine.first_offset, False
         if retention_bytes > 0:
             first_offset = first_offset_by_bytes(
@@ -64,8 +62,8 @@ class DueTrims:
             first_offset = max(first_offset, min(map(machine.done_below, consumed_by)))
         expired_end = first_offset = max(first_offset, machine.redrives.departed.floor)
         delayed: dict[int, int] = {}
-        if retention_ms > 0:
-            aged_end = self._scan_aged(machine, stamp, batch_at, retention_ms)
+        if cutoff_ms is not None:
+            aged_end = self._scan_aged(machine, batch_at, cutoff_ms)
             expired_end = kept_from = max(expired_end, aged_end)
             if delayed := self._delayed.needed(machine, first_offset):
                 number = min(delayed)

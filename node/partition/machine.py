@@ -31,6 +31,7 @@ from node.partition.commands import (
     Compact,
     Configure,
     Configured,
+    CorrectTime,
     DedupOverflow,
     Deliver,
     Delivered,
@@ -43,6 +44,8 @@ from node.partition.commands import (
     FinishImport,
     Imported,
     MachineVersionSet,
+    MarkIdle,
+    Noted,
     OpenProducer,
     OpenQueue,
     PositionsCommitted,
@@ -73,6 +76,7 @@ from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.dedup import DedupWindow
 from node.partition.fence import SlotMapFence
 from node.partition.holes import Hole, Holes
+from node.partition.idle_marks import IdleMarks
 from node.partition.imports import StateImport
 from node.partition.offset_bits import offsets_of, run_bits
 from node.partition.positions import Positions
@@ -88,6 +92,7 @@ from node.partition.state import (
     UnknownFormat,
     check_version,
 )
+from node.partition.time_corrections import TimeCorrections
 from node.partition.turn_applier import TurnApplier
 
 _CORE = b"core"
@@ -105,8 +110,8 @@ class PartitionMachine:
     """Holds the replicated state of one partition.
 
     Its records have first_offset <= offset < next_offset, except those in `holes` and `compacted`.
-    No hole begins at `first_offset`. `log_time_ms` and `wall_time_ms` never decrease.
-    `stored_bytes_ever` is the size of all batches, including trimmed ones.
+    No hole begins at `first_offset`. `log_time_ms` never decreases, and `wall_time_ms` only by
+    CorrectTime. `stored_bytes_ever` is the size of all batches, including trimmed ones.
     """
 
     def __init__(self, machine_version: int = features.MACHINE_VERSION_MIN) -> None:
@@ -132,6 +137,8 @@ class PartitionMachine:
         self.redrives = Redrives()
         self.imports = StateImport()
         self.fence = SlotMapFence()
+        self.time_corrections = TimeCorrections()
+        self.idle_marks = IdleMarks()
 
     def apply(self, index: int, term: int, command: Command) -> Outcome:
         """Applies the command of the entry at `index`. A command may depend on the entry's `term`,
@@ -264,6 +271,10 @@ class PartitionMachine:
                 reply = self._set_machine_version(command)
             case FenceSlotMap():
                 reply = self.fence.advance(command.partition_epoch, self.next_offset)
+            case CorrectTime():
+                reply = self._correct_time(command.stamp)
+            case MarkIdle():
+                reply = self._mark_idle(command)
             case SkipOffsets() | StageState() | FinishImport():
                 reply = self._import(index, command) or Imported()
             case _:
@@ -318,6 +329,27 @@ class PartitionMachine:
             self.log_time_ms = stamp.log_time_ms
         if stamp.wall_time_ms > self.wall_time_ms:
             self.wall_time_ms = stamp.wall_time_ms
+
+    def _correct_time(self, stamp: Stamp) -> Noted:
+        now = Stamp(self.log_time_ms, stamp.wall_time_ms)
+        if step_ms := self.wall_time_ms - now.wall_time_ms:
+            self.time_corrections.add(
+                now, step_ms, first_offset=self.first_offset, next_offset=self.next_offset
+            )
+        else:
+            self.time_corrections.revoke_refuted(now)
+        self.wall_time_ms = now.wall_time_ms
+        self.compaction.restart_retention(now.wall_time_ms)
+        for queue in self.queues:
+            queue.reschedule(now.wall_time_ms, step_ms)
+        return Noted()
+
+    def _mark_idle(self, command: MarkIdle) -> Noted:
+        if command.is_idle and self.queues.numbered(command.queue) is not None:
+            self.idle_marks.put(command.queue, self.log_time_ms - command.idle_ms)
+        else:
+            self.idle_marks.remove(command.queue)
+        return Noted()
 
     def _append(self, index: int, append: Append) -> Outcome:
         base_offset = self.next_offset
@@ -543,7 +575,9 @@ class PartitionMachine:
     def _drop_subscriptions(self, subscription_ids: tuple[str, ...]) -> PositionsDropped:
         dropped = self.positions.drop(subscription_ids)
         self.origins.drop(subscription_ids)
-        return PositionsDropped(dropped + sum(map(self.queues.drop, subscription_ids)))
+        dropped += sum(map(self.queues.drop, subscription_ids))
+        self.idle_marks.retain(self.queues.numbered)
+        return PositionsDropped(dropped)
 
     @property
     def _positions_max(self) -> int:
@@ -668,12 +702,14 @@ class PartitionMachine:
             b"dedup": self.dedup,
             b"fence": self.fence,
             b"holes": self.holes,
+            b"idle": self.idle_marks,
             b"import": self.imports,
             b"origins": self.origins,
             b"positions": self.positions,
             b"producers": self.producers,
             b"queues": self.queues,
             b"redrives": self.redrives,
+            b"time": self.time_corrections,
         }
 
     @classmethod

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from cluster import features
 from node.partition.commands import (
@@ -343,6 +343,21 @@ class Queue:
         self.settled.move(position)
         self.cursor = position
         return passed
+
+    def reschedule(self, now_ms: int, step_ms: int) -> None:
+        """Adapts the waiting rows to a wall time that was corrected, by `step_ms` if backward.
+
+        A retry keeps its remaining wait. Records that were never delivered become deferred, so the
+        leader derives their due times and expiries again from their corrected append times.
+        """
+        self.has_changed = True
+        for row_id, row in list(self.waiting.items()):
+            if not row.history.delivery_count and (row.due_at_ms or row.history.expires_at_ms):
+                changed = Waiting(row.base_offset, row.bits, _NEVER_DELIVERED, now_ms)
+                self.waiting.reschedule(row_id, changed)
+            elif row.due_at_ms > now_ms:
+                changed = replace(row, due_at_ms=max(now_ms, row.due_at_ms - step_ms))
+                self.waiting.reschedule(row_id, changed)
 
     def purge_ready(self, position: int) -> None:
         """Settles the records below `position` that are neither leased nor given up."""

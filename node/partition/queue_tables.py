@@ -199,6 +199,12 @@ class WaitingTable(RowTable[Waiting]):
         self.delayed_records += added_records if row.due_at_ms else 0
         self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
 
+    def reschedule(self, row_id: int, row: Waiting) -> None:
+        """Replaces a row with one that has the same records and a due time."""
+        if not self[row_id].due_at_ms:
+            self.delayed_records += row.bits.bit_count()
+        self.enlarge(row_id, row, 0)
+
     def remove(self, row_id: int, row: Waiting, bits: int) -> None:
         count = bits.bit_count()
         self.records -= count

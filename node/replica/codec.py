@@ -24,6 +24,7 @@ from node.partition.commands import (
     CommitPositions,
     Compact,
     Configure,
+    CorrectTime,
     DeadLetterOrigin,
     DedupOverflow,
     Deliver,
@@ -34,6 +35,7 @@ from node.partition.commands import (
     FenceSlotMap,
     FinishImport,
     GroupMark,
+    MarkIdle,
     OpenProducer,
     OpenQueue,
     PositionCommit,
@@ -428,3 +430,5 @@ _register(PurgeQueue, "purge_queue", features.LEASE_OPTIONS)
 _register(Compact, "compact", features.COMPACTION)
 _register(EndCompaction, "end_compaction", features.COMPACTION)
 _register(FenceSlotMap, "fence_slot_map", features.GROWTH)
+_register(CorrectTime, "correct_time", features.TIME_CORRECTION)
+_register(MarkIdle, "mark_idle", features.QUEUE_IDLE_MARKS)

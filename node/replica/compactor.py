@@ -83,7 +83,7 @@ class KeyCompactor:
         if (settings := self._settings_in_force(local)) is None:
             return
         store, machine = local.store, local.store.machine
-        progress, now_ms = machine.compaction, store.stamp().wall_time_ms
+        progress, now_ms = machine.compaction, store.confirmed_ms()
         old_end = machine.next_offset
         if settings.compaction_lag_ms:
             old_end = store.offset_appended_at(now_ms - settings.compaction_lag_ms + 1)
@@ -97,7 +97,7 @@ class KeyCompactor:
         may_release = is_held and queues != self._queues_seen.get(local.group_id)
         is_dirty = end > max(progress.scanned_offset, machine.first_offset)
         has_work = is_dirty or may_release or progress.has_expiries(expired_until_ms)
-        if has_work and _is_worthwhile(store, end, now_ms):
+        if has_work and _is_worthwhile(store, end, store.stamp().wall_time_ms):
             submit = partial(self._submit, local, local.group.term, settings)
             await CompactionPass(store, submit, end=end, expired_until_ms=expired_until_ms).run()
             self._queues_seen[local.group_id] = queues

@@ -33,6 +33,7 @@ from node.partition.commands import (
     PRODUCERS_MAX,
     Append,
     Configure,
+    CorrectTime,
     DropPositions,
     EndRedrive,
     ExpireProducers,
@@ -72,9 +73,12 @@ _SKIPPED_BYTES = struct.Struct("<I")
 _CROWDED_EXPIRY_MS = 3_600_000
 _CROWDED_PRODUCERS = PRODUCERS_MAX * 9 // 10
 _BUCKETS_PER_SCAN = 16
+_AHEAD_MS_MAX = 2_000  # Beyond the skew of two leaders, a wall time this far ahead is corrected.
+_IDLE_MS_MIN = 1_000  # A new leader does not make up for less idle time than this.
+_LEASE_LEFT_MS = 60_000  # It leaves consumers this long to extend their leases.
 _SEEK_ROWS = 8  # a seek in the record index costs about as much as this many steps
 # These commands remove queues or their records, which the queues' leaders have to learn.
-_AFFECTS_CONSUMERS = (DropPositions, Redrive, EndRedrive)
+_AFFECTS_CONSUMERS = (DropPositions, Redrive, EndRedrive, CorrectTime)
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +102,11 @@ class PartitionStore:
     """Applies a partition's entries and serves its records. It runs on the event loop only.
 
     - `machine` is read-only for callers, and changes only through `apply`.
-    - `clock_offset_ms()` returns this node's wall clock minus the voters' median, or 0 if unknown.
+    - `clock_offset_ms()` returns this node's wall clock minus the cluster's time.
+    - `unconfirmed_ms()` returns how much of the cluster's time must not count as age yet.
+    - `uptime_since_ms(time)` returns for how long this node has served since that wall time.
+    - `request_correction(group_id)` is called when `due_correction` may return a command.
+    - `corrections` counts the applied ones, and `is_correcting` holds while one is in flight.
     - `machine_version` is the version under which the log's first entry is applied.
     - `listeners` are called after offsets or leadership have changed. They may only wake tasks.
     - `granters` supply the leases of the next Append to be proposed; see Append.grants.
@@ -118,6 +126,9 @@ class PartitionStore:
         machine_version: int,
         consumed: dict[int, None],
         is_only_partition: bool = False,
+        unconfirmed_ms: Callable[[], int] = lambda: 0,
+        uptime_since_ms: Callable[[int], int] = lambda _time_ms: 0,
+        request_correction: Callable[[int], None] = lambda _group_id: None,
     ) -> None:
         self.group_id = group_id
         self.is_only_partition = is_only_partition  # of its topic
@@ -135,6 +146,12 @@ class PartitionStore:
         self._clock = clock
         self._clock_offset_ms = clock_offset_ms
         self._clock_skew_ms_max = clock_skew_ms_max
+        self._ahead_ms_max = _AHEAD_MS_MAX + 2 * clock_skew_ms_max
+        self._unconfirmed_ms = unconfirmed_ms
+        self._uptime_since_ms = uptime_since_ms
+        self._request_correction = request_correction
+        self.corrections = 0
+        self.is_correcting = False
         self._live_index = 1
         self._finished = FinishedEntries()
         self._restored_holes: tuple[Hole, ...] = ()
@@ -167,6 +184,8 @@ class PartitionStore:
             moved |= type(command) in _AFFECTS_CONSUMERS
             if type(command) is FinishImport:
                 self._continue_clocks()  # the log time jumps to that of the backup
+            elif type(command) is CorrectTime:
+                self._follow_corrections()
             for effect in effects:
                 moved = True
                 if type(effect) is RecordsAppended:
@@ -207,7 +226,7 @@ class PartitionStore:
         if (first := self._first_row_above(reader, above)) is None:
             return
         for row in self.live_rows(first.base_offset, reader):
-            yield row.entry_index, *self.index.encode(row)
+            yield row.entry_index, *self.index.stored(row, reader)
 
     def finished_bytes(self, below: int) -> int:
         self._finish_restored_holes()
@@ -251,8 +270,17 @@ class PartitionStore:
             last = min(meta.index, self._log.last_index)  # A catch-up copies only records.
             self._finished = FinishedEntries(range(self._log.first_index, last + 1))
         self._restored_holes = tuple(self.machine.holes)
+        self._follow_corrections()
         self._note_consumed()
         self._notify_listeners()
+
+    def _follow_corrections(self) -> None:
+        """Discards what was derived from the former append times."""
+        corrections = self.machine.time_corrections
+        self.index.correct_times(corrections.append_time_ms if corrections else None)
+        self._due_trims = DueTrims(self._due_times)
+        self.corrections += 1
+        self.is_correcting = False
 
     def _note_consumed(self) -> None:
         if self.machine.is_consumed:
@@ -275,6 +303,7 @@ class PartitionStore:
         self.count_deliveries()
         if is_leader:
             self._continue_clocks()
+            self._log_time_base_ms += self._unlogged_ms()
             self._counters.elections_won += 1
         else:
             self._counters.elections_lost += 1
@@ -285,12 +314,25 @@ class PartitionStore:
         self._log_time_base_ms = self.machine.log_time_ms
         self._monotonic_base_ms = self._clock.monotonic_ms()
         self._stamped_wall_ms = self.machine.wall_time_ms
+        self.is_correcting = False
+
+    def _unlogged_ms(self) -> int:
+        """Returns the time since the last command, which an idle partition would otherwise lose at
+        every election. Part of it may have passed without a leader, so it ends no lease."""
+        machine = self.machine
+        idle_ms = self._uptime_since_ms(machine.wall_time_ms) if machine.wall_time_ms else 0
+        if idle_ms < _IDLE_MS_MIN:
+            return 0
+        ends_ms = (lease.expires_at_ms for one in machine.queues for lease in one.leases.values())
+        if end_ms := min(filter(None, ends_ms), default=0):
+            idle_ms = min(idle_ms, end_ms - machine.log_time_ms - _LEASE_LEFT_MS)
+        return max(0, idle_ms)
 
     # --- commands that the leader proposes -------------------------------------------------------
 
     def stamp(self) -> Stamp:
-        """Returns the times for a new command. Neither ever decreases or precedes the applied
-        state, even across leaders with different clocks. Raises NotLeader."""
+        """Returns the times for a new command. Neither decreases or precedes the applied state,
+        even across leaders with different clocks, except after a correction. Raises NotLeader."""
         if not self.leader_term:
             raise NotLeader("leadership was lost meanwhile")
         elapsed_ms = self._clock.monotonic_ms() - self._monotonic_base_ms
@@ -301,7 +343,40 @@ class PartitionStore:
             self._counters.skewed_stamps += 1
         if wall_ms > self._stamped_wall_ms:
             self._stamped_wall_ms = wall_ms
+        elif wall_ms < self._stamped_wall_ms - self._ahead_ms_max:
+            self._request_correction(self.group_id)
         return Stamp(self._log_time_base_ms + elapsed_ms, self._stamped_wall_ms)
+
+    def confirmed_ms(self) -> int:
+        """Returns the wall time by which records may be deleted for their age. It lags after a
+        forward jump of the clocks, and is 0 while stored times are wrong. Raises NotLeader."""
+        if self.is_correcting:
+            return 0
+        now = self.stamp()
+        if self.machine.time_corrections.has_refuted(now):
+            self._request_correction(self.group_id)
+            return 0
+        if self._cluster_ms() < now.wall_time_ms - self._ahead_ms_max:
+            now.wall_time_ms = self._cluster_ms()
+        return now.wall_time_ms - self._unconfirmed_ms()
+
+    def _cluster_ms(self) -> int:
+        return self._clock.wall_ms() - self._clock_offset_ms()
+
+    def due_correction(self) -> CorrectTime | None:
+        """Returns a command if wall time is ahead of the cluster's, or was wrongly set back."""
+        if self.is_correcting:
+            return None
+        now_ms, corrections = self._cluster_ms(), self.machine.time_corrections
+        if now_ms < max(self._stamped_wall_ms, self.machine.wall_time_ms) - self._ahead_ms_max:
+            elapsed_ms = self._clock.monotonic_ms() - self._monotonic_base_ms
+            return CorrectTime(Stamp(self._log_time_base_ms + elapsed_ms, now_ms))
+        is_due = corrections and corrections.has_refuted(now := self.stamp())
+        return CorrectTime(now) if is_due else None
+
+    def correction_proposed(self, command: CorrectTime) -> None:
+        """Makes the commands behind it carry the corrected time."""
+        self._stamped_wall_ms, self.is_correcting = command.stamp.wall_time_ms, True
 
     def due_trim(
         self, *, retention_ms: int, retention_bytes: int, consumed_by: Sequence[str] = ()
@@ -314,7 +389,7 @@ class PartitionStore:
             self.machine,
             self.stamp(),
             self._locate_batch,
-            retention_ms=retention_ms,
+            cutoff_ms=self.confirmed_ms() - retention_ms if retention_ms > 0 else None,
             retention_bytes=retention_bytes,
             consumed_by=consumed_by,
         )
@@ -421,6 +496,11 @@ class PartitionStore:
         row = self.index.find_by_time(time_ms)
         found = self.machine.next_offset if row is None else row.base_offset
         return min(self.machine.live_offset(found), self.machine.next_offset)
+
+    def offset_after_entry(self, index: int) -> int:
+        """Returns the first offset that a later entry has appended, or else the next offset."""
+        row = self._first_row_above(self._reader, index)
+        return self.machine.next_offset if row is None else row.base_offset
 
     def search_created(
         self, time_ms: int, *, from_offset: int, rows_max: int = 1_000

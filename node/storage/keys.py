@@ -16,6 +16,7 @@
     i                                     replica identity, which outlives all other rows
 
     ff ff ff ff ff ff ff ff | n           the number of the last batch written
+    ff ff ff ff ff ff ff ff | t           the node's time and uptime
 
 Numbers in keys are big-endian, so that keys sort numerically. No group has the id 2^64-1.
 """
@@ -36,6 +37,7 @@ RECLAIMED = b"x"
 IDENTITY = b"i"
 
 COMMIT_NUMBER = b"\xff" * 8 + b"n"
+UPTIME = b"\xff" * 8 + b"t"
 
 _GROUP_ID_MAX = 2**64 - 2
 

@@ -7,7 +7,7 @@ from which the index can be rebuilt.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from cluster.interfaces import CorruptRow, EngineReader, WriteBatch
@@ -63,6 +63,12 @@ class RecordIndex:
         # from before a restart or from another replica may, until the engine has been checked.
         self._floor = OFFSET_MAX
         self._is_floor_checked = False
+        self._corrected_ms: Callable[[int, int], int] | None = None
+
+    def correct_times(self, corrected_ms: Callable[[int, int], int] | None) -> None:
+        """Makes reads return `corrected_ms(base offset, stored time)` as a row's append time."""
+        self._corrected_ms = corrected_ms
+        self._last_put = self._last_read = None
 
     def put(self, batch: WriteBatch, row: RecordRow) -> None:
         if row[0] < self._floor:
@@ -158,6 +164,11 @@ class RecordIndex:
         """Returns the key and the value under which the row is stored."""
         return self._key(row.base_offset), _pack(_VERSION, *row[1:6]) + row.columns
 
+    def stored(self, row: RecordRow, reader: EngineReader) -> tuple[bytes, bytes]:
+        """Like `encode`, for a row that `reader` has returned and that may have been corrected."""
+        key, value = self.encode(row)
+        return key, (self._corrected_ms and reader.get(key)) or value
+
     def _lowest_stored(self) -> int:
         """Returns a lower bound of the base offsets in the engine."""
         try:
@@ -182,7 +193,19 @@ class RecordIndex:
         return None
 
     def _row(self, found: tuple[bytes, bytes]) -> RecordRow:
-        return decode_row(*found)
+        row = decode_row(*found)
+        if self._corrected_ms is None:
+            return row
+        return _appended_at(row, self._corrected_ms(row.base_offset, row.append_time_ms))
+
+
+def _appended_at(row: RecordRow, time_ms: int) -> RecordRow:
+    """Records without a creation time of their own move with the append time."""
+    stored_ms, bounds = row.append_time_ms, (row.created_min_ms, row.created_max_ms)
+    if time_ms == stored_ms:
+        return row
+    low_ms, high_ms = sorted(time_ms if at_ms == stored_ms else at_ms for at_ms in bounds)
+    return row._replace(append_time_ms=time_ms, created_min_ms=low_ms, created_max_ms=high_ms)
 
 
 def decode_row(key: bytes, value: bytes) -> RecordRow:

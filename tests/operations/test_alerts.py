@@ -124,6 +124,9 @@ CASES = {
     ),
     "QuorumqBehind": gauge("quorumq_apply_lag_max_entries", 5, 10_001, 10_000),
     "QuorumqClockOff": gauge("quorumq_clock_skew_seconds", 5, -2, 0.4, "2s"),
+    "QuorumqClockJumped": AlertCase(
+        0, [("quorumq_clock_jump_seconds", NODE, "30+0x200", "0+0x200")], JOB, "30s"
+    ),
     "QuorumqThrottling": AlertCase(
         11, [("quorumq_throttled_requests_total", NODE, "0+1x200", "0 50x200")]
     ),

@@ -43,7 +43,11 @@ def families() -> list[Metric]:
     certificate = CertificateAuthority.create().certificate
     sources: Any = SimpleNamespace(
         cluster=SimpleNamespace(
-            node_id=1, peers=(), clock_ahead_ms=lambda: 0, groups=lambda: (group,)
+            node_id=1,
+            peers=(),
+            clock_ahead_ms=lambda: 0,
+            time=SimpleNamespace(jump_ms=0),
+            groups=lambda: (group,),
         ),
         catalog=TopicCatalog(),
         counters=NodeCounters(),

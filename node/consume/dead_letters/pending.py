@@ -96,14 +96,23 @@ def _start_of(local: LocalReplica, topic: Topic, row: Subscription, queue: Queue
     """Returns the first offset that the subscription has received."""
     start = StartPosition.FromString(row.start)
     if start.HasField("time_ms"):
-        return local.store.offset_appended_at(min(start.time_ms, row.created_at_ms))
+        return _offset_at(local, min(start.time_ms, row.created_at_ms), queue)
     if start.HasField("earliest") or topic.was_added_after(local.partition, row):
         return 0
     if start.HasField("offset"):
         return start.offset
     if queue.number >= RESTORED_QUEUE_NUMBER_MIN:
         return 0  # An earlier release has restored it, and has not kept the time of its start.
-    return local.store.offset_appended_at(row.created_at_ms)
+    return _offset_at(local, row.created_at_ms, queue)
+
+
+def _offset_at(local: LocalReplica, time_ms: int, queue: Queue) -> int:
+    """A time from before a correction may be later than records appended since the opening."""
+    store = local.store
+    offset = store.offset_appended_at(time_ms)
+    if store.machine.time_corrections:
+        return min(offset, store.offset_after_entry(queue.number))
+    return offset
 
 
 def _unsettled(queue: Queue, first: int, count: int) -> int:

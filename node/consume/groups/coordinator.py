@@ -132,7 +132,7 @@ class GroupCoordinator:
 
     async def _sweep(self, term: CoordinatorTerm) -> None:
         """Cleans up the groups that have been empty for EMPTY_GROUP_MS."""
-        catalog, now_ms = self._objects.catalog, self._cluster.platform.clock.wall_ms()
+        catalog, now_ms = self._objects.catalog, self._cluster.time.confirmed_ms()
         if catalog.version == self._clean_version and now_ms < self._clean_until_ms:
             return
         self._clean_version, self._clean_until_ms = catalog.version, math.inf

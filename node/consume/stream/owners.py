@@ -153,7 +153,9 @@ class PartitionOwners:
     def _is_being_created(self, local: LocalReplica, subscription_id: str) -> bool:
         """Returns whether the subscription is so new that its creator may still set its start."""
         row = self._router.catalog.subscription_by_id(subscription_id)
-        return row is None or local.store.stamp().wall_time_ms < row.created_at_ms + _CREATION_MS
+        # The catalog may have dated it by clocks that were ahead.
+        now_ms = local.store.stamp().wall_time_ms
+        return row is None or abs(now_ms - row.created_at_ms) < _CREATION_MS
 
     async def _give_back(
         self, local: LocalReplica, request: own.GiveBackPartitionRequest

@@ -121,6 +121,7 @@ class QueueViews:
             local.note_pull(request.subscription_id)
         if request.renew:
             leader.lifetime.renew()
+            await leader.idle_mark.record_use()
         return _counts(leader)
 
     async def _claim(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
@@ -128,6 +129,7 @@ class QueueViews:
         leader.lifetime.claim()
         if request.renew:
             leader.lifetime.renew()
+            await leader.idle_mark.record_use()
         return _counts(leader)
 
     async def _release(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:

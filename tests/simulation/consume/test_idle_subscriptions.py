@@ -79,13 +79,13 @@ def test_who_pulls_in_vain_or_commits_uses_it() -> None:
 
 
 @pytest.mark.longer
-def test_a_new_leader_gives_it_the_whole_time() -> None:
+def test_a_new_leader_continues_the_idle_time_and_lets_consumers_return() -> None:
     async def scenario(cluster: SimCluster) -> None:
         await create_queue(cluster, idle_expiry_ms=EXPIRY_MS)
         await asyncio.sleep(15.0)
         node = leading_node(cluster)
         await node.crash()
-        assert 20.0 <= await gone_after_s(cluster, "q") <= 34.0
+        assert 10.0 <= await gone_after_s(cluster, "q") <= 15.0
 
     play(scenario)
 

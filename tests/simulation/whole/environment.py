@@ -65,7 +65,7 @@ class WholeCluster(AmqpCluster, KafkaCluster):
 
 
 class WholeFaults(Faults):
-    """Leaves the wall clocks alone, because the ledger checks delays and TTLs against one clock."""
+    """Leaves the wall clocks to features/clock_jumps.py, whose jumps the ledger can judge."""
 
     def __init__(self, cluster, random, group_ids):
         super().__init__(cluster, random, group_ids)

@@ -164,7 +164,7 @@ def test_a_dead_letter_that_can_not_leave_keeps_its_batch_alone(seed: int) -> No
 
     def left() -> list[BatchPlace]:
         trim = due.next(
-            machine, now, partition.batch_at, retention_ms=10, retention_bytes=0, consumed_by=()
+            machine, now, partition.batch_at, cutoff_ms=990, retention_bytes=0, consumed_by=()
         )
         if trim is not None:
             partition.apply(trim)

@@ -53,8 +53,24 @@ function* clusterProblems(cluster, sample) {
       `Most nodes are down, or node ${cluster.answering_node_id} is cut off from them. Start the missing nodes and check the network. Until then, topics and users cannot be changed. If the nodes are lost for good, preview a recovery with quorumq cluster recover --all --dry-run.`,
     );
   }
+  if (cluster.clock_jump_ms) yield clockJumpProblem(cluster);
   for (const node of cluster.nodes) yield* nodeProblems(node, sample);
   if (cluster.fragile_topic_count) yield fragileTopicsProblem(cluster);
+}
+
+/** @param {Api.GetClusterResponse} cluster */
+function clockJumpProblem({ clock_jump_ms: jumpMs, clock_jump_may_be_downtime: mayBeDowntime }) {
+  const problem = leadingTo("View nodes", href(["nodes"]));
+  if (jumpMs < 0) {
+    const advice = "Correct them if they are wrong. Otherwise the cluster follows within a minute.";
+    return problem("warning", `The clocks jumped back by ${duration(-jumpMs)}`, advice);
+  }
+  const cause = mayBeDowntime ? ", or the cluster was down that long" : "";
+  return problem(
+    mayBeDowntime ? "warning" : "critical",
+    `The clocks jumped forward by ${duration(jumpMs)}${cause}`,
+    "Correct them now if they are wrong. After a grace period, 10 minutes by default, retention and expiry delete data by the new time.",
+  );
 }
 
 /** @param {Api.GetClusterResponse} cluster */

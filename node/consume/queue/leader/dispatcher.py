@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from cluster.api import NotLeader, ProposalLost, ProposalOutcomeUnknown, RaftRefused, RandomSource
 from cluster.interfaces import StorageError
+from node.consume.queue.leader.idle_mark import QueueIdleMark
 from node.consume.queue.leader.queue_leader import QueueLeader
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import TURN_US
@@ -52,7 +53,7 @@ class DispatcherContext(NamedTuple):
 
 
 class Dispatcher:
-    """Owns the queue leaders of one partition for one Raft term."""
+    """Owns the queue leaders of one partition for one Raft term, or until its time is corrected."""
 
     def __init__(
         self, local: LocalReplica, topic_id: str, reader: BatchReader, node: DispatcherContext
@@ -60,6 +61,7 @@ class Dispatcher:
         self.local = local
         self.term = local.store.leader_term
         self.has_ended = False
+        self._corrections = local.store.corrections
         self._topic_id = topic_id
         self._reader = reader
         self._budget = reader.budget
@@ -192,7 +194,9 @@ class Dispatcher:
 
     def _is_deposed(self) -> bool:
         """Ends the dispatcher and returns True if its term is over or its group has failed."""
-        is_lost = self.local.store.leader_term != self.term or self.local.group.failure is not None
+        store = self.local.store
+        is_lost = store.leader_term != self.term or self.local.group.failure is not None
+        is_lost |= store.corrections != self._corrections  # Every timer is wrong.
         if is_lost:
             self.end()
         return is_lost
@@ -240,6 +244,7 @@ class Dispatcher:
             wake_later=partial(self._request_turn, number, later=True),
             on_dead_letters=on_dead_letters,
             on_damage=partial(self._node.on_damage, self.local),
+            idle_mark=QueueIdleMark(self.local, number),
             hold=QueueHold(order, self.local, queue, wake) if order.is_added(self.local) else None,
         )
         if settings.rules is not None:
@@ -283,6 +288,8 @@ class Dispatcher:
     def _propose(self) -> None:
         if self._backoff_timer is not None:
             return  # Consumers react at once even to a refused turn, so retrying now would spin.
+        if self.local.store.is_correcting:
+            return  # The turn would mix two times. A new dispatcher follows.
         self._stop_lingering()
         now, index = self.local.store.stamp(), self.local.group.last_index + 1
         leaders, turns = [], []

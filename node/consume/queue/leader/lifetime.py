@@ -7,6 +7,7 @@ from enum import Enum, auto
 from node.consume.queue.leader.census import ConsumerCensus
 from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.leader.dead_letter_progress import DeadLetterProgress
+from node.consume.queue.leader.idle_mark import QueueIdleMark
 from node.metadata.topics.subscription_settings import QueueRules
 from node.replica.store import PartitionStore
 from node.rpc.errors import RequestRefused
@@ -15,6 +16,9 @@ from node.rpc.errors import RequestRefused
 _DEAD_LETTER_GRACE_MS = 500
 # A client has this long between its declaration and the arrival of its consumer.
 _CLAIM_MS = 3_000
+# An idle queue is marked after this time or a quarter of its expiry, so that regular polls cause
+# few writes. The first mark comes sooner, in case leaders change more often than that.
+_MARK_AFTER_MS, _FIRST_MARK_AFTER_MS = 60_000, 1_000
 
 
 class Usage(Enum):
@@ -26,14 +30,18 @@ class Usage(Enum):
 
 
 class QueueLifetime:
-    """Measures idleness in the time that this leader has run, so a new leader starts at zero.
+    """Measures idleness in the time that this leader has run, continuing from the QueueIdleMark.
 
     Only the dead letters of messages that were stored when the queue became unused delay its
     deletion. Otherwise a busy exchange would keep it for ever.
     """
 
     def __init__(
-        self, context: QueueContext, census: ConsumerCensus, dead_letters: DeadLetterProgress
+        self,
+        context: QueueContext,
+        census: ConsumerCensus,
+        dead_letters: DeadLetterProgress,
+        mark: QueueIdleMark,
     ) -> None:
         self.usage = Usage.IN_USE
         self.pull_count = 0  # It includes pulls that found nothing, which leave no session.
@@ -42,12 +50,22 @@ class QueueLifetime:
         self._census = census
         self._dead_letters = dead_letters
         self._pulls_seen = 0
-        self._idle_ms: int | None = None  # None until the first tick after a use
+        self._mark = mark
+        self._mark_after_ms = _FIRST_MARK_AFTER_MS
+        self._idle_ms = self._inherited_idle_ms()  # None until the first tick after a use
         self._unused_at_offset = 0
         self._claimed_ms = self._arrivals_at_claim = 0
 
+    def _inherited_idle_ms(self) -> int | None:
+        """Leaves time for clients that could not reach the queue during the election."""
+        rules, idle_ms = self._settings().rules, self._mark.idle_ms()
+        if idle_ms is None or rules is None or not rules.idle_expiry_ms:
+            return None
+        return min(idle_ms, rules.idle_expiry_ms - min(_CLAIM_MS, rules.idle_expiry_ms // 4))
+
     def renew(self) -> None:
         self._idle_ms = None
+        self._mark.remove()
 
     def claim(self) -> None:
         """Defers `auto_delete` for a client that has declared the queue and is about to consume.
@@ -93,6 +111,11 @@ class QueueLifetime:
             return False
         if elapsed_ms:
             self._idle_ms = 0 if self._idle_ms is None else self._idle_ms + elapsed_ms
+            if rules.idle_expiry_ms:
+                after_ms = min(self._mark_after_ms, rules.idle_expiry_ms // 4)
+                self._mark.update(self._idle_ms, after_ms=max(after_ms, _FIRST_MARK_AFTER_MS))
+                if self._mark.is_set:
+                    self._mark_after_ms = _MARK_AFTER_MS
         if rules.auto_delete and self._census.had_consumer and not self._claimed_ms:
             return True
         grace_ms = 0 if rules.dead_letter_exchange is None else _DEAD_LETTER_GRACE_MS

@@ -20,6 +20,7 @@ from node.consume.queue.leader.activity import ActivityMeter
 from node.consume.queue.leader.consumer_table import ConsumerTable
 from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.leader.dead_letter_progress import DeadLetterProgress
+from node.consume.queue.leader.idle_mark import QueueIdleMark
 from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.leader.lease_expiry import LeaseExpiry
 from node.consume.queue.leader.lifetime import QueueLifetime
@@ -65,6 +66,7 @@ class QueueLeader:
         wake_later: Callable[[], None],
         on_dead_letters: Callable[[], None],
         on_damage: Callable[[StorageError], None],
+        idle_mark: QueueIdleMark,
         hold: QueueHold | None,
     ) -> None:
         self.queue = queue
@@ -85,7 +87,8 @@ class QueueLeader:
         self.activity = ActivityMeter(context)
         self.lease_expiry = LeaseExpiry(queue)
         self.dead_letters = DeadLetterProgress(context, scheduler)
-        self.lifetime = QueueLifetime(context, consumers.census, self.dead_letters)
+        self.idle_mark = idle_mark
+        self.lifetime = QueueLifetime(context, consumers.census, self.dead_letters, idle_mark)
         self.sessions = QueueSessions(context, consumers, scheduler, isolation, self.lifetime)
         self.settlements = QueueSettlements(context, reader, self.sessions, random)
         self.planner = LeasePlanner(context, consumers, scheduler, self.supply, hold, on_damage)

@@ -37,6 +37,8 @@ def declared_expiries_ms(
         ttl_ms = min((ms for ms in (own_ms, queue_ms) if ms is not None), default=None)
         if ttl_ms is None:
             return 0
+        if ttl_ms < -_TICK_MS_MAX:  # `rows_to_drop` must see that the producer has set this time.
+            return max(1, at_ms - at_ms % _TICK_MS_MAX)
         if ttl_ms <= 1:  # A record cannot say 0.
             return appended_ms
         tick_ms = min(_TICK_MS_MAX, 1 << max(0, (ttl_ms // _TICKS_PER_TTL).bit_length() - 1))
@@ -63,6 +65,9 @@ class ExpiryPolicy:
         self._timers: list[tuple[int, int]] = []  # heap of wall time and row
         self._timer_of: dict[int, int] = {}
         self.expired_rows: OrderedDict[int, None] = OrderedDict()  # until they have been dropped
+        # Each expired row is either due to be dropped, or spared in a heap of wall time and row.
+        self._to_drop: OrderedDict[int, None] = OrderedDict()
+        self._spared: list[tuple[int, int]] = []
 
     @property
     def next_at_ms(self) -> int | None:
@@ -77,6 +82,7 @@ class ExpiryPolicy:
         if row is None:
             self._timer_of.pop(row_id, None)
             self.expired_rows.pop(row_id, None)
+            self._to_drop.pop(row_id, None)
         elif row.history.expires_at_ms and row_id not in self._timer_of:
             if len(self._timers) > 2 * len(self._timer_of) + _STALE_MAX:
                 self._timers = [timer for timer in self._timers if timer[1] in self._timer_of]
@@ -95,17 +101,36 @@ class ExpiryPolicy:
             self._budget.spend(ROW_US)
             _, row_id = heappop(self._timers)
             if row_id in self._timer_of:
-                self.expired_rows[row_id] = None
+                self.expired_rows[row_id] = self._to_drop[row_id] = None
                 self._invalidate(row_id)
 
-    def rows_to_drop(self, records_max: int) -> list[int]:
-        """Returns expired rows. Only the last one may exceed `records_max`."""
-        rows, has_time = [], self._budget.time_slice()
-        for row_id in self.expired_rows:
+    def rows_to_drop(self, records_max: int, *, confirmed_ms: int, newer_from: int) -> list[int]:
+        """Returns expired rows. Only the last one may exceed `records_max`.
+
+        A row that has not expired by `confirmed_ms` is spared, because the clocks may be ahead.
+        That does not apply from the offset `newer_from` on, which was appended after their jump,
+        unless the expiry is closer to the time before the jump and thus comes from the producer.
+        """
+        rows, spared, has_time = [], [], self._budget.time_slice()
+        while self._spared and self._spared[0][0] <= confirmed_ms and has_time():
+            self._budget.spend(ROW_US)
+            if (row_id := heappop(self._spared)[1]) in self.expired_rows:
+                self._to_drop[row_id] = None
+        has_time = self._budget.time_slice()
+        for row_id in self._to_drop:
             if records_max <= 0 or not has_time():
                 break
             self._budget.spend(ROW_US)
-            if (row := self._queue.waiting.get(row_id)) is not None:
+            if (row := self._queue.waiting.get(row_id)) is None:
+                continue
+            at_ms = row.history.expires_at_ms
+            is_newer = row.base_offset >= newer_from and 2 * at_ms > confirmed_ms + self._now_ms
+            if at_ms > confirmed_ms and not is_newer:
+                heappush(self._spared, (at_ms, row_id))
+                spared.append(row_id)
+            else:
                 rows.append(row_id)
                 records_max -= row.bits.bit_count()
+        for row_id in spared:
+            del self._to_drop[row_id]
         return rows

@@ -35,6 +35,9 @@ from node.produce.overflow import Overflow
 from node.read.request import ReceiveLimits
 from node.records.compression import COMPRESSED
 
+# A node that crashes may have appended records this long after the time that it last saved.
+_UNSAVED_MS_MAX = 30_000
+
 
 @dataclass(slots=True)
 class TurnPlan:
@@ -272,7 +275,7 @@ class LeaseScheduler:
         queue, backlog, plan = self._queue, self.backlog, self.plan
         end = self._store.machine.next_offset
         if backlog.expiry.expired_rows:
-            plan.dropped = tuple(backlog.expiry.rows_to_drop(self._droppable_records(settings)))
+            plan.dropped = self._rows_to_drop(now_ms, settings)
         # A single active consumer expects its predecessor's records before newer ones.
         if self._suspects.begin_turn(backlog, now_ms) or settings.single_active_consumer:
             self._lease_suspects(leases, now_ms)
@@ -288,6 +291,17 @@ class LeaseScheduler:
         is_drained = not (backlog.ready or backlog.suspects or plan.sorted or backlog.key_order)
         if position == end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
             plan.ahead = self._appends.lease_ahead(leases, queue.cursor, end)
+
+    def _rows_to_drop(self, now_ms: int, settings: QueueSettings) -> tuple[int, ...]:
+        store = self._store
+        confirmed_ms, newer_from = store.confirmed_ms(), store.machine.next_offset
+        if 0 < confirmed_ms < now_ms:
+            margin_ms = min(_UNSAVED_MS_MAX, (now_ms - confirmed_ms) // 2)
+            newer_from = store.offset_appended_at(confirmed_ms + margin_ms + 1)
+        rows = self.backlog.expiry.rows_to_drop(
+            self._droppable_records(settings), confirmed_ms=confirmed_ms, newer_from=newer_from
+        )
+        return tuple(rows)
 
     def _enforce(
         self, rules: QueueRules, leases: LeaseBuilder, late_acks: Mapping[int, int]

@@ -323,6 +323,8 @@ class PullService:
         _, leader = self._dispatchers.queue_leader(local.group_id, request.subscription_id)
         leader.lifetime.pull_count += 1
         local.note_pull(request.subscription_id)
+        if leader.idle_mark.is_set:
+            await leader.idle_mark.record_use()
         holds = request.session_id in leader.queue.session_numbers
         if not holds:
             await _refresh_supply(local, leader)
@@ -364,9 +366,11 @@ class PullService:
     ) -> own.PullPartitionResponse:
         session_id = request.consumer.session_id
         _, leader = self._dispatchers.queue_leader(local.group_id, request.consumer.subscription_id)
-        is_repeat = session_id in leader.queue.session_numbers
         leader.lifetime.pull_count += 1
         local.note_pull(request.consumer.subscription_id)
+        if leader.idle_mark.is_set:
+            await leader.idle_mark.record_use()
+        is_repeat = session_id in leader.queue.session_numbers
         if not is_repeat and not await _may_find_records(local, leader, request):
             return own.PullPartitionResponse()
         changed = asyncio.Event()

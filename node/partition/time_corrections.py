@@ -1,0 +1,94 @@
+"""Keeps the append times of a partition in order after its wall time was set back.
+
+Stored rows are never rewritten. A correction divides the records at an offset: those below it count
+as appended no later than the new time. The clock may itself have been wrong when it went back, and
+would then make old records look even older. The correction is therefore revoked if the clock jumps
+forward again. The earlier records get their times back, and the later ones are dated after them.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_right
+from itertools import accumulate
+from typing import NamedTuple
+
+from node.partition.commands import Stamp
+from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
+
+_SEGMENT = b"time"
+_ROW = struct.Struct("<QQQQ")
+
+
+class _Correction(NamedTuple):
+    """At `log_time_ms`, wall time went back by `step_ms`, which is 0 once that is revoked.
+    `boundary_ms` separates the records below `end_offset` from the later ones."""
+
+    end_offset: int
+    boundary_ms: int
+    step_ms: int
+    log_time_ms: int
+
+    def is_refuted(self, now: Stamp) -> bool:
+        """Returns whether wall time has made up for half of the step, compared with log time."""
+        elapsed_ms = now.log_time_ms - self.log_time_ms
+        gained_ms = now.wall_time_ms - self.boundary_ms - elapsed_ms
+        return elapsed_ms < self.step_ms <= 2 * gained_ms
+
+
+class TimeCorrections:
+    """Lists the corrections in the order of their offsets. It is false if there are none."""
+
+    def __init__(self) -> None:
+        self._corrections: list[_Correction] = []
+        self._end_offsets: list[int] = []
+        self._boundaries_ms: list[int] = []  # each is limited by the later ones
+        self._has_changed = False
+
+    def __bool__(self) -> bool:
+        return bool(self._corrections)
+
+    def append_time_ms(self, offset: int, stored_ms: int) -> int:
+        """Returns the corrected append time of a record."""
+        at, boundaries_ms = bisect_right(self._end_offsets, offset), self._boundaries_ms
+        if at:
+            stored_ms = max(stored_ms, boundaries_ms[at - 1])
+        return min(stored_ms, boundaries_ms[at]) if at < len(boundaries_ms) else stored_ms
+
+    def has_refuted(self, now: Stamp) -> bool:
+        return any(one.is_refuted(now) for one in self._corrections)
+
+    def add(self, now: Stamp, step_ms: int, *, first_offset: int, next_offset: int) -> None:
+        """Records that wall time went back to `now`, and forgets what affects no record."""
+        trimmed = max(0, bisect_right(self._end_offsets, first_offset) - 1)
+        added = _Correction(next_offset, now.wall_time_ms, step_ms, now.log_time_ms)
+        self._replace([*self._corrections[trimmed:], added])
+
+    def revoke_refuted(self, now: Stamp) -> None:
+        corrections, floor_ms = [], 0
+        for one in self._corrections:
+            if one.is_refuted(now):
+                floor_ms = max(floor_ms, min(one.boundary_ms + one.step_ms, now.wall_time_ms))
+            is_raised = floor_ms > one.boundary_ms
+            corrections.append(one._replace(boundary_ms=floor_ms, step_ms=0) if is_raised else one)
+        self._replace(corrections)
+
+    def _replace(self, corrections: list[_Correction]) -> None:
+        self._corrections, self._has_changed = corrections, True
+        self._end_offsets = [one.end_offset for one in corrections]
+        newest_first = (one.boundary_ms for one in reversed(corrections))
+        self._boundaries_ms = list(accumulate(newest_first, min))[::-1]
+
+    def mark_all_changed(self) -> None:
+        self._has_changed = True
+
+    def freeze(self) -> list[FrozenSegment]:
+        has_changed, self._has_changed = self._has_changed, False
+        if not (has_changed and self._corrections):
+            return []
+        data = VERSION_BYTE + b"".join(_ROW.pack(*one) for one in self._corrections)
+        return [(_SEGMENT, lambda: data)]
+
+    def restore(self, name: bytes, data: bytes) -> None:
+        self._replace([_Correction(*row) for row in SegmentReader(name, data).rest(_ROW)])
+        self._has_changed = False
