@@ -11,7 +11,7 @@ from node.api.admission import Admission
 from node.api.connections import ConnectionApi
 from node.api.context import RequestContext
 from node.api.definitions import DefinitionsApi
-from node.api.rules import ADMIN_CLUSTER, AUTHENTICATED, AccessRule
+from node.api.rules import ADMIN_CLUSTER, AUTHENTICATED, CREATE_TOPIC, AccessRule
 from node.api.topology import TopologyApi
 from node.api.trace_access import redact, trace_rule
 from node.auth.permissions import Action, Permission
@@ -20,9 +20,9 @@ from quorumq.v1 import admin_pb2 as pb
 _DESCRIBE_CLUSTER = AccessRule(Action.DESCRIBE, None)
 _DESCRIBE_TOPIC = AccessRule(Action.DESCRIBE)
 _DESCRIBE_SUBSCRIPTION = AccessRule(Action.DESCRIBE, "topic", "subscription")
-_ADMIN_TOPIC = AccessRule(Action.ADMIN)
+_DELETE_RECORDS = AccessRule(Action.DELETE)
+_DELETE_TOPIC = AccessRule(Action.DELETE, "name")
 _ADMIN_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "subscription")
-_DEFINE_TOPIC = AccessRule(Action.ADMIN, "name")
 _DEFINE_SUBSCRIPTION = AccessRule(Action.ADMIN, "topic", "name")
 _DEAD_LETTER_TARGET = AccessRule(Action.PRODUCE, "config.dead_letter_topic", is_optional=True)
 _REDRIVE_SOURCE = AccessRule(Action.ADMIN, "source_topic", "source_subscription")
@@ -49,9 +49,11 @@ class AdminApi:
     def _add_topic_calls(self, service: AdminService, admission: Admission) -> None:
         query, change = admission.query, admission.change
         topics, partitions = service.topics, service.partitions
-        self.create_topic = change("CreateTopic", topics.create_topic, _DEFINE_TOPIC)
-        self.alter_topic = change("AlterTopic", topics.alter_topic, _DEFINE_TOPIC)
-        self.delete_topic = change("DeleteTopic", topics.delete_topic, _DEFINE_TOPIC)
+        self.create_topic = change("CreateTopic", topics.create_topic, CREATE_TOPIC)
+        self.alter_topic = change(
+            "AlterTopic", topics.alter_topic, AccessRule(None, "name"), _alter_topic_rule
+        )
+        self.delete_topic = change("DeleteTopic", topics.delete_topic, _DELETE_TOPIC)
         self.describe_topic = query(
             "DescribeTopic", partitions.describe_topic, AccessRule(Action.DESCRIBE, "name")
         )
@@ -75,7 +77,7 @@ class AdminApi:
         self.get_record = admission.download(
             "GetRecord", partitions.get_record, AccessRule(Action.CONSUME)
         )
-        self.delete_records = change("DeleteRecords", partitions.delete_records, _ADMIN_TOPIC)
+        self.delete_records = change("DeleteRecords", partitions.delete_records, _DELETE_RECORDS)
         self.list_producers = query("ListProducers", partitions.list_producers, _DESCRIBE_TOPIC)
 
     def _add_subscription_calls(self, service: AdminService, admission: Admission) -> None:
@@ -212,3 +214,11 @@ def _redrive_topic_rule(
     """A request with a selection names its dead-letter topic there."""
     prefix = "selection." if request.HasField("selection") else ""
     yield from AccessRule(Action.ADMIN, prefix + "dead_letter_topic")(request, context)
+
+
+def _alter_topic_rule(
+    request: pb.AlterTopicRequest, context: RequestContext
+) -> Iterator[Permission]:
+    changed = {field.name for field, _ in request.config.ListFields()}
+    only_grows = changed.union(request.update_mask.paths) == {"partitions"}
+    return AccessRule(Action.ALTER if only_grows else Action.ADMIN, "name")(request, context)

@@ -11,14 +11,14 @@ from google.protobuf.empty_pb2 import Empty
 from node.admin.service import AdminService
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.context import RequestContext
-from node.api.rules import ADMIN_CLUSTER, AccessRule
+from node.api.rules import ADMIN_CLUSTER, CREATE_TOPIC, AccessRule
 from node.auth.permissions import Action, Permission
 from node.metadata.topics.kafka_configs import kafka_configs_of
 from node.v1 import definitions_pb2 as own
 
 __all__ = ["DefinitionsApi", "LocalStorage", "kafka_configs_of"]
 
-_DEFINE_TOPIC = AccessRule(Action.ADMIN, "name")
+_CONFIGURE_TOPIC = AccessRule(Action.ALTER_CONFIGS, "name")
 _DESCRIBE_CLUSTER = AccessRule(Action.DESCRIBE, None)
 _PARTITIONS_PER_TURN = 200
 
@@ -39,9 +39,9 @@ class DefinitionsApi:
         self._placement = service.placement
         change, definitions = admission.change, service.definitions
         self.define_topic = change(
-            "CreateTopic", definitions.define_topic, _DEFINE_TOPIC, _assignment_rule
+            "CreateTopic", definitions.define_topic, CREATE_TOPIC, _assignment_rule
         )
-        self.configure_topic = change("AlterTopic", definitions.configure_topic, _DEFINE_TOPIC)
+        self.configure_topic = change("AlterTopic", definitions.configure_topic, _CONFIGURE_TOPIC)
         self.reassign_replicas = change(
             "ReassignReplicas", service.placement.reassign_replicas, ADMIN_CLUSTER
         )

@@ -1,7 +1,8 @@
 """Decides who may use a consumer group, from the rights on its subscriptions.
 
 The rights on the topics that members read now keep strangers out. A topic that the group merely
-read in the past locks nobody out. Offsets are also checked one topic at a time.
+read in the past locks nobody out. Offsets are also checked one topic at a time. An ACL entry
+on the group itself admits its principal, whichever topics the group has.
 """
 
 from __future__ import annotations
@@ -18,11 +19,17 @@ def topic_rights(action: Action, group: HostedGroup, topics: Iterable[str]) -> I
     return (Permission(action, topic, group.key) for topic in topics)
 
 
+def is_granted(action: Action, group: HostedGroup, context: RequestContext) -> bool:
+    """Returns whether the caller is unrestricted, or has an ACL entry on the group itself."""
+    authorizer = context.authorizer
+    return authorizer is None or authorizer.allows_group(context.principal, action, group.key)
+
+
 def may_use(
     action: Action, group: HostedGroup, context: RequestContext, claims: Sequence[MemberClaim] = ()
 ) -> bool:
     """`claims` are the members for which the caller speaks, if any."""
-    if context.authorizer is None:
+    if is_granted(action, group, context):
         return True
     is_owner = group.owner == context.principal.name
     if active := group.machine.active_topics():
@@ -43,6 +50,8 @@ def may_join(group: HostedGroup, request: GroupJoin, context: RequestContext) ->
     """The group's creator may join with new topics while members still hold the revoked ones."""
     if not all(map(context.has, topic_rights(Action.CONSUME, group, request.topics))):
         return False
+    if not request.topics and not _may_consume_anything(context):
+        return is_granted(Action.CONSUME, group, context)
     is_owner = group.owner == context.principal.name
     return is_owner or may_use(Action.CONSUME, group, context, [MemberClaim(request.member_id)])
 
@@ -50,4 +59,13 @@ def may_join(group: HostedGroup, request: GroupJoin, context: RequestContext) ->
 def may_delete(group: HostedGroup, context: RequestContext) -> bool:
     """The deletion of a group deletes its subscription in every topic."""
     rights = topic_rights(Action.ADMIN, group, group.guarded_topics())
-    return may_use(Action.ADMIN, group, context) and all(map(context.has, rights))
+    return is_granted(Action.DELETE, group, context) or (
+        may_use(Action.ADMIN, group, context) and all(map(context.has, rights))
+    )
+
+
+def _may_consume_anything(context: RequestContext) -> bool:
+    return context.authorizer is None or any(
+        rule.action in (Action.CONSUME, Action.ADMIN) and not rule.is_on_groups
+        for rule in context.authorizer.rules_of(context.principal)
+    )

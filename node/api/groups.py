@@ -22,7 +22,7 @@ from typing import TypeVar
 from node.api.admission import Admission
 from node.api.changes import admitted_change
 from node.api.context import RequestContext
-from node.api.group_rights import may_delete, may_join, may_use, topic_rights
+from node.api.group_rights import is_granted, may_delete, may_join, may_use, topic_rights
 from node.api.rules import denied, missing_right
 from node.auth.permissions import Action
 from node.consume.groups.commits import Failure, Failures
@@ -96,8 +96,6 @@ class GroupApi:
         """Returns when the rebalance has chosen the members of the next generation."""
         async with self._open("JoinGroup", name, context, None) as (term, group):
             self._require("JoinGroup", context, may_join(group, request, context))
-            if not request.topics and not self._may_consume_anything(context):
-                raise self._denial("JoinGroup", context, denied("the caller may consume nothing"))
             principal = context.principal.name
             return await self._coordinator.membership.join(term, group, request, principal)
 
@@ -195,8 +193,12 @@ class GroupApi:
     async def delete_offsets(
         self, name: str, partitions: Sequence[PartitionName], context: RequestContext
     ) -> Failures:
-        async with self._open("OffsetDelete", name, context, Action.ADMIN) as (term, group):
-            failures = self._forbidden("OffsetDelete", context, Action.ADMIN, group, partitions)
+        async with self._open("OffsetDelete", name, context, None) as (term, group):
+            may_delete_any = is_granted(Action.DELETE, group, context)
+            is_allowed = may_delete_any or may_use(Action.ADMIN, group, context)
+            self._require("OffsetDelete", context, is_allowed)
+            action = Action.DESCRIBE if may_delete_any else Action.ADMIN
+            failures = self._forbidden("OffsetDelete", context, action, group, partitions)
             allowed = [one for one in partitions if one not in failures]
             removal = self._coordinator.removal
             return failures | await self._audited(
@@ -251,7 +253,7 @@ class GroupApi:
     def _require(self, operation: str, context: RequestContext, is_allowed: bool) -> None:
         if not is_allowed:
             # The denial does not name the topic, which the caller may not know.
-            text = f"{context.principal.name} lacks a right on a topic of the consumer group"
+            text = f"{context.principal.name} lacks a right on the consumer group or on its topics"
             raise self._denial(operation, context, denied(text))
 
     def _forbidden(
@@ -274,9 +276,3 @@ class GroupApi:
     def _denial(self, operation: str, context: RequestContext, why: RequestRefused) -> Exception:
         self._admission.record_denial(operation, context, why)
         return why
-
-    def _may_consume_anything(self, context: RequestContext) -> bool:
-        return context.authorizer is None or any(
-            rule.action in (Action.CONSUME, Action.ADMIN)
-            for rule in context.authorizer.rules_of(context.principal)
-        )

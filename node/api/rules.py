@@ -57,6 +57,7 @@ class AccessRule:
 
 
 ADMIN_CLUSTER = AccessRule(Action.ADMIN, None)
+CREATE_TOPIC = AccessRule(Action.CREATE, "name")
 # Any authenticated caller passes. Listings with this rule are filtered by `may_list`.
 AUTHENTICATED = AccessRule(None, None)
 

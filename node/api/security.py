@@ -2,23 +2,56 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from typing import TypeVar
 
-from node.api.admission import Admission
+from google.protobuf.empty_pb2 import Empty
+
+from node.api.admission import AS_REFUSALS, Admission
+from node.api.changes import admitted_change
 from node.api.context import RequestContext
 from node.api.rules import ADMIN_CLUSTER, AUTHENTICATED
-from node.auth.messages import acl_entry
+from node.auth.authorizer import ALL_TOPICS
+from node.auth.messages import ENTRIES_MAX, acl_entry, acl_rules, quota_change
 from node.auth.permissions import Action, AuthMethod, Permission
+from node.auth.scram import SHA_256, SHA_512, SaltedPassword
+from node.auth.scram_admin import scram_iterations
 from node.auth.service import SecurityAdmin
+from node.metadata.security.model import (
+    CONSUMER_GROUP_PREFIX,
+    DEFAULT_PRINCIPAL,
+    AclRule,
+    StoredQuota,
+)
+from node.rpc.errors import RequestRefused
+from node.v1.objects_pb2 import AuditedObject
 from quorumq.v1 import security_pb2 as pb
+
+__all__ = [
+    "ALL_TOPICS",
+    "CONSUMER_GROUP_PREFIX",
+    "DEFAULT_PRINCIPAL",
+    "ENTRIES_MAX",
+    "SHA_256",
+    "SHA_512",
+    "AclRule",
+    "SaltedPassword",
+    "SecurityApi",
+    "acl_entry",
+    "acl_rules",
+]
+
+Q = TypeVar("Q")
 
 _ADMINISTRATOR = Permission(Action.ADMIN)
 
 
 class SecurityApi:
-    """Offers each RPC of security.proto as `await api.security.rpc_name(request, context)`."""
+    """Offers each RPC of security.proto as `await api.security.rpc_name(request, context)`, and
+    further calls for the administrative requests of other protocols."""
 
     def __init__(self, service: SecurityAdmin, admission: Admission) -> None:
+        self._service = service
         self._admission = admission
         query, change = admission.query, admission.change
         self.who_am_i = query("WhoAmI", self._who_am_i, AUTHENTICATED)
@@ -34,6 +67,74 @@ class SecurityApi:
         self.list_acls = query("ListAcls", service.list_acls, ADMIN_CLUSTER)
         self.set_quota = change("SetQuota", service.set_quota, ADMIN_CLUSTER)
         self.list_quotas = query("ListQuotas", service.list_quotas, ADMIN_CLUSTER)
+
+    async def held_permissions(
+        self, permissions: Iterable[Permission], context: RequestContext
+    ) -> list[Permission]:
+        """Returns those of the permissions that the caller has."""
+        with AS_REFUSALS, await self._admission.admit("WhoAmI", context):
+            return list(filter(context.has, permissions))
+
+    async def all_acls(self, operation: str, context: RequestContext) -> list[AclRule]:
+        await self._admit_reader(operation, context)
+        return list(self._admission.catalog.acls)
+
+    async def principal_quotas(self, context: RequestContext) -> list[StoredQuota]:
+        await self._admit_reader("ListQuotas", context)
+        return [quota for quota in self._admission.catalog.quotas.values() if quota.principal]
+
+    async def check_quota(self, request: pb.SetQuotaRequest, context: RequestContext) -> None:
+        """Authorizes and validates the request, but changes nothing."""
+        await self._admit_reader("SetQuota", context)
+        quota_change(request.quota)
+
+    async def scram_iterations(self, context: RequestContext) -> dict[str, dict[str, int]]:
+        """Returns the iterations by user and mechanism, for the users that have a verifier."""
+        await self._admit_reader("ListUsers", context)
+        users = sorted(self._admission.catalog.users.items())
+        return {name: found for name, user in users if (found := scram_iterations(user))}
+
+    async def set_scram_credentials(
+        self, user: str, credentials: Mapping[str, SaltedPassword | None], context: RequestContext
+    ) -> None:
+        """Sets credentials by mechanism, or deletes them for None. A missing user is created."""
+        changes = (f"{'set' if one else 'delete'} {name}" for name, one in credentials.items())
+        await admitted_change(
+            self._admission,
+            "AlterScramCredentials",
+            context,
+            audited=AuditedObject(kind=", ".join(changes), name=user),
+            needs=lambda: [_ADMINISTRATOR],
+            run=lambda: self._service.set_scram_credentials(user, credentials, context),
+        )
+
+    async def for_new_user(
+        self,
+        user: str,
+        change: Callable[[Q, RequestContext], Awaitable[object]],
+        request: Q,
+        context: RequestContext,
+    ) -> None:
+        """Makes a change that concerns a user, and creates the user without a password if it is
+        missing. Kafka's tools give rights and credentials in any order."""
+        try:
+            await change(request, context)
+            return
+        except RequestRefused as refused:
+            if refused.reason != "USER_NOT_FOUND":
+                raise
+        try:
+            await self.create_user(pb.CreateUserRequest(name=user), context)
+        except RequestRefused as refused:
+            if refused.reason != "ALREADY_EXISTS":
+                raise
+        await change(request, context)
+
+    async def _admit_reader(self, operation: str, context: RequestContext) -> None:
+        """Admits an administrator, and waits until this node's catalog is current."""
+        with AS_REFUSALS, await self._admission.admit(operation, context) as ticket:
+            await self._admission.authorize(ticket, Empty(), ADMIN_CLUSTER)
+            await self._service.catch_up(context)
 
     async def _who_am_i(self, _: pb.WhoAmIRequest, context: RequestContext) -> pb.WhoAmIResponse:
         principal = context.principal

@@ -191,10 +191,9 @@ class Authenticator:
 
     def _verifier(self, name: str, mechanism: str) -> str:
         user = self._catalog.users.get(name)
-        if user is None or not user.scram_sha256:
-            # Clients never see the real cluster id, and it is the same on all nodes.
-            return scram.decoy_verifier(name, mechanism, self._catalog.cluster_id)
-        return user.scram_sha256 if mechanism == scram.SHA_256 else user.scram_sha512
+        stored = user and (user.scram_sha256 if mechanism == scram.SHA_256 else user.scram_sha512)
+        # Clients never see the real cluster id, and it is the same on all nodes.
+        return stored or scram.decoy_verifier(name, mechanism, self._catalog.cluster_id)
 
     def why_invalid(self, principal: Principal) -> str:
         """Returns why an authenticated principal is no longer accepted, or an empty string."""
@@ -276,7 +275,7 @@ class Authenticator:
         if user is not None and user.imported_hash:
             check, stored = imported_hashes.matches, user.imported_hash
         else:
-            check, stored = scram.matches, user.scram_sha256 if user is not None else ""
+            check, stored = scram.matches, (user.scram_sha256 or user.scram_sha512) if user else ""
         matches = await asyncio.to_thread(check, credentials.password, stored)
         if user is None or not matches:
             raise _rejected("the user name or password is wrong")

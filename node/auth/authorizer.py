@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 
 from node.auth import server_named
+from node.auth.group_rules import GroupRules
 from node.auth.permissions import Action, Permission, Principal
 from node.metadata.security.model import AclRule
 from node.metadata.security.tables import SecurityTables
 from node.metadata.topics.model import namespace_of
 
 ALL_TOPICS = "*/*"
+
+_OWNER_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.DESCRIBE)
+_USING_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.READ, Action.ADMIN)
+_BLIND_ACTIONS = (Action.CREATE, Action.IDEMPOTENT_WRITE)  # These do not include `describe`.
 
 
 class Authorizer:
@@ -29,9 +34,13 @@ class Authorizer:
             return self._allows_owned(principal, permission, topic)
         for index in self._indexes_of(principal):
             for rule in index.matching(topic):
-                if _covers(rule, permission):
+                if self._covers(rule, permission, principal):
                     return True
         return False
+
+    def allows_group(self, principal: Principal, action: Action, key: str) -> bool:
+        """Returns whether an entry on consumer groups allows the action. `key` is escaped."""
+        return any(index.groups.allows(action, key) for index in self._indexes_of(principal))
 
     def rules_of(self, principal: Principal) -> list[AclRule]:
         """Returns the entries of the principal and of its groups."""
@@ -46,17 +55,27 @@ class Authorizer:
         only the principal's own.
         """
         namespace, is_owner = namespace_of(queue), server_named.is_owner(principal, queue)
-        is_implied = permission.is_for_sending or (
-            is_owner and permission.action is not Action.ADMIN
-        )
+        is_implied = permission.is_for_sending or (is_owner and permission.action in _OWNER_ACTIONS)
         patterns = ("", ALL_TOPICS, f"{namespace}/*", queue)
         for index in self._indexes_of(principal):
             if is_implied and index.is_user_of(namespace):
                 return True
             for rule in index.matching(queue):
-                if (is_owner or rule.topic in patterns) and _covers(rule, permission):
+                is_named = is_owner or rule.topic in patterns
+                if is_named and self._covers(rule, permission, principal):
                     return True
         return False
+
+    def _covers(self, rule: AclRule, permission: Permission, principal: Principal) -> bool:
+        if permission.action is Action.DESCRIBE:
+            if rule.action in _BLIND_ACTIONS:
+                return False
+        elif rule.action is Action.READ and permission.action is Action.CONSUME:
+            name = permission.subscription
+            return name is None or self.allows_group(principal, Action.CONSUME, name)
+        elif rule.action not in (permission.action, Action.ADMIN):
+            return False
+        return permission.via_subscription or rule.subscription in ("", permission.subscription)
 
     def _indexes_of(self, principal: Principal) -> Iterator[_RuleIndex]:
         if self._version != self._catalog.version:
@@ -68,26 +87,29 @@ class Authorizer:
                 rows = self._catalog.acls_of(name)
                 if not rows:
                     continue  # Not caching these keeps the cache within the catalog's limits.
-                index = self._indexes[name] = _RuleIndex(row.rule for row in rows)
+                index = self._indexes[name] = _RuleIndex([row.rule for row in rows])
             yield index
 
 
 class _RuleIndex:
     """Finds the rules that match a topic without a scan, which listings would repeat per topic."""
 
-    def __init__(self, rules: Iterable[AclRule]) -> None:
+    def __init__(self, rules: Sequence[AclRule]) -> None:
+        self.groups = GroupRules(rule for rule in rules if rule.is_on_groups)
         self._by_pattern: dict[str, list[AclRule]] = {}
         self._used_namespaces: set[str] = set()  # `*` stands for all
         for rule in rules:
+            if rule.is_on_groups:
+                continue
             self._by_pattern.setdefault(rule.topic, []).append(rule)
-            if rule.action is not Action.DESCRIBE:
+            if rule.action in _USING_ACTIONS:
                 self._used_namespaces.add(namespace_of(rule.topic or ALL_TOPICS))
         self._prefix_lengths = sorted(
             {len(pattern) - 1 for pattern in self._by_pattern if pattern.endswith("*")}
         )
 
     def is_user_of(self, namespace: str) -> bool:
-        """Returns whether a rule allows more than `describe` on anything in the namespace."""
+        """Returns whether a rule allows producing or consuming anything in the namespace."""
         return namespace in self._used_namespaces or "*" in self._used_namespaces
 
     def matching(self, topic: str | None) -> Iterator[AclRule]:
@@ -96,12 +118,3 @@ class _RuleIndex:
             patterns += (topic, ALL_TOPICS, *(topic[:n] + "*" for n in self._prefix_lengths))
         for pattern in patterns:
             yield from self._by_pattern.get(pattern, ())
-
-
-def _covers(rule: AclRule, permission: Permission) -> bool:
-    if permission.action is not Action.DESCRIBE and rule.action not in (
-        permission.action,
-        Action.ADMIN,
-    ):
-        return False
-    return permission.via_subscription or rule.subscription in ("", permission.subscription)

@@ -9,6 +9,7 @@ from node.auth.authorizer import ALL_TOPICS
 from node.auth.permissions import ANONYMOUS, ROOT_NAME, Action
 from node.metadata.security.commands import ChangeQuota
 from node.metadata.security.model import (
+    CONSUMER_GROUP_PREFIX,
     DEFAULT_PRINCIPAL,
     NAMESPACE_LIMITS,
     PRINCIPAL_LIMITS,
@@ -18,11 +19,14 @@ from node.metadata.security.model import (
     StoredUser,
 )
 from node.metadata.topics.model import NUMBER_MAX, is_short_name, is_topic_name
+from node.metadata.topics.names import NAME_BYTES_MAX
 from node.rpc.errors import RequestRefused, bad_request, check_within
 from node.rpc.field_masks import refuse_unknown_fields
 from quorumq.v1 import security_pb2 as pb
 
 ENTRIES_MAX = 100
+_SUBSCRIPTION_ACTIONS = (Action.CONSUME, Action.DESCRIBE, Action.ADMIN)
+_TOPIC_ACTIONS = (Action.READ, Action.ALTER, Action.ALTER_CONFIGS)
 _USER_NAME = re.compile(r"[A-Za-z0-9._@-]{1,200}")
 _PREFIX = re.compile(r"[A-Za-z0-9._-]{1,200}/[A-Za-z0-9._-]{0,200}\*")
 
@@ -78,29 +82,45 @@ def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
     refuse_unknown_fields(entry, field)
     _check_principal(f"{field}.principal", entry.principal, ("oidc", "group"))
     if int(entry.action) not in tuple(Action):
-        raise bad_request(f"{field}.action", "must be produce, consume, describe or admin")
-    topic = entry.topic if entry.cluster or "/" in entry.topic else f"default/{entry.topic}"
+        raise bad_request(f"{field}.action", "must be an action, such as produce or consume")
+    is_on_groups = entry.topic.startswith(CONSUMER_GROUP_PREFIX)
+    is_complete = entry.cluster or is_on_groups or "/" in entry.topic
+    topic = entry.topic if is_complete else f"default/{entry.topic}"
+    _check_action(entry, field, is_on_groups=is_on_groups)
     if entry.cluster:
         if topic or entry.subscription:
             raise bad_request(f"{field}.cluster", "excludes topic and subscription")
     elif not entry.topic:
         raise bad_request(f"{field}.topic", "is required unless cluster is set")
+    elif is_on_groups:
+        if not 1 <= len(topic.removeprefix(CONSUMER_GROUP_PREFIX).encode()) <= NAME_BYTES_MAX:
+            raise bad_request(f"{field}.topic", f"a group name has 1 to {NAME_BYTES_MAX} bytes")
     elif not (topic == ALL_TOPICS or is_topic_name(topic) or _PREFIX.fullmatch(topic)):
         raise bad_request(
             f"{field}.topic",
             f"{entry.topic[:200]!r} is not [namespace/]topic, [namespace/]prefix* or {ALL_TOPICS}",
         )
-    if entry.subscription:
-        if not is_short_name(entry.subscription):
-            raise bad_request(f"{field}.subscription", "is not a subscription name")
-        if entry.action == pb.ACL_ACTION_PRODUCE:
-            raise bad_request(f"{field}.subscription", "cannot be combined with produce")
+    if entry.subscription and not is_short_name(entry.subscription):
+        raise bad_request(f"{field}.subscription", "is not a subscription name")
     return AclRule(
         principal=entry.principal,
         action=Action(entry.action),
         topic=topic,
         subscription=entry.subscription,
     )
+
+
+def _check_action(entry: pb.AclEntry, field: str, *, is_on_groups: bool) -> None:
+    action = Action(entry.action)
+    name = action.name.lower()
+    if entry.subscription and (is_on_groups or action not in _SUBSCRIPTION_ACTIONS):
+        other = "a consumer group" if is_on_groups else name
+        raise bad_request(f"{field}.subscription", f"cannot be combined with {other}")
+    if is_on_groups and action not in (*_SUBSCRIPTION_ACTIONS, Action.DELETE):
+        raise bad_request(f"{field}.action", f"{name} does not apply to consumer groups")
+    if action in (_TOPIC_ACTIONS if entry.cluster else (Action.IDEMPOTENT_WRITE,)):
+        resource = "the cluster" if entry.cluster else "topics"
+        raise bad_request(f"{field}.action", f"{name} does not apply to {resource}")
 
 
 def acl_entry(rule: AclRule) -> pb.AclEntry:

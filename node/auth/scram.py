@@ -10,6 +10,7 @@ import hashlib
 import hmac
 import secrets
 from base64 import b64decode, b64encode
+from dataclasses import dataclass, field
 
 SHA_256, SHA_512 = "SCRAM-SHA-256", "SCRAM-SHA-512"
 # SCRAM clients repeat this work on every connection, and Kafka allows no more than this.
@@ -17,17 +18,34 @@ ITERATIONS = 16_384
 DIGESTS = {SHA_256: "sha256", SHA_512: "sha512"}
 
 
+@dataclass(frozen=True, slots=True)
+class SaltedPassword:
+    """Holds a password that a client has hashed itself."""
+
+    iterations: int
+    salt: bytes
+    value: bytes = field(repr=False)
+
+
 def make_verifier(
     password: str, mechanism: str, *, salt: bytes | None = None, iterations: int = ITERATIONS
 ) -> str:
     """Returns `mechanism$iterations:salt$StoredKey:ServerKey`, by default with a random salt."""
     salt = secrets.token_bytes(16) if salt is None else salt
-    digest = DIGESTS[mechanism]
-    salted = hashlib.pbkdf2_hmac(digest, password.encode(), salt, iterations)
+    salted = hashlib.pbkdf2_hmac(DIGESTS[mechanism], password.encode(), salt, iterations)
+    return verifier_of(SaltedPassword(iterations, salt, salted), mechanism)
+
+
+def verifier_of(password: SaltedPassword, mechanism: str) -> str:
+    digest, salted = DIGESTS[mechanism], password.value
     stored_key = hashlib.new(digest, hmac.digest(salted, b"Client Key", digest)).digest()
     server_key = hmac.digest(salted, b"Server Key", digest)
-    encoded = [b64encode(part).decode() for part in (salt, stored_key, server_key)]
-    return f"{mechanism}${iterations}:{encoded[0]}${encoded[1]}:{encoded[2]}"
+    encoded = [b64encode(part).decode() for part in (password.salt, stored_key, server_key)]
+    return f"{mechanism}${password.iterations}:{encoded[0]}${encoded[1]}:{encoded[2]}"
+
+
+def iterations_of(verifier: str) -> int:
+    return int(verifier.split("$")[1].partition(":")[0])
 
 
 def verifiers(password: str) -> tuple[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Iterable, Mapping
 
 from cluster import features
 from cluster.controller.commands import CatalogCommand, Done
@@ -11,11 +12,12 @@ from node.auth import messages, scram
 from node.auth.access_keys import new_access_key
 from node.auth.imported_hashes import SaltedHash
 from node.auth.namespace_usage import NamespaceUsage
+from node.auth.scram_admin import verifier_change
 from node.auth.tokens import digest_of, new_token
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.security import commands as s
-from node.metadata.security.model import StoredQuota, StoredUser
+from node.metadata.security.model import AclRule, Action, StoredQuota, StoredUser
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request, check_within
 from node.rpc.paging import page
@@ -67,6 +69,18 @@ class SecurityAdmin:
         version = features.IMPORTED_PASSWORDS if imported_hash else features.SECURITY
         await self._propose(command, Deadline.of(call), version)
         return pb.AlterUserResponse(user=messages.user_info(self._user(request.name)))
+
+    async def set_scram_credentials(
+        self, name: str, credentials: Mapping[str, scram.SaltedPassword | None], call: Call
+    ) -> None:
+        deadline = Deadline.of(call)
+        await self._access.current(deadline)
+        command = verifier_change(name, self._catalog.users.get(name), credentials)
+        await self._propose(command, deadline, features.KAFKA_SECURITY)
+
+    async def catch_up(self, call: Call) -> None:
+        """Returns when this node's catalog has every earlier change."""
+        await self._access.current(Deadline.of(call))
 
     async def delete_user(self, request: pb.DeleteUserRequest, call: Call) -> pb.DeleteUserResponse:
         deadline = Deadline.of(call)
@@ -136,7 +150,7 @@ class SecurityAdmin:
         deadline, rules = Deadline.of(call), messages.acl_rules(request.entries)
         await self._access.current(deadline)
         added = sum(rule not in self._catalog.acls for rule in rules)
-        await self._propose(s.AddAcls(rules=rules), deadline)
+        await self._propose(s.AddAcls(rules=rules), deadline, _version_of(rules))
         return pb.GrantAccessResponse(added=added)
 
     async def revoke_access(
@@ -145,7 +159,7 @@ class SecurityAdmin:
         deadline, rules = Deadline.of(call), messages.acl_rules(request.entries)
         await self._access.current(deadline)
         removed = sum(rule in self._catalog.acls for rule in rules)
-        await self._propose(s.RemoveAcls(rules=rules), deadline)
+        await self._propose(s.RemoveAcls(rules=rules), deadline, _version_of(rules))
         return pb.RevokeAccessResponse(removed=removed)
 
     async def list_acls(self, request: pb.ListAclsRequest, call: Call) -> pb.ListAclsResponse:
@@ -212,3 +226,8 @@ async def _imported_hash(request: pb.AlterUserRequest) -> str:
     except ValueError as error:
         raise bad_request("password_hash", str(error)) from None
     return await asyncio.to_thread(parsed.stored)
+
+
+def _version_of(rules: Iterable[AclRule]) -> int:
+    is_new = any(rule.action > Action.ADMIN or rule.is_on_groups for rule in rules)
+    return features.KAFKA_SECURITY if is_new else features.SECURITY

@@ -24,7 +24,9 @@ _COLUMNS = (
 
 _entry_parameters = options(
     click.argument("principal", shell_complete=complete_user),
-    click.argument("actions", nargs=-1, required=True, type=click.Choice(list(ACTIONS))),
+    click.argument(
+        "actions", nargs=-1, required=True, type=click.Choice(list(ACTIONS)), metavar="ACTION..."
+    ),
     click.option(
         "--topic",
         metavar="PATTERN",
@@ -36,6 +38,11 @@ _entry_parameters = options(
         "--subscription",
         shell_complete=complete_subscription,
         help="Only this subscription of the topics.",
+    ),
+    click.option(
+        "--consumer-group",
+        metavar="PATTERN",
+        help="A Kafka consumer group, or a prefix such as 'billing-*'.",
     ),
     click.option("--cluster", is_flag=True, help="Nodes, users and quotas as well as all topics."),
 )
@@ -57,7 +64,9 @@ def grant(
 ) -> None:
     """Allow a principal some actions on a resource.
 
-    produce and consume include describe, and admin includes all other actions.
+    The main actions are produce, consume, describe and admin. produce and consume include describe,
+    and admin includes all other actions. read, create, delete, alter, alter_configs,
+    describe_configs and idempotent_write are the narrower operations of Kafka's ACLs.
     """
     on = _resource(**given)
     added = run(ctx, lambda client: client.security.grant(principal, actions, **on), changes=True)
@@ -105,8 +114,16 @@ def show_entries(output: Output, entries: Iterable[pb.AclEntry]) -> None:
 
 
 def _resource(
-    topic: str | None, namespace: str | None, subscription: str | None, cluster: bool
+    topic: str | None,
+    namespace: str | None,
+    subscription: str | None,
+    consumer_group: str | None,
+    cluster: bool,
 ) -> dict[str, Any]:
+    if consumer_group is not None:
+        if not consumer_group or cluster or {topic, namespace, subscription} != {None}:
+            raise click.UsageError("--consumer-group takes a name, and excludes other resources")
+        topic = f"consumer-group:{consumer_group}"
     # An unset shell variable must not widen a grant.
     if "" in (topic, namespace, subscription):
         raise click.UsageError("--topic, --namespace and --subscription must not be empty")

@@ -40,6 +40,7 @@ class TopicCatalog(RoutingTables, Catalog):
         t.OpenNamedProducer: apply_topics.open_named_producer,
         s.AddUser: apply_security.add_user,
         s.ChangeUser: apply_security.change_user,
+        s.SetVerifiers: apply_security.set_verifiers,
         s.RemoveUser: apply_security.remove_user,
         s.AddToken: apply_security.add_token,
         s.RemoveToken: apply_security.remove_token,

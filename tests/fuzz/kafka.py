@@ -55,6 +55,7 @@ _REQUESTS = (
     *(admin.CreateTopicsRequest, admin.DeleteTopicsRequest, admin.DeleteRecordsRequest),
     *(admin.DescribeConfigsRequest, admin.IncrementalAlterConfigsRequest),
     *(admin.CreatePartitionsRequest, admin.DescribeGroupsRequest, admin.ListGroupsRequest),
+    *(admin.CreateAclsRequest, admin.DeleteAclsRequest, admin.AlterUserScramCredentialsRequest),
 )
 
 

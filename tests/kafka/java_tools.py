@@ -14,6 +14,7 @@ BUILD = Path(__file__).with_name("build")
 JAVA = ("java", "-Xmx300m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 # These are the classes that the scripts bin/kafka-NAME.sh start.
 _TOOLS = {
+    "acls": "AclCommand",
     "broker-api-versions": "BrokerApiVersionsCommand",
     "cluster": "ClusterTool",
     "configs": "ConfigCommand",

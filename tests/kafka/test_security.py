@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 import pytest_asyncio
@@ -10,7 +12,7 @@ from confluent_kafka import KafkaException, Producer
 
 from node.local_cluster import LocalCluster
 from quorumq import connect
-from tests.kafka.confluent import ConfluentClients, numbers, receive, values
+from tests.kafka.confluent import ConfluentClients, numbers, receive, result, values
 from tests.kafka.programs import output_of
 from tests.kafka.waiting import until
 
@@ -61,18 +63,61 @@ def test_a_wrong_password_is_reported(secure, mechanism) -> None:
         until(lambda: producer.poll(0.1) and "_AUTHENTICATION" in [e.name() for e in errors])
 
 
-def test_the_java_tools_and_kcat_connect(secure, java, name, tmp_path) -> None:
-    module = "org.apache.kafka.common.security.scram.ScramLoginModule"
-    properties = tmp_path / "client.properties"
+def java_settings(
+    cluster: LocalCluster, folder: Path, mechanism: str, module: str, user: str, password: str
+) -> Path:
+    module = f"org.apache.kafka.common.security.{module}"
+    properties = folder / "client.properties"
     properties.write_text(
         "security.protocol=SASL_SSL\n"
-        "sasl.mechanism=SCRAM-SHA-512\n"
-        f'sasl.jaas.config={module} required username="{USER}" password="{PASSWORD}";\n'
+        f"sasl.mechanism={mechanism}\n"
+        f'sasl.jaas.config={module} required username="{user}" password="{password}";\n'
         "ssl.truststore.type=PEM\n"
-        f"ssl.truststore.location={secure.tls.ca_file}\n"
+        f"ssl.truststore.location={cluster.tls.ca_file}\n"
     )
+    return properties
+
+
+def test_the_java_tools_and_kcat_connect(secure, java, name, tmp_path) -> None:
+    login = "SCRAM-SHA-512", "scram.ScramLoginModule", USER, PASSWORD
+    properties = java_settings(secure, tmp_path, *login)
     arguments = f"--topic {name} --command-config {properties}"
     java.run("topics", secure.kafka_bootstrap, f"--create {arguments}")
     java.run("console-producer", secure.kafka_bootstrap, arguments, "secret\n")
     options = [f"-X{key}={value}" for key, value in settings(secure, "SCRAM-SHA-256").items()]
     assert output_of("kcat", "-b", secure.kafka_bootstrap, *options, "-Cet", name) == "secret\n"
+
+
+def test_kafkas_tools_administer_users_and_acls(secure, java, name, tmp_path) -> None:
+    def tool(program: str, arguments: str) -> str:
+        return java.run(program, secure.kafka_bootstrap, f"{arguments} --command-config {root}")
+
+    token = secure.tls.root_token_file.read_text().strip()
+    root = java_settings(secure, tmp_path, "PLAIN", "plain.PlainLoginModule", ":token", token)
+    user, acl = f"--entity-type users --entity-name {name}", f"--allow-principal User:{name}"
+    tool("configs", f"--alter {user} --add-config SCRAM-SHA-512=[iterations=8192,password=secret]")
+    tool("configs", f"--alter {user} --add-config producer_byte_rate=1000000")
+    described = tool("configs", f"--describe {user}")
+    assert "SCRAM-SHA-512=iterations=8192" in described
+    assert "producer_byte_rate=1000000" in described
+    tool("acls", f"--add {acl} --producer --idempotent --topic t --resource-pattern-type prefixed")
+    tool("acls", f"--add {acl} --consumer --topic {name} --group {name}")
+    listed = tool("acls", f"--list --topic {name} --resource-pattern-type match")
+    operations = re.findall(rf"User:{name}, host=\*, operation=(\w+), permissionType=ALLOW", listed)
+    assert sorted(operations) == ["CREATE", "DESCRIBE", "DESCRIBE", "READ", "WRITE"]
+    denial = f"--add --deny-principal User:{name} --topic {name} --command-config {root}"
+    assert "only ALLOW is supported" in str(java.attempt("acls", secure.kafka_bootstrap, denial))
+
+    login = {**settings(secure, "SCRAM-SHA-512", "secret"), "sasl.username": name}
+    with ConfluentClients(secure.kafka_bootstrap, **login) as kafka:
+        kafka.send(name, [{"value": "first"}], enable_idempotence=True)  # This creates the topic.
+        consumer = kafka.consumer(name)
+        consumer.subscribe([name])
+        consumer.commit(receive(consumer, 1)[0], asynchronous=False)
+        with pytest.raises(KafkaException, match="TOPIC_AUTHORIZATION_FAILED"):
+            result(kafka.admin.delete_topics([name]))
+
+    tool("acls", f"--remove --force {acl} --consumer --topic {name} --group {name}")
+    assert "READ" not in tool("acls", f"--list --principal User:{name}")
+    tool("configs", f"--alter {user} --delete-config SCRAM-SHA-512")
+    assert "SCRAM" not in tool("configs", f"--describe {user}")

@@ -10,13 +10,32 @@ from quorumq.admin import ServiceCalls
 from quorumq.arguments import Duration, methods_name_arguments, milliseconds
 from quorumq.v1 import security_pb2 as pb
 
-AclAction = Literal["produce", "consume", "describe", "admin"]
+AclAction = Literal[
+    "produce",
+    "consume",
+    "describe",
+    "admin",
+    "create",
+    "delete",
+    "read",
+    "describe_configs",
+    "idempotent_write",
+    "alter",
+    "alter_configs",
+]
 
 ACTIONS = {
     "produce": pb.ACL_ACTION_PRODUCE,
     "consume": pb.ACL_ACTION_CONSUME,
     "describe": pb.ACL_ACTION_DESCRIBE,
     "admin": pb.ACL_ACTION_ADMIN,
+    "create": pb.ACL_ACTION_CREATE,
+    "delete": pb.ACL_ACTION_DELETE,
+    "read": pb.ACL_ACTION_READ,
+    "describe_configs": pb.ACL_ACTION_DESCRIBE_CONFIGS,
+    "idempotent_write": pb.ACL_ACTION_IDEMPOTENT_WRITE,
+    "alter": pb.ACL_ACTION_ALTER,
+    "alter_configs": pb.ACL_ACTION_ALTER_CONFIGS,
 }
 
 

@@ -67,6 +67,22 @@ def change_user(tables: SecurityTables, command: s.ChangeUser) -> CatalogReply:
     return Done()
 
 
+def set_verifiers(tables: SecurityTables, command: s.SetVerifiers) -> CatalogReply:
+    name, request_id = command.name, command.request_id
+    if name not in tables.users:
+        if not command.scram_sha256 and not command.scram_sha512:
+            return _no_user(name)
+        add = s.AddUser(name=name, scram_sha256="", scram_sha512="", request_id=request_id)
+        if isinstance(reply := add_user(tables, add), CatalogRefused):
+            return reply
+    user = tables.users[name]
+    sha256 = command.scram_sha256 if command.sets_sha256 else user.scram_sha256
+    sha512 = command.scram_sha512 if command.sets_sha512 else user.scram_sha512
+    user = replace(user, scram_sha256=sha256, scram_sha512=sha512, imported_hash="")
+    tables.put(replace(user, import_id=request_id if sha256 or sha512 else ""))
+    return Done()
+
+
 def remove_user(tables: SecurityTables, command: s.RemoveUser) -> CatalogReply:
     user = tables.users_by_number.get(command.number)
     if user is None:

@@ -40,6 +40,19 @@ class ChangeUser(CatalogCommand):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SetVerifiers(CatalogCommand):
+    """Replaces one or both of a user's verifiers, and removes an imported hash. A missing user is
+    created if it gets a verifier."""
+
+    name: str
+    sets_sha256: bool
+    scram_sha256: str = field(repr=False)
+    sets_sha512: bool
+    scram_sha512: str = field(repr=False)
+    request_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveUser(CatalogCommand):
     """Deletes a user with its tokens, ACL entries and quota, and frees its producer names."""
 

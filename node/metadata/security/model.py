@@ -13,6 +13,7 @@ ACLS_PER_PRINCIPAL_MAX = 1_000
 QUOTAS_MAX = 20_000
 
 DEFAULT_PRINCIPAL = "*"  # Its quota supplies the limits that a principal does not set.
+CONSUMER_GROUP_PREFIX = "consumer-group:"  # No topic pattern has a colon.
 PRINCIPAL_LIMITS = ("produce_bytes_per_s", "consume_bytes_per_s", "connections_max")
 NAMESPACE_LIMITS = ("partitions_max", "stored_bytes_max")
 
@@ -29,6 +30,14 @@ class Action(IntEnum):
     CONSUME = 2
     DESCRIBE = 3
     ADMIN = 4
+    # These need features.KAFKA_SECURITY.
+    CREATE = 5
+    DELETE = 6
+    READ = 7
+    DESCRIBE_CONFIGS = 8
+    IDEMPOTENT_WRITE = 9
+    ALTER = 10
+    ALTER_CONFIGS = 11
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +49,8 @@ class SecurityCounters:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredUser:
-    """Represents a user. The verifiers are empty if it has no password or an imported hash."""
+    """Represents a user. The verifiers are empty if it has no password or an imported hash. A
+    Kafka client can set just one of them."""
 
     number: int
     name: str
@@ -52,7 +62,8 @@ class StoredUser:
     request_id: str
     # node/auth/imported_hashes.py defines this form. The first login replaces it with verifiers.
     imported_hash: str = field(default="", repr=False)
-    # This identifies an imported password, also after that replacement.
+    # This identifies an imported password, also after that replacement, or verifiers that were
+    # set one at a time.
     import_id: str = ""
 
     @property
@@ -84,6 +95,10 @@ class AclRule:
     action: Action
     topic: str
     subscription: str
+
+    @property
+    def is_on_groups(self) -> bool:
+        return self.topic.startswith(CONSUMER_GROUP_PREFIX)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,6 +7,7 @@ from typing import Any
 
 from kafka.protocol import admin as wire
 
+from node.protocols.kafka.authorized_operations import cluster_operations
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
@@ -19,6 +20,7 @@ class ClusterRequests(KafkaModule):
 
     def __init__(self, parts: KafkaParts) -> None:
         self._topology = parts.api.admin.topology
+        self._security = parts.api.security
         self._brokers = parts.brokers
 
     def routes(self) -> Iterable[KafkaRoute]:
@@ -31,7 +33,7 @@ class ClusterRequests(KafkaModule):
             return response(error_code=code, error_message="connect with bootstrap.servers")
         live = self._brokers.live()
         shown = self._brokers.all() if request.include_fenced_brokers else live
-        return response(
+        described = response(
             error_message=None,
             cluster_id=self._topology.cluster_id,
             controller_id=self._brokers.controller(live),
@@ -46,3 +48,6 @@ class ClusterRequests(KafkaModule):
                 for node_id, host, port, rack in shown.values()
             ],
         )
+        if request.include_cluster_authorized_operations:
+            described.authorized_operations = await cluster_operations(self._security, call)
+        return described

@@ -17,14 +17,18 @@ from kafka.protocol.admin.groups import (
 
 from node.api.groups import GroupDescription, GroupState
 from node.auth.permissions import Action
+from node.protocols.kafka.acl_bindings import Operation
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
 
 _GROUP_TYPE = "classic"
-# These are the numbers of Kafka's ACL operations READ, DELETE and DESCRIBE.
-_OPERATIONS = {Action.CONSUME: 3, Action.ADMIN: 6, Action.DESCRIBE: 8}
+_OPERATIONS = {
+    Action.CONSUME: Operation.READ,
+    Action.ADMIN: Operation.DELETE,
+    Action.DESCRIBE: Operation.DESCRIBE,
+}
 
 
 class KafkaGroupAdmin(KafkaModule):

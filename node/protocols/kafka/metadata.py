@@ -15,6 +15,7 @@ from typing import Any
 from kafka.protocol.metadata import MetadataRequest, MetadataResponse
 
 from node.api.topology import PartitionPlace, Topic
+from node.protocols.kafka.authorized_operations import cluster_operations, topic_operations
 from node.protocols.kafka.brokers import BrokerAddress
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode, code_of
@@ -44,6 +45,7 @@ class MetadataRequests(KafkaModule):
     def __init__(self, parts: KafkaParts) -> None:
         self._admin = parts.api.admin
         self._topology = parts.api.admin.topology
+        self._security = parts.api.security
         self._config = parts.config
         self._brokers = parts.brokers
         self._tasks = parts.tasks
@@ -91,18 +93,24 @@ class MetadataRequests(KafkaModule):
             if isinstance(topic, Topic):
                 rows.append(self._topic_row(name, topic, brokers, is_cut_off=is_cut_off))
                 work += topic.partitions
+                if request.include_topic_authorized_operations:
+                    allowed = await topic_operations(self._security, call, topic.name)
+                    rows[-1].authorized_operations = allowed
             else:
                 rows.append(_TopicRow(error_code=call.fail(topic), name=name))
             if (work := work + 1) >= _ROWS_PER_TURN:
                 work = 0
                 await asyncio.sleep(0)
         listed = brokers.values() if is_cut_off else self._listed_brokers()
-        return MetadataResponse(
+        response = MetadataResponse(
             brokers=[MetadataResponse.MetadataResponseBroker(**b._asdict()) for b in listed],
             cluster_id=self._topology.cluster_id,
             controller_id=self._brokers.controller(brokers),
             topics=rows,
         )
+        if request.include_cluster_authorized_operations:
+            response.authorized_operations = await cluster_operations(self._security, call)
+        return response
 
     async def _names(self, call: KafkaCall, asked: list[Any], rows: list[Any]) -> list[str]:
         """Returns the names that are asked for, and adds a row for each unknown topic id."""

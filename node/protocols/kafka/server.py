@@ -5,6 +5,7 @@ from __future__ import annotations
 from node.protocols.connection.budget import MemoryBudget
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ProtocolServer, ServerParts
+from node.protocols.kafka.acl_admin import AclRequests
 from node.protocols.kafka.brokers import KafkaBrokers
 from node.protocols.kafka.cluster_admin import ClusterRequests
 from node.protocols.kafka.config_admin import ConfigRequests
@@ -18,7 +19,9 @@ from node.protocols.kafka.log_offsets import KafkaLogOffsets
 from node.protocols.kafka.metadata import MetadataRequests
 from node.protocols.kafka.placement_admin import PlacementRequests
 from node.protocols.kafka.produce import KafkaProduce
+from node.protocols.kafka.quota_admin import QuotaRequests
 from node.protocols.kafka.routes import KafkaParts, KafkaRoute
+from node.protocols.kafka.scram_admin import ScramRequests
 from node.protocols.kafka.topic_admin import TopicRequests
 from node.protocols.kafka.versions import Negotiation
 
@@ -42,6 +45,9 @@ class KafkaServer(ProtocolServer):
             ClusterRequests(parts),
             PlacementRequests(parts),
             LogDirRequests(parts),
+            AclRequests(parts),
+            ScramRequests(parts),
+            QuotaRequests(parts),
             KafkaProduce(api.log_writing),
             KafkaFetch(api.log_reading),
             KafkaLogOffsets(api),

@@ -174,4 +174,4 @@ async def test_the_memory_broker_ignores_the_environment_and_has_no_users(
         with pytest.raises(FeatureNotEnabled, match="MemoryBroker has no users"):
             await client.security.whoami()
         with pytest.raises(ValueError, match="an action is one of produce"):
-            await client.security.grant("u", "read", topic="t")  # type: ignore[arg-type]
+            await client.security.grant("u", "write", topic="t")  # type: ignore[arg-type]

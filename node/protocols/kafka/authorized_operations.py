@@ -1,0 +1,50 @@
+"""Lists the ACL operations that a caller may perform on a topic or on the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from node.api.security import SecurityApi
+from node.auth.permissions import Action, Permission
+from node.protocols.kafka.acl_bindings import Operation
+from node.protocols.kafka.call import KafkaCall
+from node.rpc.errors import RequestRefused
+
+_OF_TOPIC = {
+    Action.DESCRIBE: (Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS),
+    Action.CONSUME: (Operation.READ,),
+    Action.PRODUCE: (Operation.WRITE,),
+    Action.CREATE: (Operation.CREATE,),
+    Action.DELETE: (Operation.DELETE,),
+    Action.ALTER: (Operation.ALTER,),
+    Action.ALTER_CONFIGS: (Operation.ALTER_CONFIGS,),
+}
+_OF_CLUSTER = {
+    # Idempotent writes need no right of their own.
+    Action.DESCRIBE: (Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS, Operation.IDEMPOTENT_WRITE),
+    Action.CREATE: (Operation.CREATE,),
+    Action.ADMIN: (Operation.ALTER, Operation.ALTER_CONFIGS, Operation.CLUSTER_ACTION),
+}
+
+
+async def topic_operations(security: SecurityApi, call: KafkaCall, name: str) -> set[int]:
+    """`name` is the topic's full name."""
+    return await _allowed(security, call, name, _OF_TOPIC)
+
+
+async def cluster_operations(security: SecurityApi, call: KafkaCall) -> set[int]:
+    return await _allowed(security, call, None, _OF_CLUSTER)
+
+
+async def _allowed(
+    security: SecurityApi,
+    call: KafkaCall,
+    topic: str | None,
+    operations: Mapping[Action, Sequence[Operation]],
+) -> set[int]:
+    asked = [Permission(action, topic) for action in operations]
+    try:
+        held = await security.held_permissions(asked, call.context)
+    except RequestRefused:
+        return set()
+    return {int(operation) for one in held for operation in operations[one.action]}
