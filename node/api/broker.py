@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing
 from functools import partial
 
@@ -12,7 +12,7 @@ from node.api.admin import AdminApi
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.backup import BackupApi
 from node.api.callers import CallerApi
-from node.api.connections import ConnectionApi
+from node.api.connections import ClientActivity, ConnectionApi
 from node.api.consuming import ConsumingApi
 from node.api.context import RequestContext
 from node.api.groups import GroupApi
@@ -100,7 +100,7 @@ class BrokerApi:
             AccessRule(None, "name"),
             ownership.name_rule,
         )
-        self._pull = admission.download("Pull", consume.pull, _CONSUME, own_session)
+        self._pull = admission.download("Pull", self._pull_listed, _CONSUME, own_session)
         self.commit = admission.query("Commit", consume.positions.commit, _CONSUME)
         self.get_positions = admission.query(
             "GetPositions",
@@ -124,18 +124,29 @@ class BrokerApi:
             await self._admission.authorize(ticket, request, _READ)
             async with aclosing(self._read.read(request, context, evict=evict)) as responses:
                 read = partial(anext, responses, None)
-                while (response := await ticket.guard(read)) is not None:
-                    for step_s in self._pauses(context, response):
-                        yield wire.ReadResponse(heartbeat=self._heartbeat())
-                        await ticket.sleep(step_s)
-                    yield response
-                    del response  # An idle stream would keep the batch in memory.
+                with context.client.poll(context.qualify(request.topic)):
+                    while (response := await ticket.guard(read)) is not None:
+                        for step_s in self._pauses(context, response):
+                            yield wire.ReadResponse(heartbeat=self._heartbeat())
+                            await ticket.sleep(step_s)
+                        context.client.sent(response.delivery)
+                        yield response
+                        del response  # An idle stream would keep the batch in memory.
 
     async def receive(self, request: pb.PullRequest, context: RequestContext) -> wire.PullResponse:
         """Leases records of a queue subscription, and waits for some if the request says so."""
         # Authorization fills in a missing session id, which the caller does not know yet.
         request.single_attempt |= not request.session_id
         return await self._pull(request, context)
+
+    async def _pull_listed(
+        self, request: pb.PullRequest, context: RequestContext
+    ) -> wire.PullResponse:
+        with context.client.poll(context.qualify(request.topic), request.subscription) as source:
+            response = await self._consume.pull(request, context)
+        for delivery in response.deliveries:
+            context.client.pulled(source, delivery)
+        return response
 
     async def settle(self, request: pb.AckRequest, context: RequestContext) -> pb.AckResponse:
         """Acknowledges, releases, retries, dead-letters or extends leased records."""
@@ -159,9 +170,13 @@ class BrokerApi:
             if first is None or first.WhichOneof("command") != "open":
                 raise bad_request("open", "must come first")
             await self._admission.authorize(ticket, first.open, _CONSUME, own_session)
+            send = partial(_send_counted, send, context.client)
             if context.authorizer is not None:
                 send = partial(self._send_paced, send, context)
-            await ticket.guard(partial(self._consume.consume, first.open, requests, send, context))
+            listed = context.client.streaming
+            await ticket.guard(
+                partial(self._consume.consume, first.open, requests, send, context, listed)
+            )
 
     async def _send_paced(
         self, send: Send[wire.ConsumeResponse], context: RequestContext, event: wire.ConsumeResponse
@@ -182,6 +197,14 @@ class BrokerApi:
     def _heartbeat(self) -> wire.Heartbeat:
         """Returns what a paused stream sends, so that its client does not take it for dead."""
         return wire.Heartbeat(sent_at_ms=self._wall_ms())
+
+
+def _send_counted(
+    send: Send[wire.ConsumeResponse], client: ClientActivity, event: wire.ConsumeResponse
+) -> Awaitable[None]:
+    if event.HasField("delivery"):
+        client.sent(event.delivery)
+    return send(event)
 
 
 def _receipt_rule(request: pb.AckRequest, context: RequestContext) -> Iterator[Permission]:

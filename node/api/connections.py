@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from node.admin.connections.activity import ClientActivity
-from node.admin.connections.model import ConsumerState, LiveConnection, TrafficCounts, client_text
+from node.admin.connections.model import (
+    NAME_LENGTH_MAX,
+    ConsumerState,
+    LiveConnection,
+    TrafficCounts,
+    client_text,
+)
 from node.admin.connections.service import AdminConnections, no_connection
 from node.api.admission import Admission
 from node.api.context import RequestContext
@@ -14,6 +20,7 @@ from node.queues.replicated.directory import QueueDirectory
 from quorumq.v1 import connections_pb2 as pb
 
 __all__ = [
+    "NAME_LENGTH_MAX",
     "ClientActivity",
     "ConnectionApi",
     "ConsumerState",

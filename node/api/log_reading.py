@@ -72,7 +72,7 @@ class LogReadingApi:
 
     def count_sent(self, delivery: wire.Delivery, size: int, context: RequestContext) -> None:
         """Charges the caller's quota for a delivery that took `size` bytes of its response."""
-        self._service.count_sent(delivery)
+        context.client.delivered += self._service.count_sent(delivery)
         if context.authorizer is not None:
             self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
 
@@ -104,6 +104,8 @@ class LogReadingApi:
         request = pb.ReadRequest(topic=name)
         try:
             await self._admission.authorize(ticket, request, _READ)
-            return await self._router.topic(request.topic, None, deadline)
+            topic = await self._router.topic(request.topic, None, deadline)
         except RequestRefused as refused:
             return refused
+        ticket.context.client.poll(topic.name)
+        return topic

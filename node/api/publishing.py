@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from functools import partial
 
 from node.api.admission import AS_REFUSALS, Admission
+from node.api.connections import ClientActivity
 from node.api.context import RequestContext
 from node.api.producers import ProducerOwnership
 from node.api.reply_topics import reply_topic_rule
@@ -54,7 +55,9 @@ class PublishApi:
             self._quotas.check(context.principal, Traffic.PRODUCE)
             self._quotas.charge(context.principal, Traffic.PRODUCE, _size(received))
             await self._admit(ticket, received)
-            return await self._service.produce(received, context)
+            response = await self._service.produce(received, context)
+            context.client.stored(response)
+            return response
 
     async def publish_stream(
         self,
@@ -69,9 +72,11 @@ class PublishApi:
         with AS_REFUSALS, await self._admission.admit("ProduceStream", context) as ticket:
             if self._admission.is_enabled:
                 requests = self._paced(requests, ticket)
+            send = partial(_send_counted, send, context.client)
             await self._service.produce_stream(requests, send, admit=partial(self._admit, ticket))
 
     async def _admit(self, ticket: Ticket, received: ReceivedProduce) -> None:
+        ticket.context.client.received_bytes += _size(received)
         if received.request.producer.sequence_rules:  # To clients, this is an unknown field.
             received.request.producer.sequence_rules = 0
         await self._admission.authorize(ticket, received.request, *self._rules)
@@ -131,6 +136,7 @@ class PublisherApi:
             if context.authorizer is not None:
                 await self._admit(ticket, topic, encoded)
             self._usage.check(topic)
+            context.client.published += len(records)
             return await self._publisher.publish(topic, topic_id, records, encoded, context)
 
     async def _admit(self, ticket: Ticket, topic: str, encoded: Sequence[bytes]) -> None:
@@ -139,6 +145,15 @@ class PublisherApi:
         self._quotas.charge(ticket.context.principal, Traffic.PRODUCE, _size(received))
         await self._admission.authorize(ticket, received.request, _PRODUCE)
         await self._admission.authorize(ticket, received, self._reply_rule)
+
+
+def _send_counted(
+    send: Send[wire.ProduceStreamResponse],
+    client: ClientActivity,
+    response: wire.ProduceStreamResponse,
+) -> Awaitable[None]:
+    client.stored(response.produced)
+    return send(response)
 
 
 def _size(received: ReceivedProduce) -> int:

@@ -110,6 +110,7 @@ class RoutingApi:
             # A unary call cannot be paused like a connection, so it is refused instead.
             if not self._core.copies.has_room(self._core.copies.topics_of(messages)):
                 raise no_room()
+            context.client.published += len(messages)
             failures = await publisher.store(messages)
             results = await self._core.work.run(report.results(messages, failures))
             return pb.PublishResponse(results=results)

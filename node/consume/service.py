@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from functools import partial
 
 from cluster import features
@@ -54,6 +54,9 @@ from quorumq.v1 import messaging_pb2 as pb
 
 SESSION_TIMEOUT_MS = 30_000
 NAME_BYTES_MAX = 200
+
+# This shows a session to operators for the duration of a `with` block.
+Listing = Callable[[SessionRequest, ConsumeSession | None], AbstractContextManager[None]]
 
 
 class ConsumeService:
@@ -108,6 +111,7 @@ class ConsumeService:
         requests: AsyncIterator[pb.ConsumeRequest],
         send: Send[wire.ConsumeResponse],
         call: Call,
+        listed: Listing,
     ) -> None:
         topic, subscription = await self._subscription(opened, Deadline(HOLD_S))
         await refuse_active_group(self._access, topic, subscription)
@@ -117,9 +121,10 @@ class ConsumeService:
             member = StreamSession(
                 request, stream, self._router, self.owners, self._reading, self.positions
             )
-            await self._run(member, requests)
+            with listed(request, None):
+                await self._run(member, requests)
         else:
-            with self._queue_session(request, stream) as session:
+            with self._queue_session(request, stream) as session, listed(request, session):
                 await self._run(session, requests)
 
     @asynccontextmanager

@@ -104,8 +104,8 @@ class FetchService:
             return await self._read_remote(one, call, bytes_max)
         return await self._read_local(one, one.local, bytes_max)
 
-    def count_sent(self, delivery: wire.Delivery) -> None:
-        self._reading.count_sent(delivery)
+    def count_sent(self, delivery: wire.Delivery) -> int:
+        return self._reading.count_sent(delivery)
 
     async def _locate(self, partitions: Sequence[FetchedPartition]) -> None:
         unsure, remote = [], 0

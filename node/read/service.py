@@ -33,10 +33,12 @@ class ReadService:
         self._streams_max = streams_max
         self.budget = ReadBudget(bytes_max)
 
-    def count_sent(self, delivery: wire.Delivery) -> None:
-        """Counts a delivery to a reader, or to a consumer of a stream subscription."""
-        self._counters.read_records += len(delivered_offsets(delivery))
+    def count_sent(self, delivery: wire.Delivery) -> int:
+        """Counts a delivery to a reader or to a stream's consumer, and returns its records."""
+        count = len(delivered_offsets(delivery))
+        self._counters.read_records += count
         self._counters.read_bytes += len(delivery.batch)
+        return count
 
     def read_forwarded(
         self, request: pb.ReadRequest, call: Call

@@ -30,7 +30,7 @@ from quorumq.merged_pages import merged_summary, merged_trace
 from quorumq.offsets import Start, start_position
 from quorumq.records import Record, record_of
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1 import errors_pb2, messaging_pb2
+from quorumq.v1 import connections_pb2, errors_pb2, messaging_pb2
 
 PAGE_SIZE = 1000
 _MATCHES_MAX = 20
@@ -47,6 +47,7 @@ class _Page(Protocol):
 
 P = TypeVar("P", bound=_PageRequest)
 A = TypeVar("A", bound=_Page)
+L = TypeVar("L", connections_pb2.ListConnectionsResponse, connections_pb2.ListConsumersResponse)
 
 _KINDS = {"stream": pb.SUBSCRIPTION_KIND_STREAM, "queue": pb.SUBSCRIPTION_KIND_QUEUE}
 
@@ -566,6 +567,62 @@ class Admin(ServiceCalls):
         return await offsets.get_positions(
             self._connection, topic, subscription, partitions, timeout_s=self._timeout_s
         )
+
+    # --------------------------------------------------------------------------------- connections
+
+    async def list_connections(
+        self, *, most_held_first: bool = False, limit: int = 0, **filters: str | int
+    ) -> connections_pb2.ListConnectionsResponse:
+        """Lists the connections of clients on all nodes, at most `limit` unless that is 0.
+
+        `filters` are fields of ConnectionFilter, for example address="10.0.0.7". The result's
+        `unlisted_nodes` names the nodes whose connections are missing.
+        """
+        wanted = config_message(connections_pb2.ConnectionFilter, filters)
+        request = connections_pb2.ListConnectionsRequest(
+            filter=wanted, most_held_first=most_held_first
+        )
+        return await self._merged(methods.LIST_CONNECTIONS, request, "connections", limit)
+
+    async def list_consumers(
+        self, *, limit: int = 0, **filters: str | int
+    ) -> connections_pb2.ListConsumersResponse:
+        """Lists consumers with their connections. The arguments are as for `list_connections`."""
+        wanted = config_message(connections_pb2.ConnectionFilter, filters)
+        request = connections_pb2.ListConsumersRequest(filter=wanted)
+        return await self._merged(methods.LIST_CONSUMERS, request, "consumers", limit)
+
+    async def describe_connection(
+        self, connection_id: str
+    ) -> connections_pb2.DescribeConnectionResponse:
+        """Returns a connection with its channels and consumers. Raises NotFound."""
+        request = connections_pb2.DescribeConnectionRequest(connection_id=connection_id)
+        return await self._call(methods.DESCRIBE_CONNECTION, request)
+
+    async def close_connection(
+        self, connection_id: str, *, reason: str = ""
+    ) -> connections_pb2.ConnectionInfo:
+        """Disconnects a client, whose held messages go to other consumers, and returns the
+        connection as it was. Raises NotFound."""
+        request = connections_pb2.CloseConnectionRequest(connection_id=connection_id, reason=reason)
+        return (await self._call(methods.CLOSE_CONNECTION, request)).connection
+
+    async def _merged(self, method: Method[P, L], request: P, field: str, limit: int) -> L:
+        """Joins the items in `field` of all pages, and names each unlisted node once."""
+        if limit < 0:
+            raise ValueError(f"limit is {limit}, but must not be negative")
+        request.page_size = min(limit or PAGE_SIZE, PAGE_SIZE)
+        merged = await self._call(method, request)
+        items = getattr(merged, field)
+        while merged.next_page_token and not 0 < limit <= len(items):
+            request.page_token = merged.next_page_token
+            request.page_size = min(limit - len(items), PAGE_SIZE) if limit else PAGE_SIZE
+            page = await self._call(method, request)
+            items.extend(getattr(page, field))
+            known = {node.node_id for node in merged.unlisted_nodes}
+            merged.unlisted_nodes.extend(n for n in page.unlisted_nodes if n.node_id not in known)
+            merged.next_page_token = page.next_page_token
+        return merged
 
     # ------------------------------------------------------------------------------------- cluster
 

@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import NamedTuple
+from math import inf
 
 from node.consume.consumer_stream import SessionRequest
 from node.consume.queue.receipts import subscription_of
 from node.consume.queue.session.session import ConsumeSession
+from node.metadata.topics.names import NAME_BYTES_MAX
+from node.records.sparse import is_dense, places_of
+from node.rpc.errors import RequestRefused
 from node.v1 import wire_pb2 as wire
 
 # A connection remembers this many of the sources that it polls, of its groups, and of its pulls.
@@ -34,9 +38,10 @@ class PolledSource:
         self.calls += 1
         return self
 
-    def __exit__(self, *_exception: object) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         self.calls -= 1
-        self.used_at = asyncio.get_running_loop().time()
+        is_refused = isinstance(error, RequestRefused)  # Its names may not exist.
+        self.used_at = -inf if is_refused else asyncio.get_running_loop().time()
 
 
 @dataclass(slots=True, eq=False)
@@ -51,7 +56,8 @@ class PulledLease:
     held: int
 
 
-class OpenStream(NamedTuple):
+@dataclass(slots=True, eq=False)
+class OpenStream:
     """Describes a Consume stream. `queue` is None if its subscription is of kind STREAM."""
 
     request: SessionRequest
@@ -79,13 +85,37 @@ class ClientActivity:
         self.user = self.name = self.library = ""
         self.published = self.delivered = 0
         self.received_bytes = self.sent_bytes = 0
-        self.streams: list[OpenStream] = []
+        self.streams: dict[OpenStream, None] = {}
         self.groups: dict[str, str] = {}  # The values are member ids.
         self.sources: dict[tuple[str, str], PolledSource] = {}  # least recently used first
         self.leases: deque[PulledLease] | None = None  # An empty deque takes 760 bytes.
 
+    def sent(self, delivery: wire.Delivery) -> None:
+        batch = delivery.batch  # Each access copies it.
+        self.sent_bytes += len(batch)
+        if ranges := delivery.ranges:
+            for leased in ranges:
+                self.delivered += leased.last - leased.first + 1
+        elif batch:
+            span = delivery.next_offset - delivery.base_offset
+            self.delivered += span if is_dense(batch, span) else len(places_of(batch))
+
+    def stored(self, response: wire.ProduceResponse) -> None:
+        self.published += response.record_count
+
+    @contextmanager
+    def streaming(self, request: SessionRequest, queue: ConsumeSession | None) -> Iterator[None]:
+        self.name = request.consumer.consumer_name or self.name
+        stream = OpenStream(request, queue)
+        self.streams[stream] = None
+        try:
+            yield
+        finally:
+            del self.streams[stream]
+
     def poll(self, topic: str, subscription: str = "") -> PolledSource:
-        key = topic, subscription
+        """The names have not been validated yet."""
+        key = topic, subscription = topic[:NAME_BYTES_MAX], subscription[:NAME_BYTES_MAX]
         source = self.sources.pop(key, None) or PolledSource(topic, subscription)
         source.used_at = asyncio.get_running_loop().time()
         self.sources[key] = source
@@ -94,9 +124,9 @@ class ClientActivity:
         return source
 
     def pulled(self, source: PolledSource, delivery: wire.Delivery) -> None:
+        self.sent(delivery)
         if not (count := len(delivery.receipts)):
             return
-        self.delivered += count
         if self.leases is None:
             self.leases = deque(maxlen=REMEMBERED_MAX)
         subscription_id = subscription_of(delivery.receipts[0], "receipts")
@@ -105,8 +135,9 @@ class ClientActivity:
         )
 
     def joined(self, group: str, member_id: str) -> None:
-        if group in self.groups or len(self.groups) < REMEMBERED_MAX:
-            self.groups[group] = member_id
+        is_valid = 0 < len(group.encode(errors="replace")) <= NAME_BYTES_MAX
+        if is_valid and (group in self.groups or len(self.groups) < REMEMBERED_MAX):
+            self.groups[group] = member_id[:NAME_BYTES_MAX]
 
     def held_leases(self) -> list[PulledLease]:
         """Returns each lease once, although a repeated pull has received it again."""

@@ -50,9 +50,9 @@ class Holdings:
     def session_steps(self, client: ClientActivity, why: str, deadline: Deadline) -> list[Step]:
         """Returns the steps that end the client's sessions, which tells its consumers `why`."""
         return [
-            partial(self._kick, request, group_id, why, deadline)
-            for request, _ in client.streams
-            for group_id in self._group_ids(request.subscription.subscription_id)
+            partial(self._kick, stream.request, group_id, why, deadline)
+            for stream in client.streams
+            for group_id in self._group_ids(stream.request.subscription.subscription_id)
         ]
 
     def release_steps(self, client: ClientActivity, deadline: Deadline) -> list[Step]:

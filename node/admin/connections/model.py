@@ -82,12 +82,13 @@ class LiveConnection:
 
     def held_messages(self) -> int:
         done = self.activity
-        streamed = sum(queue.held_records for _, queue in done.streams if queue is not None)
+        streamed = sum(one.queue.held_records for one in done.streams if one.queue is not None)
         return streamed + sum(lease.held for lease in done.held_leases())
 
     def consumers(self) -> Iterator[ConsumerState]:
         done = self.activity
-        for request, queue in done.streams:
+        for stream in done.streams:
+            request, queue = stream.request, stream.queue
             yield ConsumerState(
                 pb.CONSUMER_KIND_PUSH,
                 request.consumer.consumer_name,

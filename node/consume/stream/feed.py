@@ -87,7 +87,7 @@ class StreamFeed:
         stream: ConsumerStream,
         read: Callable[[dict[int, int]], AsyncGenerator[wire.ReadResponse, None]],
         *,
-        count_sent: Callable[[wire.Delivery], None],
+        count_sent: Callable[[wire.Delivery], object],
         limits: ReceiveLimits,
         window_records: int,
         window_bytes: int,

@@ -12,6 +12,7 @@ import grpc.aio
 from node.api.admin import AdminApi
 from node.api.backup import BackupApi
 from node.api.broker import BrokerApi
+from node.api.connections import ClientActivity
 from node.api.context import RequestContext
 from node.api.routing import RoutingApi
 from node.api.security import SecurityApi
@@ -26,13 +27,20 @@ from quorumq.channel import Kind, Method
 
 _GrpcContext = grpc.aio.ServicerContext[Any, Any]
 _Table = list[tuple[Method[Any, Any], Callable[..., Any]]]
+ClientOf = Callable[[_GrpcContext], ClientActivity]
 
 
-def grpc_handlers(api: BrokerApi, origin_of: OriginOf) -> dict[str, Handler]:
+def unlisted_client(_call: _GrpcContext) -> ClientActivity:
+    """Serves a transport without connections, such as the simulator's."""
+    return ClientActivity()
+
+
+def grpc_handlers(api: BrokerApi, origin_of: OriginOf, client_of: ClientOf) -> dict[str, Handler]:
     """Returns the handlers of the public services, by method path."""
     table = _messaging(api) + _admin(api.admin) + _routing(api.routing)
     table += _security(api.security) + _backup(api.backup)
-    return {method.path: _handler(method, function, origin_of) for method, function in table}
+    context_of = partial(_context, origin_of, client_of)
+    return {method.path: _handler(method, function, context_of) for method, function in table}
 
 
 def _messaging(api: BrokerApi) -> _Table:
@@ -148,21 +156,24 @@ def _backup(backup: BackupApi) -> _Table:
 
 
 def _handler(
-    method: Method[Any, Any], function: Callable[..., Any], origin_of: OriginOf
+    method: Method[Any, Any],
+    function: Callable[..., Any],
+    context_of: Callable[[_GrpcContext], RequestContext],
 ) -> Handler:
     if method.kind is Kind.BIDI_STREAM:
         return Handler(
-            method, lambda requests, call: function(requests, call.write, _context(call, origin_of))
+            method, lambda requests, call: function(requests, call.write, context_of(call))
         )
-    return Handler(method, lambda request, call: function(request, _context(call, origin_of)))
+    return Handler(method, lambda request, call: function(request, context_of(call)))
 
 
-def _context(call: _GrpcContext, origin_of: OriginOf) -> RequestContext:
+def _context(origin_of: OriginOf, client_of: ClientOf, call: _GrpcContext) -> RequestContext:
     remaining_s = call.time_remaining()
     return RequestContext(
         deadline=None if remaining_s is None else asyncio.get_running_loop().time() + remaining_s,
         origin=lambda: origin_of(call),
         credentials=lambda: _credentials(call),
+        client=client_of(call),
     )
 
 

@@ -68,4 +68,4 @@ class HttpAdapter(HttpServer):
 
     def new_connection(self) -> asyncio.Protocol:
         assert self._runner.server is not None
-        return ApiConnection(self._runner.server)
+        return ApiConnection(self._runner.server, self.node)

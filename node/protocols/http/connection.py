@@ -1,30 +1,70 @@
-"""Configures aiohttp's parser for the connections of the HTTP port."""
+"""Configures aiohttp's parser for the connections of an HTTP port, and lists them."""
 
 from __future__ import annotations
 
 import asyncio
+from typing import cast
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from cluster.tls_stream import TlsStream
+from node.api.connections import NAME_LENGTH_MAX, ClientActivity, LiveConnection, TrafficCounts
+from node.api.context import RequestContext
 from node.auth.credentials import AUTHORIZATION_BYTES_MAX
+from node.protocols.connection.server import ServerParts
 from node.protocols.connection.trusted_proxies import TrustedProxies
 from node.protocols.http import server_log
 from node.protocols.http.browser_guard import SECURITY_HEADERS
 from node.protocols.http.proto_json import to_json
 from node.rpc.errors import RequestRefused
+from quorumq.v1.connections_pb2 import ConnectionInfo
 
 LINE_BYTES_MAX = 32 << 10  # This fits the offsets of 1,000 partitions.
 HEADER_BYTES_MAX = AUTHORIZATION_BYTES_MAX + 100
 REQUEST_HEADERS_MAX = 64
 
 
+class HttpClient(LiveConnection):
+    """Shows a connection of the HTTP or SQS port to operators."""
+
+    def __init__(self, protocol: str, transport: asyncio.Transport, since_ms: int) -> None:
+        host, port, *_ = transport.get_extra_info("peername") or ("", 0)
+        self.protocol, self.peer, self.since_ms = protocol, (host, port), since_ms
+        self.activity = ClientActivity()
+        self.received_bytes = self.sent_bytes = 0
+        self._transport = transport
+
+    def note_request(self, request: web.BaseRequest, context: RequestContext) -> None:
+        """Makes the calls with this context count for the connection."""
+        context.client = self.activity
+        self.activity.library = request.headers.get("User-Agent", "")[:NAME_LENGTH_MAX]
+
+    def close(self, why: str) -> None:
+        """This also cancels a waiting poll. HTTP cannot send a reason between responses."""
+        self._transport.abort()
+
+    def traffic(self) -> TrafficCounts:
+        done = self.activity
+        return TrafficCounts(done.published, done.delivered, self.received_bytes, self.sent_bytes)
+
+    def add_details(self, info: ConnectionInfo) -> None:
+        info.is_encrypted = isinstance(self._transport, TlsStream) and self._transport.is_encrypted
+
+
 class ApiConnection(web.RequestHandler):
-    """Parses the requests of one connection."""
+    """Parses the requests of one connection, and keeps it in the registry."""
 
     proxies = TrustedProxies()  # The server replaces this with those of the node.
 
-    def __init__(self, server: web.Server, *, header_bytes_max: int = HEADER_BYTES_MAX) -> None:
+    def __init__(
+        self,
+        server: web.Server,
+        node: ServerParts,
+        *,
+        protocol: str = "http",
+        header_bytes_max: int = HEADER_BYTES_MAX,
+    ) -> None:
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),
@@ -35,6 +75,27 @@ class ApiConnection(web.RequestHandler):
             max_field_size=header_bytes_max,
             max_headers=REQUEST_HEADERS_MAX,
         )
+        self._node = node
+        self._protocol = protocol
+        self._number = 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        node = self._node
+        self.client = HttpClient(
+            self._protocol, cast("asyncio.Transport", transport), node.wall_ms()
+        )
+        self._number = node.registry.add(self.client)
+        super().connection_made(transport)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        if number := self._number:
+            self._number = 0
+            self._node.registry.remove(number)
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        self.client.received_bytes += len(data)
+        super().data_received(data)
 
     def handle_error(
         self,
@@ -57,3 +118,9 @@ class ApiConnection(web.RequestHandler):
             status=400,
             headers={**SECURITY_HEADERS, "Server": "quorumq"},
         )
+
+
+def client_of(request: web.BaseRequest) -> HttpClient:
+    connection = request.protocol
+    assert isinstance(connection, ApiConnection)
+    return connection.client

@@ -16,6 +16,7 @@ from aiohttp import web
 
 from node.protocols.http import json_input
 from node.protocols.http.browser_guard import SECURITY_HEADERS, check_content_type
+from node.protocols.http.connection import client_of
 from node.protocols.http.errors import HttpRefused, error_headers, http_status
 from node.protocols.http.exchange import PREFIX, Exchange, ForeignApi, JsonEndpoint
 from node.protocols.http.proto_json import to_json
@@ -76,6 +77,7 @@ class RequestPipeline:
             request_context(request, transport),
             BodyTransfer(self._server.budget, transport),
         )
+        client_of(request).note_request(request, context)
         if is_foreign := request.match_info.route is self._foreign_route:
             endpoint = self._foreign.endpoint_of(request)
         if endpoint is not None and (reinterpret := endpoint.credentials) is not None:
@@ -158,7 +160,9 @@ class RequestPipeline:
         response.headers["Server"] = "quorumq"
         if self._server.is_draining or not exchange.request.content.is_eof():
             response.force_close()
-        exchange.transfer.hold(response.content_length or 0)
+        size = response.content_length or 0
+        client_of(exchange.request).sent_bytes += size
+        exchange.transfer.hold(size)
         try:
             with exchange.transfer.waiting_for_client():
                 await response.prepare(exchange.request)

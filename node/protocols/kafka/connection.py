@@ -11,14 +11,17 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from kafka.protocol.metadata import ApiVersionsRequest
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
+from node.api.connections import NAME_LENGTH_MAX, client_text
 from node.auth.quotas import Traffic
 from node.protocols.connection.pipelined import Exchange, PipelinedConnection
 from node.protocols.connection.server import ProtocolServer
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.codec import ParsedRequest, encode_response, parse_request
 from node.protocols.kafka.framing import FrameBuffer
+from node.protocols.kafka.memberships import MEMBER_REQUESTS, note_membership
 from node.protocols.kafka.request_check import MalformedRequest
 from node.protocols.kafka.routes import CloseConnection, KafkaRoute
 from node.protocols.kafka.sasl import SaslRequests
@@ -107,9 +110,13 @@ class KafkaConnection(PipelinedConnection):
         call = KafkaCall(
             self.login.new_context(), request.version, request.client_id, self.closed, throttle_ms
         )
-        error_name = ""
+        error_name, self.activity.name = "", request.client_id[:NAME_LENGTH_MAX]
         try:
             response = await self._handler(route)(call, request.body)
+            if route.request in MEMBER_REQUESTS:
+                note_membership(self.activity, request.body, response)
+            elif route.request is ApiVersionsRequest:
+                self._note_library(request.body)
             if response is not None:
                 exchange.reply = encode_response(request, response, throttle_ms())
             exchange.is_last = self._sasl.has_failed
@@ -120,6 +127,12 @@ class KafkaConnection(PipelinedConnection):
         finally:
             error_name = call.first_error.name if call.first_error else error_name
             self._counted.count(route.name, error_name)
+
+    def _note_library(self, request: Any) -> None:
+        """Clients name their library from version 3 of ApiVersions on."""
+        if request is not None and request.client_software_name:
+            library = f"{request.client_software_name} {request.client_software_version}"
+            self.activity.library = client_text(library)
 
     def _handler(self, route: KafkaRoute) -> Any:
         if route.request is SaslHandshakeRequest:

@@ -19,7 +19,7 @@ from node.auth.permissions import AuthMethod
 from node.observability.counters import ProtocolCounters
 from node.protocols.connection.listener import Port
 from node.protocols.connection.server import ServerParts
-from node.protocols.http.connection import ApiConnection
+from node.protocols.http.connection import ApiConnection, client_of
 from node.protocols.http.errors import HttpRefused
 from node.protocols.http.request_parts import origin_of, receive_body, request_origin
 from node.protocols.http.server import HttpServer
@@ -43,8 +43,8 @@ _AUTHORITY = re.compile(r"(?:\[[0-9A-Fa-f:.]{2,45}\]|[A-Za-z0-9_.-]{1,253})(?::[
 class SqsPortConnection(ApiConnection):
     """Parses the requests of one connection, and remembers who is at its other end."""
 
-    def __init__(self, server: web.Server, counted: ProtocolCounters) -> None:
-        super().__init__(server, header_bytes_max=HEADER_BYTES_MAX)
+    def __init__(self, server: web.Server, node: ServerParts, counted: ProtocolCounters) -> None:
+        super().__init__(server, node, protocol="sqs", header_bytes_max=HEADER_BYTES_MAX)
         self._counted = counted
         self._origin: Origin | None = None
 
@@ -81,7 +81,7 @@ class SqsServer(HttpServer):
         self._server = web.Server(self._serve, handler_cancellation=True)
 
     def new_connection(self) -> asyncio.Protocol:
-        return SqsPortConnection(self._server, self._counted)
+        return SqsPortConnection(self._server, self.node, self._counted)
 
     def start_draining(self) -> None:
         super().start_draining()
@@ -103,6 +103,7 @@ class SqsServer(HttpServer):
                 response = _http_response(answer)
                 if self.is_draining or not request.content.is_eof():
                     response.force_close()
+                client_of(request).sent_bytes += len(answer.body)
                 if transfer.hold(len(answer.body)):
                     with transfer.waiting_for_client():
                         await response.prepare(request)
@@ -141,6 +142,7 @@ class SqsServer(HttpServer):
         context = RequestContext(
             origin=lambda: request_origin(request, connection.origin(transport))
         )
+        connection.client.note_request(request, context)
         if mode is not AuthMode.DISABLED:
             context.credentials = partial(
                 signature.credentials_of,
