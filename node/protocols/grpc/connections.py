@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, NoReturn
-
-import grpc.aio
+from contextlib import suppress
+from typing import NoReturn
 
 from node.api.connections import ClientActivity, LiveConnection, client_text
 from node.protocols.connection.registry import ConnectionRegistry
+from node.protocols.grpc.origins import GrpcCall, OriginOf
 from node.protocols.grpc.sockets import ClientSockets
+from node.rpc.errors import RequestRefused
 from quorumq.v1.connections_pb2 import ConnectionInfo
 
 _SWEEP_EVERY_S = 30.0
@@ -48,19 +49,26 @@ class GrpcConnections:
     """Removes closed connections before each listing, and periodically to bound their memory."""
 
     def __init__(
-        self, registry: ConnectionRegistry, sockets: ClientSockets, wall_ms: Callable[[], int]
+        self,
+        registry: ConnectionRegistry,
+        sockets: ClientSockets,
+        origin_of: OriginOf,
+        wall_ms: Callable[[], int],
     ) -> None:
         self._registry = registry
         self._sockets = sockets
+        self._origin_of = origin_of
         self._wall_ms = wall_ms
         self._known: dict[str, tuple[int, ClientActivity]] = {}  # by gRPC's name of the peer
         self._sweeping = asyncio.Lock()
         registry.sweeps.append(self._sweep)
 
-    def client_of(self, call: grpc.aio.ServicerContext[Any, Any]) -> ClientActivity:
+    def client_of(self, call: GrpcCall) -> ClientActivity:
         peer = call.peer()
         if (known := self._known.get(peer)) is None:
             connection = GrpcConnection(self._sockets, peer, self._wall_ms())
+            with suppress(RequestRefused):  # The connection has closed already.
+                connection.peer = self._origin_of(call).host, connection.peer[1]
             for name, value in call.invocation_metadata() or ():
                 if name == "user-agent":
                     connection.activity.library = client_text(str(value))

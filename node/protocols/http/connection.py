@@ -39,6 +39,8 @@ class HttpClient(LiveConnection):
         """Makes the calls with this context count for the connection."""
         context.client = self.activity
         self.activity.library = request.headers.get("User-Agent", "")[:NAME_LENGTH_MAX]
+        if cast("ApiConnection", request.protocol).proxies:
+            self.peer = context.client_host(), self.peer[1]
 
     def close(self, why: str) -> None:
         """This also cancels a waiting poll. HTTP cannot send a reason between responses."""

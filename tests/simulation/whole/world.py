@@ -30,6 +30,7 @@ class World:
         self.before_drain = []  # These are awaited once the faults and the clients have ended.
         self.after_drain = []
         self.client = None
+        self.evicted_ports = set()  # An operator has begun to close the connections from these.
         self.disturb = None  # A feature may set a coroutine that replaces the random faults.
         self._random = random
         self._numbers = itertools.count(1)

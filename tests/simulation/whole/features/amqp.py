@@ -108,13 +108,20 @@ async def _subscribe(world, random, queue, channel):
             await _settle(world, random, channel, got, handlings)
         if channel.closed is not None:
             raise channel.closed
-        use.ended_at = taken_at
+        if not _has_lost_its_messages(world, channel):
+            use.ended_at = taken_at
+
+
+def _has_lost_its_messages(world, channel):
+    """A node returns the messages of a connection before it tells the client."""
+    _, port = channel.client.socket.get_extra_info("peername")
+    return channel.closed is not None or port in world.evicted_ports
 
 
 async def _settle(world, random, channel, got, handlings):
     await world.work_on(random, handlings, "ack", "reject", "retry")
     for content, one in zip(got, handlings, strict=True):
-        if channel.closed is not None:
+        if _has_lost_its_messages(world, channel):
             one.leased_until = one.received_at
         elif one.action == "ack":
             channel.ack(content.delivery_tag)
