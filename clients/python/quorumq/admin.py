@@ -571,7 +571,7 @@ class Admin(ServiceCalls):
     # --------------------------------------------------------------------------------- connections
 
     async def list_connections(
-        self, *, most_held_first: bool = False, limit: int = 0, **filters: str | int
+        self, /, *, most_held_first: bool = False, limit: int = 0, **filters: str | int
     ) -> connections_pb2.ListConnectionsResponse:
         """Lists the connections of clients on all nodes, at most `limit` unless that is 0.
 
@@ -585,7 +585,7 @@ class Admin(ServiceCalls):
         return await self._merged(methods.LIST_CONNECTIONS, request, "connections", limit)
 
     async def list_consumers(
-        self, *, limit: int = 0, **filters: str | int
+        self, /, *, limit: int = 0, **filters: str | int
     ) -> connections_pb2.ListConsumersResponse:
         """Lists consumers with their connections. The arguments are as for `list_connections`."""
         wanted = config_message(connections_pb2.ConnectionFilter, filters)

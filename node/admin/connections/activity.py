@@ -58,10 +58,16 @@ class PulledLease:
 
 @dataclass(slots=True, eq=False)
 class OpenStream:
-    """Describes a Consume stream. `queue` is None if its subscription is of kind STREAM."""
+    """Describes a Consume stream. `queue` is None if its subscription is of kind STREAM.
+
+    Leaders do not report each lease to the serving node, so `held` is their last answer. It was
+    given when the connection had delivered `counted_at` messages.
+    """
 
     request: SessionRequest
     queue: ConsumeSession | None
+    held: int = 0
+    counted_at: int = -1
 
 
 class ClientActivity:

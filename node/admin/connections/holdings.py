@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
-from node.admin.connections.activity import ClientActivity, PulledLease
+from node.admin.connections.activity import ClientActivity, OpenStream, PulledLease
 from node.admin.consumer_views import ConsumerViews
 from node.consume.consumer_stream import SessionRequest
 from node.consume.groups.locator import CoordinatorLocator
@@ -14,7 +15,7 @@ from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.names import escape
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
-from node.rpc.fan_out import ask_all
+from node.rpc.fan_out import ask_all, ask_each
 from node.rpc.paging import PAGE_SIZE_MAX
 from node.v1 import consume_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -37,15 +38,26 @@ class Holdings:
         self._views = views
         self._groups = groups
 
-    async def count_leases(self, clients: Iterable[ClientActivity]) -> None:
-        """Updates `held` of pulled leases. Those whose leader is slow keep their last count."""
+    async def count(self, clients: Iterable[ClientActivity]) -> None:
+        """Updates `held` of leases and streams. Those whose leader is slow keep their last count.
+
+        Nothing is asked about a client that held nothing and has received nothing since.
+        """
         places: dict[_Place, list[PulledLease]] = {}
-        for number, client in enumerate((one for one in clients if one.leases), 1):
+        streams: dict[str, dict[OpenStream, int]] = {}  # by subscription id
+        for number, client in enumerate((one for one in clients if one.leases or one.streams), 1):
             _group(client.leases or (), places)
+            for one in client.streams:
+                if one.queue is not None and (one.held or one.counted_at != client.delivered):
+                    subscription_id = one.request.subscription.subscription_id
+                    streams.setdefault(subscription_id, {})[one] = client.delivered
             if number % _CONNECTIONS_PER_TURN == 0:
                 await asyncio.sleep(0)
         deadline = Deadline(_COUNT_S)
-        await ask_all(list(places), lambda place: self._count(place, places[place], deadline))
+        steps: list[Step] = [partial(self._count_streams, *it, deadline) for it in streams.items()]
+        await self.run(
+            steps + [partial(self._count_leases, *it, deadline) for it in places.items()]
+        )
 
     def session_steps(self, client: ClientActivity, why: str, deadline: Deadline) -> list[Step]:
         """Returns the steps that end the client's sessions, which tells its consumers `why`."""
@@ -65,7 +77,7 @@ class Holdings:
         return steps
 
     async def run(self, steps: list[Step]) -> list[RequestRefused]:
-        """Returns the refusals that have left something held."""
+        """Returns the refusals, except those for something that no longer exists."""
         answers = await ask_all(steps, lambda step: step())
         return [
             one for one in answers if isinstance(one, RequestRefused) and one.reason not in _GONE
@@ -76,7 +88,31 @@ class Holdings:
         topic = None if row is None else self._router.catalog.topic(row.topic)
         return [] if topic is None else list(topic.group_ids)
 
-    async def _count(self, place: _Place, leases: list[PulledLease], deadline: Deadline) -> None:
+    async def _count_streams(
+        self, subscription_id: str, streams: dict[OpenStream, int], deadline: Deadline
+    ) -> None:
+        session_ids = [one.request.consumer.session_id for one in streams]
+        held: Counter[str] = Counter()
+
+        async def ask(group_id: int) -> None:
+            after, last = min(session_ids)[:-1], max(session_ids)
+            while after < last:
+                request = pb.ListSessionsRequest(
+                    subscription=subscription_id, page_size=PAGE_SIZE_MAX, page_token=after
+                )
+                answer = await self._router.ask(group_id, self._views.sessions, request, deadline)
+                held.update({one.session_id: one.leased_records for one in answer.sessions})
+                is_full = len(answer.sessions) == PAGE_SIZE_MAX
+                after = answer.sessions[-1].session_id if is_full else last
+
+        if deadline.left_s():
+            await ask_each(self._group_ids(subscription_id), ask)
+            for one, delivered in streams.items():
+                one.held, one.counted_at = held[one.request.consumer.session_id], delivered
+
+    async def _count_leases(
+        self, place: _Place, leases: list[PulledLease], deadline: Deadline
+    ) -> None:
         subscription_id, partition = place
         group_ids = self._group_ids(subscription_id)[partition : partition + 1]
         after, last = min(one.lease_id for one in leases) - 1, max(one.lease_id for one in leases)

@@ -75,7 +75,7 @@ class LocalConnections:
             for number, one in self._table.snapshot().items()
             if selection.admits(f"{self._prefix}{number}", one)
         ]
-        await self._holdings.count_leases(one.activity for _, one in admitted)
+        await self._holdings.count(one.activity for _, one in admitted)
         found = [item async for item in self._matches(query, selection, admitted, names)]
         after = tuple(query.after)
         later = (item for item in found if item[0] > after)
@@ -99,7 +99,7 @@ class LocalConnections:
         if (found := self.find(request.connection_id)) is None:
             return pb.DescribeConnectionResponse()
         (number, one), names = found, cache(self._queue_name)
-        await self._holdings.count_leases([one.activity])
+        await self._holdings.count([one.activity])
         consumers = islice(_consumers_of(one, names), DESCRIBED_CONSUMERS_MAX)
         return pb.DescribeConnectionResponse(
             connection=self._info(number, one, names),
@@ -119,7 +119,7 @@ class LocalConnections:
         if (found := self.find(request.connection_id)) is None:
             return own.ConnectionEvicted()
         (number, one), holdings, deadline = found, self._holdings, Deadline(CLOSE_S)
-        await holdings.count_leases([one.activity])
+        await holdings.count([one.activity])
         info = self._info(number, one, self._queue_name)
         what = f"{one.protocol} connection {info.connection_id} from {address_text(*one.peer)}"
         logger.info("%r closes the %s of user %r: %r", request.by, what, info.user, request.why)

@@ -82,7 +82,7 @@ class LiveConnection:
 
     def held_messages(self) -> int:
         done = self.activity
-        streamed = sum(one.queue.held_records for one in done.streams if one.queue is not None)
+        streamed = sum(stream.held for stream in done.streams)
         return streamed + sum(lease.held for lease in done.held_leases())
 
     def consumers(self) -> Iterator[ConsumerState]:
@@ -96,7 +96,7 @@ class LiveConnection:
                 topic=request.topic.name,
                 subscription=request.subscription.name,
                 prefetch=None if queue is None else queue.window_records,
-                held_messages=None if queue is None else queue.held_records,
+                held_messages=None if queue is None else stream.held,
                 priority=request.consumer.priority,
                 session_id=request.consumer.session_id,
             )

@@ -32,21 +32,14 @@ async def cluster():
         yield started
 
 
-async def eventually(look):
-    """Returns the first result of `look` that is true."""
-    async with asyncio.timeout(60):
-        while not (result := await look()):
-            await asyncio.sleep(0.05)
-        return result
-
-
 async def consumer_of(client, *, held=0, **filters):
-    async def look():
-        found = (await client.admin.list_consumers(**filters)).consumers
-        return [one for one in found if one.held_messages == held]
-
-    (consumer,) = await eventually(look)
-    return consumer
+    """Waits for a consumer that holds this many messages."""
+    async with asyncio.timeout(60):
+        while True:
+            for one in (await client.admin.list_consumers(**filters)).consumers:
+                if one.held_messages == held:
+                    return one
+            await asyncio.sleep(0.05)
 
 
 async def amqp_consumer(node, name, on_message):
@@ -110,13 +103,13 @@ async def test_a_stuck_amqp_consumer_is_found_by_its_address_and_closed(console,
 async def test_a_grpc_consumer_is_told_why_and_loses_its_socket(cluster, client):
     await client.admin.create_topic("renders")
     await client.admin.create_subscription("renders", "workers", kind="queue")
-    async with client.producer("renders") as producer:
-        await asyncio.gather(*[await producer.send(b"frame") for _ in range(3)])
+    for _ in range(3):
+        await client.send("renders", b"frame")
     assert 3 in [
         c.totals.published_messages for c in (await client.admin.list_connections()).connections
     ]
     own_socket = [("grpc.use_local_subchannel_pool", 1)]
-    async with grpc.aio.insecure_channel(cluster.nodes[3].endpoint, own_socket) as channel:
+    async with grpc.aio.insecure_channel(cluster.nodes[3].client_endpoint, own_socket) as channel:
         call = messaging_pb2_grpc.MessagingServiceStub(channel).Consume()
         opened = {"topic": "renders", "subscription": "workers", "consumer_name": "renderer"}
         await call.write(messaging_pb2.ConsumeRequest(open={**opened, "window_records": 10}))
@@ -130,8 +123,7 @@ async def test_a_grpc_consumer_is_told_why_and_loses_its_socket(cluster, client)
         closing = "connection", "close", found.connection_id, "--reason", "it hangs", "--yes"
         assert (await quorumq(cluster, *closing, "-o", "json")).json[0]["held_messages"] == 3
         with pytest.raises(grpc.aio.AioRpcError, match="closed by an operator: it hangs"):
-            while await call.read():
-                pass
+            _ = [event async for event in call]
         assert not await client.admin.list_leases("renders", "workers")
         with pytest.raises(NotFound):
             await client.admin.describe_connection(found.connection_id)
@@ -141,8 +133,8 @@ async def test_a_grpc_consumer_is_told_why_and_loses_its_socket(cluster, client)
 async def test_closing_a_poller_returns_what_it_has_not_settled(cluster, client, protocol):
     name, node = f"polled-by-{protocol}", cluster.nodes[1]
     await client.routing.declare_queue(name)
-    async with client.producer(name) as producer:
-        await asyncio.gather(*[await producer.send(b"job") for _ in range(2)])
+    for _ in range(2):
+        await client.send(name, b"job")
     async with aiohttp.ClientSession(headers={"User-Agent": "poller/1"}) as session:
 
         async def receive():

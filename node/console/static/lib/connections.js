@@ -19,6 +19,7 @@ export function connectionHref({ connection_id }) {
  * @param {string} text */
 export function isAddress(text) {
   const v4 = /^(\d{1,3}\.){3}\d{1,3}(:\d+|\/\d+)?$/;
-  const v6 = /^(\[[\da-f:.]+\](:\d+)?|[\da-f:]*::[\da-f:.]*(\/\d+)?|([\da-f]{1,4}:){7}[\da-f]{1,4})$/i;
+  const v6 =
+    /^(\[[\da-f:.]+\](:\d+)?|[\da-f:]*::[\da-f:.]*(\/\d+)?|([\da-f]{1,4}:){7}[\da-f]{1,4})$/i;
   return v4.test(text) || v6.test(text);
 }

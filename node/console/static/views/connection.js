@@ -33,7 +33,10 @@ const CHANNEL_COLUMNS = [
 /** @param {Api.ConnectionInfo} connection */
 function figures({ held_messages, rates, totals }) {
   /** @param {"published_messages" | "delivered_messages"} field */
-  const messages = (field) => ({ value: rate(rates[field]), note: `${count(totals[field])} in all` });
+  const messages = (field) => ({
+    value: rate(rates[field]),
+    note: `${count(totals[field])} in all`,
+  });
   /** @param {"received_bytes" | "sent_bytes"} field */
   const bytes = (field) => ({
     value: `${size(Math.round(rates[field]))}/s`,
@@ -89,7 +92,12 @@ export function ConnectionView({ id }) {
       channels.length > 0 &&
         card(
           "Channels",
-          table({ label: "Channels", rows: channels, id: (it) => it.number, columns: CHANNEL_COLUMNS }),
+          table({
+            label: "Channels",
+            rows: channels,
+            id: (it) => it.number,
+            columns: CHANNEL_COLUMNS,
+          }),
         ),
       card("Details", details(connection)),
     ])}

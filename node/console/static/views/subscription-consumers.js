@@ -1,4 +1,4 @@
-// Lists the consumers of a subscription and the leases that they hold.
+// Lists the consumers of a subscription, their sessions and the leases that they hold.
 
 import { QUEUE } from "../actions/subscriptions.js";
 import { openForm } from "../components/form.js";
@@ -13,11 +13,27 @@ import { subscriptionHref, traceHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { sum } from "../lib/statistics.js";
 import { html } from "../lib/ui.js";
+import { ConsumerTable } from "./connection-consumers.js";
 
 const LISTED_PARTITIONS_MAX = 8;
 
 /** @param {{subscription: Api.SubscriptionInfo}} props */
-export function Consumers({ subscription: { topic, name, subscription_id, config } }) {
+export function Consumers({ subscription }) {
+  const { topic, name } = subscription;
+  const none = empty(
+    "subscriptions",
+    "No consumers are connected",
+    html`To try the subscription, run ${code(`quorumq consume ${topic} ${name}`)}.`,
+  );
+  return [
+    card("", html`<${ConsumerTable} filter=${{ topic, subscription: name }} empty=${none} />`),
+    html`<${Sessions} subscription=${subscription} />`,
+  ];
+}
+
+/** A session outlives its connection, and the AMQP consumers of a node share one.
+ * @param {{subscription: Api.SubscriptionInfo}} props */
+function Sessions({ subscription: { topic, name, subscription_id, config } }) {
   const target = { topic, subscription: name, subscription_id };
   const { paging, controls } = useTokenPage();
   const query = useQuery(
@@ -39,16 +55,16 @@ export function Consumers({ subscription: { topic, name, subscription_id, config
       },
     });
   return card(
-    "",
+    "Sessions",
     loaded(query, (page) => [
       table({
-        label: "Consumers",
+        label: "Sessions",
         rows: page.sessions,
         id: (it) => it.session_id,
         empty: empty(
-          "subscriptions",
-          "No consumers are connected",
-          html`To try the subscription, run ${code(`quorumq consume ${topic} ${name}`)}.`,
+          "waiting",
+          "No sessions",
+          "A session holds the leases or partitions of consumers.",
         ),
         columns: [
           {

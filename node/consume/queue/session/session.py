@@ -137,11 +137,6 @@ class ConsumeSession:
     def window_records(self) -> int:
         return self._window.records
 
-    @property
-    def held_records(self) -> int:
-        """Returns how many records the leaders last reported as leased to the session."""
-        return self._window.held_records
-
     # --- an owner in this process, which calls these in place of sending requests ----------------
 
     @property

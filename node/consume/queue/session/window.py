@@ -60,10 +60,6 @@ class CreditWindow:
         self._held_records = self._held_size = self._unused_records = self._unused_size = 0
 
     @property
-    def held_records(self) -> int:
-        return self._held_records
-
-    @property
     def free_records(self) -> int:
         """Returns the credit that no leader has. It is negative after the window has shrunk."""
         limit = min(1, self.records) if self._isolations else self.records

@@ -1,0 +1,55 @@
+"""gRPC connections are listed and closed, whether gRPC or the TLS relay has accepted them."""
+
+from __future__ import annotations
+
+import asyncio
+
+import grpc.aio
+import pytest
+
+from node.local_cluster import LocalCluster
+from quorumq import connect
+from quorumq.v1 import admin_pb2, admin_pb2_grpc, connections_pb2
+
+OPTIONS = [("grpc.primary_user_agent", "idle-tool"), ("grpc.use_local_subchannel_pool", 1)]
+
+
+async def check_listing_and_closing(client, channel, metadata=()):
+    stub = admin_pb2_grpc.AdminServiceStub(channel)
+    await stub.ListTopics(admin_pb2.ListTopicsRequest(), metadata=metadata)
+    (found,) = (await client.admin.list_connections(text="idle-tool")).connections
+    assert (found.protocol, found.host, found.port > 0) == ("grpc", "127.0.0.1", True)
+    request = connections_pb2.CloseConnectionRequest(connection_id=found.connection_id)
+    with pytest.raises(grpc.aio.AioRpcError, match="on which this request arrived"):
+        await stub.CloseConnection(request, metadata=metadata)
+
+    await client.admin.close_connection(found.connection_id)
+    async with asyncio.timeout(30):
+        await channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
+    assert not (await client.admin.list_connections(text="idle-tool")).connections
+    return found
+
+
+@pytest.mark.longer
+async def test_an_idle_connection_is_listed_until_it_is_closed(single_node):
+    async with (
+        connect(single_node.servers) as client,
+        grpc.aio.insecure_channel(single_node.servers, OPTIONS) as channel,
+    ):
+        assert not (await check_listing_and_closing(client, channel)).is_encrypted
+
+
+@pytest.mark.longer
+async def test_a_connection_with_tls_shows_its_user():
+    async with LocalCluster(1, secure=True) as cluster:
+        trusted = grpc.ssl_channel_credentials(cluster.tls.ca_file.read_bytes())
+        async with (
+            connect(cluster.servers, **cluster.client_options) as client,
+            grpc.aio.secure_channel(cluster.servers, trusted, OPTIONS) as channel,
+        ):
+            await client.security.create_user("ada")
+            await client.security.grant("ada", "admin", cluster=True)
+            token = (await client.security.create_token("ada")).secret
+            metadata = [("authorization", f"Bearer {token}")]
+            found = await check_listing_and_closing(client, channel, metadata)
+            assert (found.user, found.is_encrypted) == ("ada", True)
