@@ -60,10 +60,12 @@ from node.protocols.connection.server import ServerParts
 from node.protocols.connection.trusted_proxies import TrustedProxies
 from node.protocols.grpc.adapter import GrpcAdapter
 from node.protocols.grpc.binding import PrivateSocket, bind
+from node.protocols.grpc.connections import GrpcConnections
 from node.protocols.grpc.ending import note_starters
 from node.protocols.grpc.options import server_options
 from node.protocols.grpc.origins import behind, direct_origin
 from node.protocols.grpc.relay import DESCRIPTORS_PER_CONNECTION, ClientRelay
+from node.protocols.grpc.sockets import DirectSockets, RelayedSockets
 from node.replica import collector
 from node.rpc.errors import status_of
 from node.rpc.peer_channel import PeerChannel, PeerServices
@@ -261,7 +263,12 @@ class Node:
                 on_failure=self._task_failed,
             )
         connection_of = self._relay.origin_of if self._relay else direct_origin
-        handlers = services.handlers(behind(TrustedProxies.of(self.config), connection_of))
+        origin_of = behind(TrustedProxies.of(self.config), connection_of)
+        port = int(self.config.listen.rpartition(":")[2])
+        sockets = RelayedSockets(self._relay.transport_of) if self._relay else DirectSockets(port)
+        clients = GrpcConnections(services.connections, sockets, origin_of, self.clock.wall_ms)
+        self._tasks.start(clients.run(), name="gRPC connections")
+        handlers = services.handlers(origin_of, clients.client_of)
         server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(handlers))
         self._health.add_to(server)
         await self._serve(server, self.config.listen)

@@ -49,7 +49,7 @@ from node.produce.producers import ProducerService
 from node.produce.publisher import Publisher
 from node.produce.service import ProduceLimits, ProduceService
 from node.protocols.connection.registry import ConnectionRegistry
-from node.protocols.grpc.handlers import grpc_handlers
+from node.protocols.grpc.handlers import ClientOf, grpc_handlers, unlisted_client
 from node.protocols.grpc.origins import OriginOf, direct_origin
 from node.queues.refused_copies import RefusedCopies
 from node.queues.replicated.declarations import QueueDeclarations
@@ -301,10 +301,12 @@ class Services:
             tasks=self._tasks,
         )
 
-    def handlers(self, origin_of: OriginOf = direct_origin) -> dict[str, Handler]:
+    def handlers(
+        self, origin_of: OriginOf = direct_origin, client_of: ClientOf = unlisted_client
+    ) -> dict[str, Handler]:
         """Returns the handlers of the public gRPC methods, by path. `origin_of` describes the
-        client of a call."""
-        return grpc_handlers(self.api, origin_of)
+        client of a call, and `client_of` finds the record of its connection."""
+        return grpc_handlers(self.api, origin_of, client_of)
 
     def peer_handlers(self) -> dict[str, Handler]:
         """What other nodes send on to here, by path."""

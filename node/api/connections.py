@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from node.admin.connections.activity import ClientActivity
 from node.admin.connections.model import (
     NAME_LENGTH_MAX,
@@ -50,7 +52,9 @@ class ConnectionApi:
     ) -> pb.ListConnectionsResponse:
         if not (context.has(_SEE_ALL) or _limit_to_own(request.filter, context)):
             return pb.ListConnectionsResponse()
-        return await self._service.list_connections(request)
+        response = await self._service.list_connections(request)
+        _redact(context, response.connections)
+        return response
 
     async def _list_consumers(
         self, request: pb.ListConsumersRequest, context: RequestContext
@@ -62,8 +66,7 @@ class ConnectionApi:
         ):
             return pb.ListConsumersResponse()
         response = await self._service.list_consumers(request)
-        for consumer in response.consumers:  # The caller may not know the other queues.
-            consumer.connection.ClearField("sources")
+        _redact(context, (one.connection for one in response.consumers), response.consumers)
         return response
 
     async def _describe(
@@ -72,6 +75,7 @@ class ConnectionApi:
         response = await self._service.describe(request)
         if response.connection.user != context.principal.name and not context.has(_SEE_ALL):
             raise no_connection(request.connection_id)
+        _redact(context, [response.connection], response.consumers)
         return response
 
     async def _close(
@@ -89,6 +93,22 @@ class ConnectionApi:
             return False
         queue = self._queues.get(f"{wanted.namespace}/{escape(wanted.queue)}")
         return queue is not None and context.may_list(queue.topic, queue.subscription)
+
+
+def _redact(
+    context: RequestContext,
+    connections: Iterable[pb.ConnectionInfo],
+    consumers: Iterable[pb.ConsumerInfo] = (),
+) -> None:
+    """Removes names that the caller may not know. A proxy can send the requests of several users
+    through one connection, so even the caller's own may have consumed for others."""
+    if context.has(_SEE_ALL):
+        return
+    for connection in connections:
+        connection.ClearField("sources")
+    for one in consumers:
+        if one.topic and not context.may_list(one.topic, one.subscription or None):
+            one.namespace = one.queue = one.topic = one.subscription = ""
 
 
 def _limit_to_own(wanted: pb.ConnectionFilter, context: RequestContext) -> bool:

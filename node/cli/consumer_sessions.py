@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from node.cli.connections import show_consumers_of
 from node.cli.groups import CommandGroup
 from node.cli.output import Output, as_dict
 from node.cli.session import run, settings_of
@@ -33,10 +34,13 @@ def list_sessions(ctx: click.Context, topic: str, subscription: str) -> None:
     """List the consumer sessions of a subscription.
 
     Node 0 means that the consumer is disconnected. It can reconnect until its session times out.
+    The AMQP consumers of a node share one session, so a second table shows each consumer with its
+    connection.
     """
 
     rows = run(ctx, lambda client: client.admin.list_sessions(topic, subscription))
     Output(settings_of(ctx).output).items([as_dict(row) for row in rows], _COLUMNS)
+    show_consumers_of(ctx, topic=topic, subscription=subscription)
 
 
 @command.command("kick")

@@ -11,6 +11,7 @@ import click
 from node.cli import failures
 from node.cli.completion import complete_exchange, complete_queue
 from node.cli.configs import settings_given
+from node.cli.connections import show_consumers_of
 from node.cli.groups import CommandGroup
 from node.cli.namespaces import listed_namespace_option, namespace_option
 from node.cli.numbers import ByteSize, Milliseconds
@@ -175,8 +176,9 @@ def list_queues(ctx: click.Context, namespace: str | None, prefix: str) -> None:
 @namespace_option
 @click.pass_context
 def describe(ctx: click.Context, name: str, namespace: str) -> None:
-    """Show a queue's settings, its counts, and the topic that stores it."""
+    """Show a queue's settings, its counts, its consumers, and the topic that stores it."""
     _show(ctx, run(ctx, lambda client: client.routing.get_queue(name, namespace=namespace)))
+    show_consumers_of(ctx, namespace=namespace, queue=name)
 
 
 @command.command("purge")

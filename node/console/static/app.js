@@ -8,6 +8,8 @@ import { useStore } from "./lib/store.js";
 import { html, render, useState } from "./lib/ui.js";
 import { Access } from "./views/access.js";
 import { Charts } from "./views/charts.js";
+import { ConnectionView } from "./views/connection.js";
+import { Connections } from "./views/connections.js";
 import { DeadLetterTopics } from "./views/dead-letter-topics.js";
 import { DeadLetters } from "./views/dead-letters.js";
 import { Login } from "./views/login.js";
@@ -49,6 +51,11 @@ const SECTIONS = [
       topic ? html`<${DeadLetters} topic=${fullName(topic)} />` : html`<${DeadLetterTopics} />`,
   },
   { id: "trace", label: "Trace", view: () => html`<${Trace} />` },
+  {
+    id: "connections",
+    label: "Connections",
+    view: ([id]) => (id ? html`<${ConnectionView} id=${id} />` : html`<${Connections} />`),
+  },
   {
     id: "nodes",
     label: "Nodes",

@@ -4,25 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
-from urllib.parse import unquote
 
 import grpc.aio
 
 from node.auth.credentials import Origin
 from node.protocols.connection.trusted_proxies import TrustedProxies
+from node.protocols.grpc.sockets import address_of
 
 GrpcCall = grpc.aio.ServicerContext[Any, Any]
 OriginOf = Callable[[GrpcCall], Origin]
 
 
 def direct_origin(call: GrpcCall) -> Origin:
-    """Describes a connection that gRPC accepted itself.
-
-    gRPC names its peer like `ipv4:127.0.0.1:50000` or `ipv6:%5B::1%5D:50000`.
-    """
+    """Describes a connection that gRPC accepted itself."""
     peer = call.peer()
-    host = unquote(peer.partition(":")[2].rpartition(":")[0]).strip("[]")
-    return Origin(host=host, connection_id=peer)
+    return Origin(host=address_of(peer)[0], connection_id=peer)
 
 
 def behind(proxies: TrustedProxies, connection_of: OriginOf) -> OriginOf:

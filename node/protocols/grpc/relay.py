@@ -53,6 +53,7 @@ class ClientRelay:
         self._tasks = TaskGroup("relay", on_failure=on_failure)
         self._servers: list[asyncio.Server] = []
         self._origins: dict[str, Origin] = {}  # by gRPC's name of the peer
+        self._transports: dict[str, asyncio.Transport] = {}  # by the same name
         self._grpc_path = ""
         self._is_closing = False
 
@@ -72,6 +73,10 @@ class ClientRelay:
                 "UNAUTHENTICATED", "the call is not from an open client connection"
             )
         return origin
+
+    def transport_of(self, peer: str) -> asyncio.Transport | None:
+        """Returns the client's end of an open connection."""
+        return self._transports.get(peer)
 
     def stop_listening(self) -> None:
         self._is_closing = True
@@ -117,6 +122,7 @@ class ClientRelay:
             )
             host = (stream.get_extra_info("peername") or ("",))[0]
             self._origins[peer] = Origin(host, name, client_certificate(stream))
+            self._transports[peer] = stream
             await self._connect(server, name)
             if client.pair_with(server):
                 await client.lost.wait()
@@ -124,6 +130,7 @@ class ClientRelay:
             logger.debug("a client connection was not relayed: %r", error)
         finally:
             self._origins.pop(peer, None)
+            self._transports.pop(peer, None)
             if server.transport is not None:
                 server.transport.abort()
 

@@ -203,6 +203,7 @@ class KafkaProduce(KafkaModule):
                 if response.HasField("error"):
                     raise RequestRefused.from_error(response.error)
                 pending.base_offset = response.base_offset
+                call.context.client.stored(response)
             except RequestRefused as refused:
                 pending.fail(refused)
         if pending.code:
