@@ -1,0 +1,180 @@
+"""Derives the time of day that the nodes share from system clocks that may jump.
+
+    system clock ──► SteadyClock of each node ──► heartbeats ──► median: ClusterTime
+
+The median hides a wrong clock on a minority of the nodes. If most clocks jump together, nothing
+tells an error from the correction of one. The cluster then ignores the jump for a minute, follows
+it, and waits for a grace period before the skipped time counts toward deleting anything.
+"""
+
+from __future__ import annotations
+
+import logging
+from statistics import median_low
+from typing import NamedTuple
+
+from cluster.interfaces import Clock, NodeBeat
+
+logger = logging.getLogger(__name__)
+
+STEP_MS_MAX = 2_000  # A clock that changes by more than this at once has jumped.
+IGNORE_JUMP_MS = 60_000
+_PEER_KEPT_MS = 60_000  # The clock of a node that is silent for longer may have been set since.
+
+
+class SavedTime(NamedTuple):
+    """Holds the state of a SteadyClock that survives a restart."""
+
+    time_ms: int
+    unconfirmed_ms: int
+    grace_left_ms: int
+    is_downtime: bool
+
+
+class SteadyClock:
+    """Follows the system clock of one node, but a jump only once it has lasted IGNORE_JUMP_MS.
+
+    A base is a time minus the monotonic clock. `unconfirmed_ms` is how far the clock has moved
+    forward by jumps whose grace period still runs. `is_downtime` means that this happened while the
+    node was stopped, so that the time may really have passed.
+    """
+
+    def __init__(self, clock: Clock, *, grace_ms: int) -> None:
+        self._clock = clock
+        self._grace_ms = grace_ms
+        self.base_ms = self.system_base_ms = clock.wall_ms() - clock.monotonic_ms()
+        self.unconfirmed_ms = 0
+        self.is_downtime = False
+        self._jumped_at_ms = self._confirm_at_ms = 0  # monotonic
+
+    def save(self) -> SavedTime:
+        now_ms = self._clock.monotonic_ms()
+        left_ms = max(0, self._confirm_at_ms - now_ms)
+        return SavedTime(self.base_ms + now_ms, self.unconfirmed_ms, left_ms, self.is_downtime)
+
+    def resume(self, saved: SavedTime) -> None:
+        """Treats a downtime that is longer than the grace period as a forward jump."""
+        now_ms = self._clock.monotonic_ms()
+        self.unconfirmed_ms, self.is_downtime = saved.unconfirmed_ms, saved.is_downtime
+        self._confirm_at_ms = now_ms + min(saved.grace_left_ms, self._grace_ms)
+        gap_ms = self.base_ms + now_ms - saved.time_ms
+        if gap_ms > self._grace_ms:
+            self.is_downtime |= not self.unconfirmed_ms
+        if not 0 <= gap_ms <= self._grace_ms:
+            self._note_jump(gap_ms, now_ms)
+
+    def tick(self) -> None:
+        now_ms = self._clock.monotonic_ms()
+        system_base_ms = self._clock.wall_ms() - now_ms
+        if abs(system_base_ms - self.system_base_ms) > STEP_MS_MAX:
+            self._jumped_at_ms = now_ms
+        self.system_base_ms = system_base_ms
+        jump_ms = system_base_ms - self.base_ms
+        is_taken_back = jump_ms < 0 < self.unconfirmed_ms
+        if abs(jump_ms) <= STEP_MS_MAX:
+            self.base_ms = system_base_ms
+        elif is_taken_back or now_ms - self._jumped_at_ms >= IGNORE_JUMP_MS:
+            self.base_ms = system_base_ms
+            self.is_downtime &= is_taken_back
+            self._note_jump(jump_ms, now_ms)
+        if now_ms >= self._confirm_at_ms:
+            self.unconfirmed_ms, self.is_downtime = 0, False
+
+    def _note_jump(self, jump_ms: int, now_ms: int) -> None:
+        self.unconfirmed_ms += jump_ms
+        if jump_ms > 0:
+            self._confirm_at_ms = now_ms + self._grace_ms
+        elif self.unconfirmed_ms <= (self._grace_ms if self.is_downtime else STEP_MS_MAX):
+            self.unconfirmed_ms, self.is_downtime = 0, False
+
+
+class _Bases(NamedTuple):
+    """Holds three times of a node, each minus the local monotonic clock."""
+
+    system_ms: int
+    steady_ms: int
+    confirmed_ms: int
+
+
+class ClusterTime:
+    """Combines the steady clocks of the nodes. The owner calls `tick` regularly.
+
+    `jump_ms` is how far the system clocks are from the confirmed time. It is 0 unless a jump is
+    being ignored or its grace period runs. `unconfirmed_ms` is `now_ms()` minus `confirmed_ms()`.
+    """
+
+    def __init__(self, clock: Clock, *, grace_ms: int) -> None:
+        self.own = SteadyClock(clock, grace_ms=grace_ms)
+        self.jump_ms = self.unconfirmed_ms = 0
+        self._clock = clock
+        self._grace_ms = grace_ms
+        self._base_ms = self.own.base_ms
+        self._peers: dict[int, tuple[int, _Bases]] = {}  # with the monotonic time of the heartbeat
+
+    @property
+    def may_be_downtime(self) -> bool:
+        """Whether all of `jump_ms` may be time for which the nodes were stopped."""
+        return (
+            self.own.is_downtime
+            and not _as_jump_ms(self.jump_ms - self.unconfirmed_ms)
+            and self.jump_ms > 0
+        )
+
+    def now_ms(self) -> int:
+        return self._base_ms + self._clock.monotonic_ms()
+
+    def confirmed_ms(self) -> int:
+        """Returns the time by which data may be deleted for its age."""
+        return self.now_ms() - self.unconfirmed_ms
+
+    def offset_ms(self) -> int:
+        """Returns the system clock minus `now_ms()`."""
+        return self._clock.wall_ms() - self._clock.monotonic_ms() - self._base_ms
+
+    def resume(self, saved: SavedTime) -> None:
+        self.own.resume(saved)
+        self.tick()
+
+    def heard(self, node_id: int, beat: NodeBeat) -> None:
+        now_ms = self._clock.monotonic_ms()
+        system_ms = beat.wall_ms - now_ms
+        steady_ms = system_ms - beat.ignored_jump_ms
+        self._peers[node_id] = now_ms, _Bases(system_ms, steady_ms, steady_ms - beat.unconfirmed_ms)
+
+    def own_times_ms(self) -> tuple[int, int, int]:
+        """Returns `wall_ms`, `ignored_jump_ms` and `unconfirmed_ms` for a heartbeat."""
+        own = self.own
+        wall_ms = own.system_base_ms + self._clock.monotonic_ms()
+        return wall_ms, own.system_base_ms - own.base_ms, own.unconfirmed_ms
+
+    def tick(self) -> None:
+        own, oldest_ms = self.own, self._clock.monotonic_ms() - _PEER_KEPT_MS
+        own.tick()
+        nodes = [bases for heard_ms, bases in self._peers.values() if heard_ms >= oldest_ms]
+        nodes.append(_Bases(own.system_base_ms, own.base_ms, own.base_ms - own.unconfirmed_ms))
+        # Of two clocks the earlier one wins, because a late time deletes data.
+        system_ms, self._base_ms, confirmed_ms = map(median_low, zip(*nodes, strict=True))
+        self.unconfirmed_ms = _as_jump_ms(self._base_ms - confirmed_ms)
+        jump_ms = _as_jump_ms(system_ms - confirmed_ms) or self.unconfirmed_ms
+        if _as_jump_ms(jump_ms - self.jump_ms):
+            self._log(jump_ms)
+        self.jump_ms = jump_ms
+
+    def _log(self, jump_ms: int) -> None:
+        if not jump_ms:
+            logger.info("the cluster's time agrees with the system clocks again")
+        elif jump_ms < 0:
+            text = "the clocks jumped back by %d s; the cluster follows if that lasts for %d s"
+            logger.warning(text, -jump_ms // 1000, IGNORE_JUMP_MS // 1000)
+        else:
+            logger.warning(
+                "the clocks jumped forward by %d s%s; retention and expiry ignore that time for"
+                " about %d s, so correct the clocks now if they are wrong",
+                jump_ms // 1000,
+                ", or the node was stopped for that long" if self.own.is_downtime else "",
+                (self._grace_ms + (0 if self.unconfirmed_ms else IGNORE_JUMP_MS)) // 1000,
+            )
+
+
+def _as_jump_ms(difference_ms: int) -> int:
+    return difference_ms if abs(difference_ms) > STEP_MS_MAX else 0
