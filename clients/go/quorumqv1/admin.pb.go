@@ -811,15 +811,16 @@ func (x *TopicConfig) GetTombstoneRetentionMs() int64 {
 }
 
 type TopicInfo struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Name           string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	TopicId        string                 `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
-	Config         *TopicConfig           `protobuf:"bytes,3,opt,name=config,proto3" json:"config,omitempty"`
-	CreatedAtMs    int64                  `protobuf:"varint,4,opt,name=created_at_ms,json=createdAtMs,proto3" json:"created_at_ms,omitempty"`
-	PartitionEpoch uint64                 `protobuf:"varint,5,opt,name=partition_epoch,json=partitionEpoch,proto3" json:"partition_epoch,omitempty"`
-	HashSlots      uint32                 `protobuf:"varint,6,opt,name=hash_slots,json=hashSlots,proto3" json:"hash_slots,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state                    protoimpl.MessageState `protogen:"open.v1"`
+	Name                     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	TopicId                  string                 `protobuf:"bytes,2,opt,name=topic_id,json=topicId,proto3" json:"topic_id,omitempty"`
+	Config                   *TopicConfig           `protobuf:"bytes,3,opt,name=config,proto3" json:"config,omitempty"`
+	CreatedAtMs              int64                  `protobuf:"varint,4,opt,name=created_at_ms,json=createdAtMs,proto3" json:"created_at_ms,omitempty"`
+	PartitionEpoch           uint64                 `protobuf:"varint,5,opt,name=partition_epoch,json=partitionEpoch,proto3" json:"partition_epoch,omitempty"`
+	HashSlots                uint32                 `protobuf:"varint,6,opt,name=hash_slots,json=hashSlots,proto3" json:"hash_slots,omitempty"`
+	PendingReplicationFactor *uint32                `protobuf:"varint,7,opt,name=pending_replication_factor,json=pendingReplicationFactor,proto3,oneof" json:"pending_replication_factor,omitempty"`
+	unknownFields            protoimpl.UnknownFields
+	sizeCache                protoimpl.SizeCache
 }
 
 func (x *TopicInfo) Reset() {
@@ -890,6 +891,13 @@ func (x *TopicInfo) GetPartitionEpoch() uint64 {
 func (x *TopicInfo) GetHashSlots() uint32 {
 	if x != nil {
 		return x.HashSlots
+	}
+	return 0
+}
+
+func (x *TopicInfo) GetPendingReplicationFactor() uint32 {
+	if x != nil && x.PendingReplicationFactor != nil {
+		return *x.PendingReplicationFactor
 	}
 	return 0
 }
@@ -2730,6 +2738,526 @@ func (x *ListSubscriptionsResponse) GetNextPageToken() string {
 	return ""
 }
 
+type ConsumerGroupInfo struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Subscription  string                 `protobuf:"bytes,2,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	State         string                 `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
+	ProtocolType  string                 `protobuf:"bytes,4,opt,name=protocol_type,json=protocolType,proto3" json:"protocol_type,omitempty"`
+	Protocol      string                 `protobuf:"bytes,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	Generation    uint32                 `protobuf:"varint,6,opt,name=generation,proto3" json:"generation,omitempty"`
+	Topics        []string               `protobuf:"bytes,7,rep,name=topics,proto3" json:"topics,omitempty"`
+	MemberCount   *uint32                `protobuf:"varint,8,opt,name=member_count,json=memberCount,proto3,oneof" json:"member_count,omitempty"`
+	LagRecords    *uint64                `protobuf:"varint,9,opt,name=lag_records,json=lagRecords,proto3,oneof" json:"lag_records,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConsumerGroupInfo) Reset() {
+	*x = ConsumerGroupInfo{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConsumerGroupInfo) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConsumerGroupInfo) ProtoMessage() {}
+
+func (x *ConsumerGroupInfo) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConsumerGroupInfo.ProtoReflect.Descriptor instead.
+func (*ConsumerGroupInfo) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *ConsumerGroupInfo) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ConsumerGroupInfo) GetSubscription() string {
+	if x != nil {
+		return x.Subscription
+	}
+	return ""
+}
+
+func (x *ConsumerGroupInfo) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *ConsumerGroupInfo) GetProtocolType() string {
+	if x != nil {
+		return x.ProtocolType
+	}
+	return ""
+}
+
+func (x *ConsumerGroupInfo) GetProtocol() string {
+	if x != nil {
+		return x.Protocol
+	}
+	return ""
+}
+
+func (x *ConsumerGroupInfo) GetGeneration() uint32 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *ConsumerGroupInfo) GetTopics() []string {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+func (x *ConsumerGroupInfo) GetMemberCount() uint32 {
+	if x != nil && x.MemberCount != nil {
+		return *x.MemberCount
+	}
+	return 0
+}
+
+func (x *ConsumerGroupInfo) GetLagRecords() uint64 {
+	if x != nil && x.LagRecords != nil {
+		return *x.LagRecords
+	}
+	return 0
+}
+
+type ConsumerGroupMember struct {
+	state         protoimpl.MessageState     `protogen:"open.v1"`
+	MemberId      string                     `protobuf:"bytes,1,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
+	InstanceId    string                     `protobuf:"bytes,2,opt,name=instance_id,json=instanceId,proto3" json:"instance_id,omitempty"`
+	ClientId      string                     `protobuf:"bytes,3,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
+	ClientHost    string                     `protobuf:"bytes,4,opt,name=client_host,json=clientHost,proto3" json:"client_host,omitempty"`
+	Assignment    []*ConsumerGroupAssignment `protobuf:"bytes,5,rep,name=assignment,proto3" json:"assignment,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConsumerGroupMember) Reset() {
+	*x = ConsumerGroupMember{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConsumerGroupMember) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConsumerGroupMember) ProtoMessage() {}
+
+func (x *ConsumerGroupMember) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConsumerGroupMember.ProtoReflect.Descriptor instead.
+func (*ConsumerGroupMember) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *ConsumerGroupMember) GetMemberId() string {
+	if x != nil {
+		return x.MemberId
+	}
+	return ""
+}
+
+func (x *ConsumerGroupMember) GetInstanceId() string {
+	if x != nil {
+		return x.InstanceId
+	}
+	return ""
+}
+
+func (x *ConsumerGroupMember) GetClientId() string {
+	if x != nil {
+		return x.ClientId
+	}
+	return ""
+}
+
+func (x *ConsumerGroupMember) GetClientHost() string {
+	if x != nil {
+		return x.ClientHost
+	}
+	return ""
+}
+
+func (x *ConsumerGroupMember) GetAssignment() []*ConsumerGroupAssignment {
+	if x != nil {
+		return x.Assignment
+	}
+	return nil
+}
+
+type ConsumerGroupAssignment struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Topic         string                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Partitions    []uint32               `protobuf:"varint,2,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConsumerGroupAssignment) Reset() {
+	*x = ConsumerGroupAssignment{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConsumerGroupAssignment) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConsumerGroupAssignment) ProtoMessage() {}
+
+func (x *ConsumerGroupAssignment) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConsumerGroupAssignment.ProtoReflect.Descriptor instead.
+func (*ConsumerGroupAssignment) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{29}
+}
+
+func (x *ConsumerGroupAssignment) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *ConsumerGroupAssignment) GetPartitions() []uint32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
+type ConsumerGroupTopic struct {
+	state         protoimpl.MessageState   `protogen:"open.v1"`
+	Topic         string                   `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	Partitions    []*SubscriptionPartition `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty"`
+	Error         *Error                   `protobuf:"bytes,3,opt,name=error,proto3,oneof" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConsumerGroupTopic) Reset() {
+	*x = ConsumerGroupTopic{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConsumerGroupTopic) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConsumerGroupTopic) ProtoMessage() {}
+
+func (x *ConsumerGroupTopic) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConsumerGroupTopic.ProtoReflect.Descriptor instead.
+func (*ConsumerGroupTopic) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *ConsumerGroupTopic) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *ConsumerGroupTopic) GetPartitions() []*SubscriptionPartition {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
+func (x *ConsumerGroupTopic) GetError() *Error {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
+type ListConsumerGroupsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NameContains  string                 `protobuf:"bytes,1,opt,name=name_contains,json=nameContains,proto3" json:"name_contains,omitempty"`
+	WithLag       bool                   `protobuf:"varint,2,opt,name=with_lag,json=withLag,proto3" json:"with_lag,omitempty"`
+	PageSize      uint32                 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken     string                 `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListConsumerGroupsRequest) Reset() {
+	*x = ListConsumerGroupsRequest{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListConsumerGroupsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListConsumerGroupsRequest) ProtoMessage() {}
+
+func (x *ListConsumerGroupsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListConsumerGroupsRequest.ProtoReflect.Descriptor instead.
+func (*ListConsumerGroupsRequest) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *ListConsumerGroupsRequest) GetNameContains() string {
+	if x != nil {
+		return x.NameContains
+	}
+	return ""
+}
+
+func (x *ListConsumerGroupsRequest) GetWithLag() bool {
+	if x != nil {
+		return x.WithLag
+	}
+	return false
+}
+
+func (x *ListConsumerGroupsRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListConsumerGroupsRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ListConsumerGroupsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Groups        []*ConsumerGroupInfo   `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
+	NextPageToken string                 `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListConsumerGroupsResponse) Reset() {
+	*x = ListConsumerGroupsResponse{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListConsumerGroupsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListConsumerGroupsResponse) ProtoMessage() {}
+
+func (x *ListConsumerGroupsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListConsumerGroupsResponse.ProtoReflect.Descriptor instead.
+func (*ListConsumerGroupsResponse) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *ListConsumerGroupsResponse) GetGroups() []*ConsumerGroupInfo {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *ListConsumerGroupsResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+type DescribeConsumerGroupRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeConsumerGroupRequest) Reset() {
+	*x = DescribeConsumerGroupRequest{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeConsumerGroupRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeConsumerGroupRequest) ProtoMessage() {}
+
+func (x *DescribeConsumerGroupRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeConsumerGroupRequest.ProtoReflect.Descriptor instead.
+func (*DescribeConsumerGroupRequest) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *DescribeConsumerGroupRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type DescribeConsumerGroupResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         *ConsumerGroupInfo     `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Members       []*ConsumerGroupMember `protobuf:"bytes,2,rep,name=members,proto3" json:"members,omitempty"`
+	Topics        []*ConsumerGroupTopic  `protobuf:"bytes,3,rep,name=topics,proto3" json:"topics,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeConsumerGroupResponse) Reset() {
+	*x = DescribeConsumerGroupResponse{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeConsumerGroupResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeConsumerGroupResponse) ProtoMessage() {}
+
+func (x *DescribeConsumerGroupResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeConsumerGroupResponse.ProtoReflect.Descriptor instead.
+func (*DescribeConsumerGroupResponse) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *DescribeConsumerGroupResponse) GetGroup() *ConsumerGroupInfo {
+	if x != nil {
+		return x.Group
+	}
+	return nil
+}
+
+func (x *DescribeConsumerGroupResponse) GetMembers() []*ConsumerGroupMember {
+	if x != nil {
+		return x.Members
+	}
+	return nil
+}
+
+func (x *DescribeConsumerGroupResponse) GetTopics() []*ConsumerGroupTopic {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
 type GetMetadataRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Topics        []string               `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
@@ -2740,7 +3268,7 @@ type GetMetadataRequest struct {
 
 func (x *GetMetadataRequest) Reset() {
 	*x = GetMetadataRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2752,7 +3280,7 @@ func (x *GetMetadataRequest) String() string {
 func (*GetMetadataRequest) ProtoMessage() {}
 
 func (x *GetMetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[27]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2765,7 +3293,7 @@ func (x *GetMetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetadataRequest.ProtoReflect.Descriptor instead.
 func (*GetMetadataRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *GetMetadataRequest) GetTopics() []string {
@@ -2793,7 +3321,7 @@ type NodeEndpoint struct {
 
 func (x *NodeEndpoint) Reset() {
 	*x = NodeEndpoint{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2805,7 +3333,7 @@ func (x *NodeEndpoint) String() string {
 func (*NodeEndpoint) ProtoMessage() {}
 
 func (x *NodeEndpoint) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[28]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2818,7 +3346,7 @@ func (x *NodeEndpoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeEndpoint.ProtoReflect.Descriptor instead.
 func (*NodeEndpoint) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *NodeEndpoint) GetNodeId() uint64 {
@@ -2853,7 +3381,7 @@ type PartitionMetadata struct {
 
 func (x *PartitionMetadata) Reset() {
 	*x = PartitionMetadata{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2865,7 +3393,7 @@ func (x *PartitionMetadata) String() string {
 func (*PartitionMetadata) ProtoMessage() {}
 
 func (x *PartitionMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[29]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2878,7 +3406,7 @@ func (x *PartitionMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionMetadata.ProtoReflect.Descriptor instead.
 func (*PartitionMetadata) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PartitionMetadata) GetPartition() uint32 {
@@ -2922,7 +3450,7 @@ type TopicMetadata struct {
 
 func (x *TopicMetadata) Reset() {
 	*x = TopicMetadata{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2934,7 +3462,7 @@ func (x *TopicMetadata) String() string {
 func (*TopicMetadata) ProtoMessage() {}
 
 func (x *TopicMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[30]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2947,7 +3475,7 @@ func (x *TopicMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicMetadata.ProtoReflect.Descriptor instead.
 func (*TopicMetadata) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *TopicMetadata) GetName() string {
@@ -3046,7 +3574,7 @@ type GetMetadataResponse struct {
 
 func (x *GetMetadataResponse) Reset() {
 	*x = GetMetadataResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3058,7 +3586,7 @@ func (x *GetMetadataResponse) String() string {
 func (*GetMetadataResponse) ProtoMessage() {}
 
 func (x *GetMetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[31]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3071,7 +3599,7 @@ func (x *GetMetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetMetadataResponse.ProtoReflect.Descriptor instead.
 func (*GetMetadataResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GetMetadataResponse) GetClusterId() string {
@@ -3112,7 +3640,7 @@ type OffsetQuery struct {
 
 func (x *OffsetQuery) Reset() {
 	*x = OffsetQuery{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3124,7 +3652,7 @@ func (x *OffsetQuery) String() string {
 func (*OffsetQuery) ProtoMessage() {}
 
 func (x *OffsetQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[32]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3137,7 +3665,7 @@ func (x *OffsetQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetQuery.ProtoReflect.Descriptor instead.
 func (*OffsetQuery) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *OffsetQuery) GetPartition() uint32 {
@@ -3166,7 +3694,7 @@ type ListOffsetsRequest struct {
 
 func (x *ListOffsetsRequest) Reset() {
 	*x = ListOffsetsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3178,7 +3706,7 @@ func (x *ListOffsetsRequest) String() string {
 func (*ListOffsetsRequest) ProtoMessage() {}
 
 func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[33]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3191,7 +3719,7 @@ func (x *ListOffsetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsRequest.ProtoReflect.Descriptor instead.
 func (*ListOffsetsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ListOffsetsRequest) GetTopic() string {
@@ -3235,7 +3763,7 @@ type OffsetResult struct {
 
 func (x *OffsetResult) Reset() {
 	*x = OffsetResult{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3247,7 +3775,7 @@ func (x *OffsetResult) String() string {
 func (*OffsetResult) ProtoMessage() {}
 
 func (x *OffsetResult) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[34]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3260,7 +3788,7 @@ func (x *OffsetResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OffsetResult.ProtoReflect.Descriptor instead.
 func (*OffsetResult) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *OffsetResult) GetPartition() uint32 {
@@ -3307,7 +3835,7 @@ type ListOffsetsResponse struct {
 
 func (x *ListOffsetsResponse) Reset() {
 	*x = ListOffsetsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3319,7 +3847,7 @@ func (x *ListOffsetsResponse) String() string {
 func (*ListOffsetsResponse) ProtoMessage() {}
 
 func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[35]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3332,7 +3860,7 @@ func (x *ListOffsetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOffsetsResponse.ProtoReflect.Descriptor instead.
 func (*ListOffsetsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ListOffsetsResponse) GetResults() []*OffsetResult {
@@ -3355,7 +3883,7 @@ type GetRecordRequest struct {
 
 func (x *GetRecordRequest) Reset() {
 	*x = GetRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3367,7 +3895,7 @@ func (x *GetRecordRequest) String() string {
 func (*GetRecordRequest) ProtoMessage() {}
 
 func (x *GetRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[36]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3380,7 +3908,7 @@ func (x *GetRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRecordRequest.ProtoReflect.Descriptor instead.
 func (*GetRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *GetRecordRequest) GetTopic() string {
@@ -3432,7 +3960,7 @@ type GetRecordResponse struct {
 
 func (x *GetRecordResponse) Reset() {
 	*x = GetRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3444,7 +3972,7 @@ func (x *GetRecordResponse) String() string {
 func (*GetRecordResponse) ProtoMessage() {}
 
 func (x *GetRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[37]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3457,7 +3985,7 @@ func (x *GetRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRecordResponse.ProtoReflect.Descriptor instead.
 func (*GetRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GetRecordResponse) GetTopicId() string {
@@ -3512,7 +4040,7 @@ type PartitionOffset struct {
 
 func (x *PartitionOffset) Reset() {
 	*x = PartitionOffset{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3524,7 +4052,7 @@ func (x *PartitionOffset) String() string {
 func (*PartitionOffset) ProtoMessage() {}
 
 func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[38]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3537,7 +4065,7 @@ func (x *PartitionOffset) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionOffset.ProtoReflect.Descriptor instead.
 func (*PartitionOffset) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *PartitionOffset) GetPartition() uint32 {
@@ -3565,7 +4093,7 @@ type DeleteRecordsRequest struct {
 
 func (x *DeleteRecordsRequest) Reset() {
 	*x = DeleteRecordsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3577,7 +4105,7 @@ func (x *DeleteRecordsRequest) String() string {
 func (*DeleteRecordsRequest) ProtoMessage() {}
 
 func (x *DeleteRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[39]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3590,7 +4118,7 @@ func (x *DeleteRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRecordsRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *DeleteRecordsRequest) GetTopic() string {
@@ -3624,7 +4152,7 @@ type DeleteRecordsResponse struct {
 
 func (x *DeleteRecordsResponse) Reset() {
 	*x = DeleteRecordsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3636,7 +4164,7 @@ func (x *DeleteRecordsResponse) String() string {
 func (*DeleteRecordsResponse) ProtoMessage() {}
 
 func (x *DeleteRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[40]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3649,7 +4177,7 @@ func (x *DeleteRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRecordsResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *DeleteRecordsResponse) GetEarliest() []*PartitionOffset {
@@ -3678,7 +4206,7 @@ type ListProducersRequest struct {
 
 func (x *ListProducersRequest) Reset() {
 	*x = ListProducersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3690,7 +4218,7 @@ func (x *ListProducersRequest) String() string {
 func (*ListProducersRequest) ProtoMessage() {}
 
 func (x *ListProducersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[41]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3703,7 +4231,7 @@ func (x *ListProducersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProducersRequest.ProtoReflect.Descriptor instead.
 func (*ListProducersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ListProducersRequest) GetTopic() string {
@@ -3749,7 +4277,7 @@ type ProducerInfo struct {
 
 func (x *ProducerInfo) Reset() {
 	*x = ProducerInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3761,7 +4289,7 @@ func (x *ProducerInfo) String() string {
 func (*ProducerInfo) ProtoMessage() {}
 
 func (x *ProducerInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[42]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3774,7 +4302,7 @@ func (x *ProducerInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducerInfo.ProtoReflect.Descriptor instead.
 func (*ProducerInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ProducerInfo) GetPartition() uint32 {
@@ -3836,7 +4364,7 @@ type ListProducersResponse struct {
 
 func (x *ListProducersResponse) Reset() {
 	*x = ListProducersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3848,7 +4376,7 @@ func (x *ListProducersResponse) String() string {
 func (*ListProducersResponse) ProtoMessage() {}
 
 func (x *ListProducersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[43]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3861,7 +4389,7 @@ func (x *ListProducersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProducersResponse.ProtoReflect.Descriptor instead.
 func (*ListProducersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ListProducersResponse) GetProducers() []*ProducerInfo {
@@ -3893,7 +4421,7 @@ type ListLeasesRequest struct {
 
 func (x *ListLeasesRequest) Reset() {
 	*x = ListLeasesRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3905,7 +4433,7 @@ func (x *ListLeasesRequest) String() string {
 func (*ListLeasesRequest) ProtoMessage() {}
 
 func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[44]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3918,7 +4446,7 @@ func (x *ListLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ListLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ListLeasesRequest) GetTopic() string {
@@ -3983,7 +4511,7 @@ type LeaseInfo struct {
 
 func (x *LeaseInfo) Reset() {
 	*x = LeaseInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3995,7 +4523,7 @@ func (x *LeaseInfo) String() string {
 func (*LeaseInfo) ProtoMessage() {}
 
 func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[45]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4008,7 +4536,7 @@ func (x *LeaseInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseInfo.ProtoReflect.Descriptor instead.
 func (*LeaseInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *LeaseInfo) GetPartition() uint32 {
@@ -4056,7 +4584,7 @@ type ListLeasesResponse struct {
 
 func (x *ListLeasesResponse) Reset() {
 	*x = ListLeasesResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4068,7 +4596,7 @@ func (x *ListLeasesResponse) String() string {
 func (*ListLeasesResponse) ProtoMessage() {}
 
 func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[46]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4081,7 +4609,7 @@ func (x *ListLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ListLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ListLeasesResponse) GetLeases() []*LeaseInfo {
@@ -4108,7 +4636,7 @@ type LeaseToRelease struct {
 
 func (x *LeaseToRelease) Reset() {
 	*x = LeaseToRelease{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4120,7 +4648,7 @@ func (x *LeaseToRelease) String() string {
 func (*LeaseToRelease) ProtoMessage() {}
 
 func (x *LeaseToRelease) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[47]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4133,7 +4661,7 @@ func (x *LeaseToRelease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseToRelease.ProtoReflect.Descriptor instead.
 func (*LeaseToRelease) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *LeaseToRelease) GetPartition() uint32 {
@@ -4163,7 +4691,7 @@ type ReleaseLeasesRequest struct {
 
 func (x *ReleaseLeasesRequest) Reset() {
 	*x = ReleaseLeasesRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4175,7 +4703,7 @@ func (x *ReleaseLeasesRequest) String() string {
 func (*ReleaseLeasesRequest) ProtoMessage() {}
 
 func (x *ReleaseLeasesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[48]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4188,7 +4716,7 @@ func (x *ReleaseLeasesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeasesRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseLeasesRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ReleaseLeasesRequest) GetTopic() string {
@@ -4235,7 +4763,7 @@ type ReleaseLeasesResponse struct {
 
 func (x *ReleaseLeasesResponse) Reset() {
 	*x = ReleaseLeasesResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4247,7 +4775,7 @@ func (x *ReleaseLeasesResponse) String() string {
 func (*ReleaseLeasesResponse) ProtoMessage() {}
 
 func (x *ReleaseLeasesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[49]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4260,7 +4788,7 @@ func (x *ReleaseLeasesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseLeasesResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseLeasesResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ReleaseLeasesResponse) GetReleasedRecords() uint64 {
@@ -4283,7 +4811,7 @@ type ListSessionsRequest struct {
 
 func (x *ListSessionsRequest) Reset() {
 	*x = ListSessionsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4295,7 +4823,7 @@ func (x *ListSessionsRequest) String() string {
 func (*ListSessionsRequest) ProtoMessage() {}
 
 func (x *ListSessionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[50]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4308,7 +4836,7 @@ func (x *ListSessionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSessionsRequest.ProtoReflect.Descriptor instead.
 func (*ListSessionsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *ListSessionsRequest) GetTopic() string {
@@ -4361,7 +4889,7 @@ type SessionInfo struct {
 
 func (x *SessionInfo) Reset() {
 	*x = SessionInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4373,7 +4901,7 @@ func (x *SessionInfo) String() string {
 func (*SessionInfo) ProtoMessage() {}
 
 func (x *SessionInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[51]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4386,7 +4914,7 @@ func (x *SessionInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionInfo.ProtoReflect.Descriptor instead.
 func (*SessionInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SessionInfo) GetSessionId() string {
@@ -4448,7 +4976,7 @@ type ListSessionsResponse struct {
 
 func (x *ListSessionsResponse) Reset() {
 	*x = ListSessionsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4460,7 +4988,7 @@ func (x *ListSessionsResponse) String() string {
 func (*ListSessionsResponse) ProtoMessage() {}
 
 func (x *ListSessionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[52]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4473,7 +5001,7 @@ func (x *ListSessionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSessionsResponse.ProtoReflect.Descriptor instead.
 func (*ListSessionsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ListSessionsResponse) GetSessions() []*SessionInfo {
@@ -4502,7 +5030,7 @@ type KickSessionRequest struct {
 
 func (x *KickSessionRequest) Reset() {
 	*x = KickSessionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4514,7 +5042,7 @@ func (x *KickSessionRequest) String() string {
 func (*KickSessionRequest) ProtoMessage() {}
 
 func (x *KickSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[53]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4527,7 +5055,7 @@ func (x *KickSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KickSessionRequest.ProtoReflect.Descriptor instead.
 func (*KickSessionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *KickSessionRequest) GetTopic() string {
@@ -4567,7 +5095,7 @@ type KickSessionResponse struct {
 
 func (x *KickSessionResponse) Reset() {
 	*x = KickSessionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4579,7 +5107,7 @@ func (x *KickSessionResponse) String() string {
 func (*KickSessionResponse) ProtoMessage() {}
 
 func (x *KickSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[54]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4592,7 +5120,7 @@ func (x *KickSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KickSessionResponse.ProtoReflect.Descriptor instead.
 func (*KickSessionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *KickSessionResponse) GetReleasedRecords() uint64 {
@@ -4612,7 +5140,7 @@ type SeekPartition struct {
 
 func (x *SeekPartition) Reset() {
 	*x = SeekPartition{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4624,7 +5152,7 @@ func (x *SeekPartition) String() string {
 func (*SeekPartition) ProtoMessage() {}
 
 func (x *SeekPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[55]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4637,7 +5165,7 @@ func (x *SeekPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekPartition.ProtoReflect.Descriptor instead.
 func (*SeekPartition) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *SeekPartition) GetPartition() uint32 {
@@ -4667,7 +5195,7 @@ type SeekRequest struct {
 
 func (x *SeekRequest) Reset() {
 	*x = SeekRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4679,7 +5207,7 @@ func (x *SeekRequest) String() string {
 func (*SeekRequest) ProtoMessage() {}
 
 func (x *SeekRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[56]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4692,7 +5220,7 @@ func (x *SeekRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekRequest.ProtoReflect.Descriptor instead.
 func (*SeekRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *SeekRequest) GetTopic() string {
@@ -4739,7 +5267,7 @@ type SeekResponse struct {
 
 func (x *SeekResponse) Reset() {
 	*x = SeekResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4751,7 +5279,7 @@ func (x *SeekResponse) String() string {
 func (*SeekResponse) ProtoMessage() {}
 
 func (x *SeekResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[57]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4764,7 +5292,7 @@ func (x *SeekResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekResponse.ProtoReflect.Descriptor instead.
 func (*SeekResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *SeekResponse) GetPositions() []*PartitionPosition {
@@ -4787,7 +5315,7 @@ type PurgeRequest struct {
 
 func (x *PurgeRequest) Reset() {
 	*x = PurgeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4799,7 +5327,7 @@ func (x *PurgeRequest) String() string {
 func (*PurgeRequest) ProtoMessage() {}
 
 func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[58]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4812,7 +5340,7 @@ func (x *PurgeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeRequest.ProtoReflect.Descriptor instead.
 func (*PurgeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *PurgeRequest) GetTopic() string {
@@ -4859,7 +5387,7 @@ type PurgeResponse struct {
 
 func (x *PurgeResponse) Reset() {
 	*x = PurgeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4871,7 +5399,7 @@ func (x *PurgeResponse) String() string {
 func (*PurgeResponse) ProtoMessage() {}
 
 func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[59]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4884,7 +5412,7 @@ func (x *PurgeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeResponse.ProtoReflect.Descriptor instead.
 func (*PurgeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *PurgeResponse) GetPurgedRecords() uint64 {
@@ -4906,13 +5434,14 @@ type BrowseRecordsRequest struct {
 	HeaderValue    []byte                 `protobuf:"bytes,8,opt,name=header_value,json=headerValue,proto3,oneof" json:"header_value,omitempty"`
 	PageSize       uint32                 `protobuf:"varint,9,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	PageToken      string                 `protobuf:"bytes,10,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	Start          *StartPosition         `protobuf:"bytes,11,opt,name=start,proto3,oneof" json:"start,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *BrowseRecordsRequest) Reset() {
 	*x = BrowseRecordsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4924,7 +5453,7 @@ func (x *BrowseRecordsRequest) String() string {
 func (*BrowseRecordsRequest) ProtoMessage() {}
 
 func (x *BrowseRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[60]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4937,7 +5466,7 @@ func (x *BrowseRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseRecordsRequest.ProtoReflect.Descriptor instead.
 func (*BrowseRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *BrowseRecordsRequest) GetTopic() string {
@@ -5010,6 +5539,13 @@ func (x *BrowseRecordsRequest) GetPageToken() string {
 	return ""
 }
 
+func (x *BrowseRecordsRequest) GetStart() *StartPosition {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
 type BrowsedRecord struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Partition      uint32                 `protobuf:"varint,1,opt,name=partition,proto3" json:"partition,omitempty"`
@@ -5028,7 +5564,7 @@ type BrowsedRecord struct {
 
 func (x *BrowsedRecord) Reset() {
 	*x = BrowsedRecord{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5040,7 +5576,7 @@ func (x *BrowsedRecord) String() string {
 func (*BrowsedRecord) ProtoMessage() {}
 
 func (x *BrowsedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[61]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5053,7 +5589,7 @@ func (x *BrowsedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowsedRecord.ProtoReflect.Descriptor instead.
 func (*BrowsedRecord) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *BrowsedRecord) GetPartition() uint32 {
@@ -5136,7 +5672,7 @@ type BrowseRecordsResponse struct {
 
 func (x *BrowseRecordsResponse) Reset() {
 	*x = BrowseRecordsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5148,7 +5684,7 @@ func (x *BrowseRecordsResponse) String() string {
 func (*BrowseRecordsResponse) ProtoMessage() {}
 
 func (x *BrowseRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[62]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5161,7 +5697,7 @@ func (x *BrowseRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrowseRecordsResponse.ProtoReflect.Descriptor instead.
 func (*BrowseRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *BrowseRecordsResponse) GetRecords() []*BrowsedRecord {
@@ -5188,7 +5724,7 @@ type RecordToCancel struct {
 
 func (x *RecordToCancel) Reset() {
 	*x = RecordToCancel{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5200,7 +5736,7 @@ func (x *RecordToCancel) String() string {
 func (*RecordToCancel) ProtoMessage() {}
 
 func (x *RecordToCancel) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[63]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5213,7 +5749,7 @@ func (x *RecordToCancel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordToCancel.ProtoReflect.Descriptor instead.
 func (*RecordToCancel) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *RecordToCancel) GetPartition() uint32 {
@@ -5243,7 +5779,7 @@ type CancelRecordsRequest struct {
 
 func (x *CancelRecordsRequest) Reset() {
 	*x = CancelRecordsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5255,7 +5791,7 @@ func (x *CancelRecordsRequest) String() string {
 func (*CancelRecordsRequest) ProtoMessage() {}
 
 func (x *CancelRecordsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[64]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5268,7 +5804,7 @@ func (x *CancelRecordsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRecordsRequest.ProtoReflect.Descriptor instead.
 func (*CancelRecordsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *CancelRecordsRequest) GetTopic() string {
@@ -5318,7 +5854,7 @@ type CancelResult struct {
 
 func (x *CancelResult) Reset() {
 	*x = CancelResult{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5330,7 +5866,7 @@ func (x *CancelResult) String() string {
 func (*CancelResult) ProtoMessage() {}
 
 func (x *CancelResult) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[65]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5343,7 +5879,7 @@ func (x *CancelResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelResult.ProtoReflect.Descriptor instead.
 func (*CancelResult) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *CancelResult) GetPartition() uint32 {
@@ -5383,7 +5919,7 @@ type CancelRecordsResponse struct {
 
 func (x *CancelRecordsResponse) Reset() {
 	*x = CancelRecordsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5395,7 +5931,7 @@ func (x *CancelRecordsResponse) String() string {
 func (*CancelRecordsResponse) ProtoMessage() {}
 
 func (x *CancelRecordsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[66]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5408,7 +5944,7 @@ func (x *CancelRecordsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelRecordsResponse.ProtoReflect.Descriptor instead.
 func (*CancelRecordsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *CancelRecordsResponse) GetResults() []*CancelResult {
@@ -5441,7 +5977,7 @@ type RedriveRequest struct {
 
 func (x *RedriveRequest) Reset() {
 	*x = RedriveRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5453,7 +5989,7 @@ func (x *RedriveRequest) String() string {
 func (*RedriveRequest) ProtoMessage() {}
 
 func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[67]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5466,7 +6002,7 @@ func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveRequest.ProtoReflect.Descriptor instead.
 func (*RedriveRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *RedriveRequest) GetDeadLetterTopic() string {
@@ -5585,7 +6121,7 @@ type RedriveSelection struct {
 
 func (x *RedriveSelection) Reset() {
 	*x = RedriveSelection{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5597,7 +6133,7 @@ func (x *RedriveSelection) String() string {
 func (*RedriveSelection) ProtoMessage() {}
 
 func (x *RedriveSelection) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[68]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5610,7 +6146,7 @@ func (x *RedriveSelection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveSelection.ProtoReflect.Descriptor instead.
 func (*RedriveSelection) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *RedriveSelection) GetDeadLetterTopic() string {
@@ -5643,7 +6179,7 @@ type RedriveResponse struct {
 
 func (x *RedriveResponse) Reset() {
 	*x = RedriveResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5655,7 +6191,7 @@ func (x *RedriveResponse) String() string {
 func (*RedriveResponse) ProtoMessage() {}
 
 func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[69]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5668,7 +6204,7 @@ func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveResponse.ProtoReflect.Descriptor instead.
 func (*RedriveResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *RedriveResponse) GetOperation() *Operation {
@@ -5686,7 +6222,7 @@ type GetClusterRequest struct {
 
 func (x *GetClusterRequest) Reset() {
 	*x = GetClusterRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5698,7 +6234,7 @@ func (x *GetClusterRequest) String() string {
 func (*GetClusterRequest) ProtoMessage() {}
 
 func (x *GetClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[70]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5711,7 +6247,7 @@ func (x *GetClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 type NodeInfo struct {
@@ -5735,13 +6271,16 @@ type NodeInfo struct {
 	ConnectionTrouble         string                 `protobuf:"bytes,17,opt,name=connection_trouble,json=connectionTrouble,proto3" json:"connection_trouble,omitempty"`
 	OutOfSyncNodeIds          []uint64               `protobuf:"varint,18,rep,packed,name=out_of_sync_node_ids,json=outOfSyncNodeIds,proto3" json:"out_of_sync_node_ids,omitempty"`
 	ProtocolEndpoints         map[string]string      `protobuf:"bytes,19,rep,name=protocol_endpoints,json=protocolEndpoints,proto3" json:"protocol_endpoints,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	ForeignClusterId          *string                `protobuf:"bytes,30,opt,name=foreign_cluster_id,json=foreignClusterId,proto3,oneof" json:"foreign_cluster_id,omitempty"`
+	HasEmptySuccessor         bool                   `protobuf:"varint,31,opt,name=has_empty_successor,json=hasEmptySuccessor,proto3" json:"has_empty_successor,omitempty"`
+	ListsNoPeers              bool                   `protobuf:"varint,32,opt,name=lists_no_peers,json=listsNoPeers,proto3" json:"lists_no_peers,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5753,7 +6292,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[71]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5766,7 +6305,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *NodeInfo) GetNodeId() uint64 {
@@ -5902,6 +6441,27 @@ func (x *NodeInfo) GetProtocolEndpoints() map[string]string {
 	return nil
 }
 
+func (x *NodeInfo) GetForeignClusterId() string {
+	if x != nil && x.ForeignClusterId != nil {
+		return *x.ForeignClusterId
+	}
+	return ""
+}
+
+func (x *NodeInfo) GetHasEmptySuccessor() bool {
+	if x != nil {
+		return x.HasEmptySuccessor
+	}
+	return false
+}
+
+func (x *NodeInfo) GetListsNoPeers() bool {
+	if x != nil {
+		return x.ListsNoPeers
+	}
+	return false
+}
+
 type FeatureInfo struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Feature       Feature                `protobuf:"varint,1,opt,name=feature,proto3,enum=quorumq.v1.Feature" json:"feature,omitempty"`
@@ -5913,7 +6473,7 @@ type FeatureInfo struct {
 
 func (x *FeatureInfo) Reset() {
 	*x = FeatureInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5925,7 +6485,7 @@ func (x *FeatureInfo) String() string {
 func (*FeatureInfo) ProtoMessage() {}
 
 func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[72]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5938,7 +6498,7 @@ func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeatureInfo.ProtoReflect.Descriptor instead.
 func (*FeatureInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *FeatureInfo) GetFeature() Feature {
@@ -5975,7 +6535,7 @@ type ClusterCounts struct {
 
 func (x *ClusterCounts) Reset() {
 	*x = ClusterCounts{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5987,7 +6547,7 @@ func (x *ClusterCounts) String() string {
 func (*ClusterCounts) ProtoMessage() {}
 
 func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[73]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6000,7 +6560,7 @@ func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterCounts.ProtoReflect.Descriptor instead.
 func (*ClusterCounts) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ClusterCounts) GetTopics() uint32 {
@@ -6039,23 +6599,27 @@ func (x *ClusterCounts) GetRunningOperations() uint32 {
 }
 
 type GetClusterResponse struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId       string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	Controller      *Leader                `protobuf:"bytes,2,opt,name=controller,proto3,oneof" json:"controller,omitempty"`
-	Nodes           []*NodeInfo            `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	Counts          *ClusterCounts         `protobuf:"bytes,4,opt,name=counts,proto3" json:"counts,omitempty"`
-	Features        []*FeatureInfo         `protobuf:"bytes,5,rep,name=features,proto3" json:"features,omitempty"`
-	Codecs          []Codec                `protobuf:"varint,6,rep,packed,name=codecs,proto3,enum=quorumq.v1.Codec" json:"codecs,omitempty"`
-	Limits          []*Limit               `protobuf:"bytes,7,rep,name=limits,proto3" json:"limits,omitempty"`
-	MachineVersion  uint32                 `protobuf:"varint,8,opt,name=machine_version,json=machineVersion,proto3" json:"machine_version,omitempty"`
-	AnsweringNodeId uint64                 `protobuf:"varint,9,opt,name=answering_node_id,json=answeringNodeId,proto3" json:"answering_node_id,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	state                  protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId              string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	Controller             *Leader                `protobuf:"bytes,2,opt,name=controller,proto3,oneof" json:"controller,omitempty"`
+	Nodes                  []*NodeInfo            `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Counts                 *ClusterCounts         `protobuf:"bytes,4,opt,name=counts,proto3" json:"counts,omitempty"`
+	Features               []*FeatureInfo         `protobuf:"bytes,5,rep,name=features,proto3" json:"features,omitempty"`
+	Codecs                 []Codec                `protobuf:"varint,6,rep,packed,name=codecs,proto3,enum=quorumq.v1.Codec" json:"codecs,omitempty"`
+	Limits                 []*Limit               `protobuf:"bytes,7,rep,name=limits,proto3" json:"limits,omitempty"`
+	ClockJumpMs            int64                  `protobuf:"varint,30,opt,name=clock_jump_ms,json=clockJumpMs,proto3" json:"clock_jump_ms,omitempty"`
+	ClockJumpMayBeDowntime bool                   `protobuf:"varint,31,opt,name=clock_jump_may_be_downtime,json=clockJumpMayBeDowntime,proto3" json:"clock_jump_may_be_downtime,omitempty"`
+	MachineVersion         uint32                 `protobuf:"varint,8,opt,name=machine_version,json=machineVersion,proto3" json:"machine_version,omitempty"`
+	AnsweringNodeId        uint64                 `protobuf:"varint,9,opt,name=answering_node_id,json=answeringNodeId,proto3" json:"answering_node_id,omitempty"`
+	FragileTopicCount      uint32                 `protobuf:"varint,20,opt,name=fragile_topic_count,json=fragileTopicCount,proto3" json:"fragile_topic_count,omitempty"`
+	FragileTopics          []string               `protobuf:"bytes,21,rep,name=fragile_topics,json=fragileTopics,proto3" json:"fragile_topics,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *GetClusterResponse) Reset() {
 	*x = GetClusterResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6067,7 +6631,7 @@ func (x *GetClusterResponse) String() string {
 func (*GetClusterResponse) ProtoMessage() {}
 
 func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[74]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6080,7 +6644,7 @@ func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *GetClusterResponse) GetClusterId() string {
@@ -6132,6 +6696,20 @@ func (x *GetClusterResponse) GetLimits() []*Limit {
 	return nil
 }
 
+func (x *GetClusterResponse) GetClockJumpMs() int64 {
+	if x != nil {
+		return x.ClockJumpMs
+	}
+	return 0
+}
+
+func (x *GetClusterResponse) GetClockJumpMayBeDowntime() bool {
+	if x != nil {
+		return x.ClockJumpMayBeDowntime
+	}
+	return false
+}
+
 func (x *GetClusterResponse) GetMachineVersion() uint32 {
 	if x != nil {
 		return x.MachineVersion
@@ -6146,6 +6724,20 @@ func (x *GetClusterResponse) GetAnsweringNodeId() uint64 {
 	return 0
 }
 
+func (x *GetClusterResponse) GetFragileTopicCount() uint32 {
+	if x != nil {
+		return x.FragileTopicCount
+	}
+	return 0
+}
+
+func (x *GetClusterResponse) GetFragileTopics() []string {
+	if x != nil {
+		return x.FragileTopics
+	}
+	return nil
+}
+
 type AddNodeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -6156,7 +6748,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6168,7 +6760,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[75]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6181,7 +6773,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *AddNodeRequest) GetNodeId() uint64 {
@@ -6207,7 +6799,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6219,7 +6811,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[76]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6232,7 +6824,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *AddNodeResponse) GetOperation() *Operation {
@@ -6252,7 +6844,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6264,7 +6856,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[77]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6277,7 +6869,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -6303,7 +6895,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6315,7 +6907,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[78]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6328,7 +6920,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *DrainNodeResponse) GetOperation() *Operation {
@@ -6348,7 +6940,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6360,7 +6952,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[79]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6373,7 +6965,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -6399,7 +6991,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6411,7 +7003,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6424,7 +7016,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *RemoveNodeResponse) GetOperation() *Operation {
@@ -6446,7 +7038,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6458,7 +7050,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6471,7 +7063,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -6511,7 +7103,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6523,7 +7115,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6536,7 +7128,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *MoveReplicaResponse) GetOperation() *Operation {
@@ -6557,7 +7149,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6569,7 +7161,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6582,7 +7174,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *TransferLeaderRequest) GetTopic() string {
@@ -6615,7 +7207,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6627,7 +7219,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6640,7 +7232,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *TransferLeaderResponse) GetLeader() *Leader {
@@ -6661,7 +7253,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6673,7 +7265,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6686,7 +7278,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -6719,7 +7311,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6731,7 +7323,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6744,7 +7336,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *RecoverPartitionResponse) GetLeader() *Leader {
@@ -6780,7 +7372,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6792,7 +7384,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6805,7 +7397,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *Operation) GetOperationId() string {
@@ -6945,7 +7537,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6957,7 +7549,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6970,7 +7562,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *GetOperationRequest) GetOperationId() string {
@@ -7003,7 +7595,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7015,7 +7607,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7028,7 +7620,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *GetOperationResponse) GetOperation() *Operation {
@@ -7047,7 +7639,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7059,7 +7651,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7072,7 +7664,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *CancelOperationRequest) GetOperationId() string {
@@ -7091,7 +7683,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7103,7 +7695,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7116,7 +7708,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *CancelOperationResponse) GetOperation() *Operation {
@@ -7138,7 +7730,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7150,7 +7742,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7163,7 +7755,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *ListOperationsRequest) GetRunningOnly() bool {
@@ -7204,7 +7796,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7216,7 +7808,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7229,7 +7821,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *ListOperationsResponse) GetOperations() []*Operation {
@@ -7260,7 +7852,7 @@ type ScannedRange struct {
 
 func (x *ScannedRange) Reset() {
 	*x = ScannedRange{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7272,7 +7864,7 @@ func (x *ScannedRange) String() string {
 func (*ScannedRange) ProtoMessage() {}
 
 func (x *ScannedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7285,7 +7877,7 @@ func (x *ScannedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
 func (*ScannedRange) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *ScannedRange) GetPartition() uint32 {
@@ -7341,7 +7933,7 @@ type SummarizeDeadLettersRequest struct {
 
 func (x *SummarizeDeadLettersRequest) Reset() {
 	*x = SummarizeDeadLettersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7353,7 +7945,7 @@ func (x *SummarizeDeadLettersRequest) String() string {
 func (*SummarizeDeadLettersRequest) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7366,7 +7958,7 @@ func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *SummarizeDeadLettersRequest) GetDeadLetterTopic() string {
@@ -7405,7 +7997,7 @@ type DeadLetterGroup struct {
 
 func (x *DeadLetterGroup) Reset() {
 	*x = DeadLetterGroup{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7417,7 +8009,7 @@ func (x *DeadLetterGroup) String() string {
 func (*DeadLetterGroup) ProtoMessage() {}
 
 func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7430,7 +8022,7 @@ func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
 func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *DeadLetterGroup) GetSourceTopic() string {
@@ -7496,7 +8088,7 @@ type SummarizeDeadLettersResponse struct {
 
 func (x *SummarizeDeadLettersResponse) Reset() {
 	*x = SummarizeDeadLettersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7508,7 +8100,7 @@ func (x *SummarizeDeadLettersResponse) String() string {
 func (*SummarizeDeadLettersResponse) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7521,7 +8113,7 @@ func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *SummarizeDeadLettersResponse) GetGroups() []*DeadLetterGroup {
@@ -7578,7 +8170,7 @@ type ListedDeadLetter struct {
 
 func (x *ListedDeadLetter) Reset() {
 	*x = ListedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7590,7 +8182,7 @@ func (x *ListedDeadLetter) String() string {
 func (*ListedDeadLetter) ProtoMessage() {}
 
 func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7603,7 +8195,7 @@ func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedDeadLetter.ProtoReflect.Descriptor instead.
 func (*ListedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *ListedDeadLetter) GetPartition() uint32 {
@@ -7653,7 +8245,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7665,7 +8257,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7678,7 +8270,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -7785,7 +8377,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7797,7 +8389,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7810,7 +8402,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *TraceRecordResponse) GetTraces() []*RecordTrace {
@@ -7869,7 +8461,7 @@ type RecordTrace struct {
 
 func (x *RecordTrace) Reset() {
 	*x = RecordTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7881,7 +8473,7 @@ func (x *RecordTrace) String() string {
 func (*RecordTrace) ProtoMessage() {}
 
 func (x *RecordTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7894,7 +8486,7 @@ func (x *RecordTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTrace.ProtoReflect.Descriptor instead.
 func (*RecordTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *RecordTrace) GetTopic() string {
@@ -8000,7 +8592,7 @@ type TracedProducer struct {
 
 func (x *TracedProducer) Reset() {
 	*x = TracedProducer{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8012,7 +8604,7 @@ func (x *TracedProducer) String() string {
 func (*TracedProducer) ProtoMessage() {}
 
 func (x *TracedProducer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8025,7 +8617,7 @@ func (x *TracedProducer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedProducer.ProtoReflect.Descriptor instead.
 func (*TracedProducer) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *TracedProducer) GetProducerId() uint64 {
@@ -8069,7 +8661,7 @@ type RecordOrigin struct {
 
 func (x *RecordOrigin) Reset() {
 	*x = RecordOrigin{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8081,7 +8673,7 @@ func (x *RecordOrigin) String() string {
 func (*RecordOrigin) ProtoMessage() {}
 
 func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8094,7 +8686,7 @@ func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordOrigin.ProtoReflect.Descriptor instead.
 func (*RecordOrigin) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *RecordOrigin) GetKind() OriginKind {
@@ -8143,7 +8735,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8155,7 +8747,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8168,7 +8760,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *SubscriptionTrace) GetName() string {
@@ -8204,7 +8796,7 @@ type TraceWait struct {
 
 func (x *TraceWait) Reset() {
 	*x = TraceWait{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8216,7 +8808,7 @@ func (x *TraceWait) String() string {
 func (*TraceWait) ProtoMessage() {}
 
 func (x *TraceWait) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8229,7 +8821,7 @@ func (x *TraceWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceWait.ProtoReflect.Descriptor instead.
 func (*TraceWait) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *TraceWait) GetReason() WaitReason {
@@ -8270,7 +8862,7 @@ type TracedAttempt struct {
 
 func (x *TracedAttempt) Reset() {
 	*x = TracedAttempt{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8282,7 +8874,7 @@ func (x *TracedAttempt) String() string {
 func (*TracedAttempt) ProtoMessage() {}
 
 func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8295,7 +8887,7 @@ func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedAttempt.ProtoReflect.Descriptor instead.
 func (*TracedAttempt) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *TracedAttempt) GetAtMs() int64 {
@@ -8324,7 +8916,7 @@ type TracedHolder struct {
 
 func (x *TracedHolder) Reset() {
 	*x = TracedHolder{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8336,7 +8928,7 @@ func (x *TracedHolder) String() string {
 func (*TracedHolder) ProtoMessage() {}
 
 func (x *TracedHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8349,7 +8941,7 @@ func (x *TracedHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedHolder.ProtoReflect.Descriptor instead.
 func (*TracedHolder) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *TracedHolder) GetSessionId() string {
@@ -8392,7 +8984,7 @@ type TracedDeadLetter struct {
 
 func (x *TracedDeadLetter) Reset() {
 	*x = TracedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8404,7 +8996,7 @@ func (x *TracedDeadLetter) String() string {
 func (*TracedDeadLetter) ProtoMessage() {}
 
 func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8417,7 +9009,7 @@ func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedDeadLetter.ProtoReflect.Descriptor instead.
 func (*TracedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *TracedDeadLetter) GetTopic() string {
@@ -8468,7 +9060,7 @@ type DeliveryTrace struct {
 
 func (x *DeliveryTrace) Reset() {
 	*x = DeliveryTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8480,7 +9072,7 @@ func (x *DeliveryTrace) String() string {
 func (*DeliveryTrace) ProtoMessage() {}
 
 func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8493,7 +9085,7 @@ func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryTrace.ProtoReflect.Descriptor instead.
 func (*DeliveryTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *DeliveryTrace) GetOffset() uint64 {
@@ -8590,7 +9182,7 @@ type GetStatisticsRequest struct {
 
 func (x *GetStatisticsRequest) Reset() {
 	*x = GetStatisticsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8602,7 +9194,7 @@ func (x *GetStatisticsRequest) String() string {
 func (*GetStatisticsRequest) ProtoMessage() {}
 
 func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8615,7 +9207,7 @@ func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *GetStatisticsRequest) GetTopics() []string {
@@ -8643,7 +9235,7 @@ type LatencyHistogram struct {
 
 func (x *LatencyHistogram) Reset() {
 	*x = LatencyHistogram{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8655,7 +9247,7 @@ func (x *LatencyHistogram) String() string {
 func (*LatencyHistogram) ProtoMessage() {}
 
 func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8668,7 +9260,7 @@ func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyHistogram.ProtoReflect.Descriptor instead.
 func (*LatencyHistogram) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *LatencyHistogram) GetBoundsSeconds() []float64 {
@@ -8712,7 +9304,7 @@ type NodeStatistics struct {
 
 func (x *NodeStatistics) Reset() {
 	*x = NodeStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8724,7 +9316,7 @@ func (x *NodeStatistics) String() string {
 func (*NodeStatistics) ProtoMessage() {}
 
 func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8737,7 +9329,7 @@ func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatistics.ProtoReflect.Descriptor instead.
 func (*NodeStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *NodeStatistics) GetNodeId() uint64 {
@@ -8836,7 +9428,7 @@ type ProtocolStatistics struct {
 
 func (x *ProtocolStatistics) Reset() {
 	*x = ProtocolStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8848,7 +9440,7 @@ func (x *ProtocolStatistics) String() string {
 func (*ProtocolStatistics) ProtoMessage() {}
 
 func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8861,7 +9453,7 @@ func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtocolStatistics.ProtoReflect.Descriptor instead.
 func (*ProtocolStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *ProtocolStatistics) GetProtocol() string {
@@ -8902,7 +9494,7 @@ type UnreachableNode struct {
 
 func (x *UnreachableNode) Reset() {
 	*x = UnreachableNode{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8914,7 +9506,7 @@ func (x *UnreachableNode) String() string {
 func (*UnreachableNode) ProtoMessage() {}
 
 func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8927,7 +9519,7 @@ func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreachableNode.ProtoReflect.Descriptor instead.
 func (*UnreachableNode) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *UnreachableNode) GetNodeId() uint64 {
@@ -8963,7 +9555,7 @@ type TopicStatistics struct {
 
 func (x *TopicStatistics) Reset() {
 	*x = TopicStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8975,7 +9567,7 @@ func (x *TopicStatistics) String() string {
 func (*TopicStatistics) ProtoMessage() {}
 
 func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8988,7 +9580,7 @@ func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatistics.ProtoReflect.Descriptor instead.
 func (*TopicStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *TopicStatistics) GetName() string {
@@ -9085,13 +9677,15 @@ type SubscriptionStatistics struct {
 	DeadLetterTopic         string                 `protobuf:"bytes,13,opt,name=dead_letter_topic,json=deadLetterTopic,proto3" json:"dead_letter_topic,omitempty"`
 	RetentionDroppedRecords uint64                 `protobuf:"varint,14,opt,name=retention_dropped_records,json=retentionDroppedRecords,proto3" json:"retention_dropped_records,omitempty"`
 	ExpiredRecords          uint64                 `protobuf:"varint,15,opt,name=expired_records,json=expiredRecords,proto3" json:"expired_records,omitempty"`
+	PolledPartitions        uint32                 `protobuf:"varint,17,opt,name=polled_partitions,json=polledPartitions,proto3" json:"polled_partitions,omitempty"`
+	IsUnknown               bool                   `protobuf:"varint,30,opt,name=is_unknown,json=isUnknown,proto3" json:"is_unknown,omitempty"`
 	unknownFields           protoimpl.UnknownFields
 	sizeCache               protoimpl.SizeCache
 }
 
 func (x *SubscriptionStatistics) Reset() {
 	*x = SubscriptionStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9103,7 +9697,7 @@ func (x *SubscriptionStatistics) String() string {
 func (*SubscriptionStatistics) ProtoMessage() {}
 
 func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9116,7 +9710,7 @@ func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatistics.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *SubscriptionStatistics) GetTopic() string {
@@ -9224,6 +9818,20 @@ func (x *SubscriptionStatistics) GetExpiredRecords() uint64 {
 	return 0
 }
 
+func (x *SubscriptionStatistics) GetPolledPartitions() uint32 {
+	if x != nil {
+		return x.PolledPartitions
+	}
+	return 0
+}
+
+func (x *SubscriptionStatistics) GetIsUnknown() bool {
+	if x != nil {
+		return x.IsUnknown
+	}
+	return false
+}
+
 type StatisticsTotals struct {
 	state                     protoimpl.MessageState `protogen:"open.v1"`
 	Topics                    uint32                 `protobuf:"varint,1,opt,name=topics,proto3" json:"topics,omitempty"`
@@ -9236,13 +9844,14 @@ type StatisticsTotals struct {
 	LeasedRecords             uint64                 `protobuf:"varint,8,opt,name=leased_records,json=leasedRecords,proto3" json:"leased_records,omitempty"`
 	FailingRecords            uint64                 `protobuf:"varint,9,opt,name=failing_records,json=failingRecords,proto3" json:"failing_records,omitempty"`
 	DeadLetterRecords         uint64                 `protobuf:"varint,10,opt,name=dead_letter_records,json=deadLetterRecords,proto3" json:"dead_letter_records,omitempty"`
+	UnreportedPartitions      uint32                 `protobuf:"varint,11,opt,name=unreported_partitions,json=unreportedPartitions,proto3" json:"unreported_partitions,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
 
 func (x *StatisticsTotals) Reset() {
 	*x = StatisticsTotals{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9254,7 +9863,7 @@ func (x *StatisticsTotals) String() string {
 func (*StatisticsTotals) ProtoMessage() {}
 
 func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9267,7 +9876,7 @@ func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsTotals.ProtoReflect.Descriptor instead.
 func (*StatisticsTotals) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *StatisticsTotals) GetTopics() uint32 {
@@ -9340,6 +9949,13 @@ func (x *StatisticsTotals) GetDeadLetterRecords() uint64 {
 	return 0
 }
 
+func (x *StatisticsTotals) GetUnreportedPartitions() uint32 {
+	if x != nil {
+		return x.UnreportedPartitions
+	}
+	return 0
+}
+
 type GetStatisticsResponse struct {
 	state            protoimpl.MessageState    `protogen:"open.v1"`
 	Nodes            []*NodeStatistics         `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
@@ -9355,7 +9971,7 @@ type GetStatisticsResponse struct {
 
 func (x *GetStatisticsResponse) Reset() {
 	*x = GetStatisticsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9367,7 +9983,7 @@ func (x *GetStatisticsResponse) String() string {
 func (*GetStatisticsResponse) ProtoMessage() {}
 
 func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9380,7 +9996,7 @@ func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *GetStatisticsResponse) GetNodes() []*NodeStatistics {
@@ -9437,7 +10053,7 @@ var File_quorumq_v1_admin_proto protoreflect.FileDescriptor
 const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16quorumq/v1/admin.proto\x12\n" +
-	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\x93\b\n" +
+	"quorumq.v1\x1a google/protobuf/field_mask.proto\x1a\x1cquorumq/v1/connections.proto\x1a\x17quorumq/v1/errors.proto\x1a\x1aquorumq/v1/messaging.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\x9b\b\n" +
 	"\vTopicConfig\x12#\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rH\x00R\n" +
@@ -9474,7 +10090,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x13_retention_consumedB\r\n" +
 	"\v_compactionB\x14\n" +
 	"\x12_compaction_lag_msB\x19\n" +
-	"\x17_tombstone_retention_ms\"\xd7\x01\n" +
+	"\x17_tombstone_retention_msJ\x06\b\xe8\a\x10\xe9\a\"\xb9\x02\n" +
 	"\tTopicInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
 	"\btopic_id\x18\x02 \x01(\tR\atopicId\x12/\n" +
@@ -9482,7 +10098,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rcreated_at_ms\x18\x04 \x01(\x03R\vcreatedAtMs\x12'\n" +
 	"\x0fpartition_epoch\x18\x05 \x01(\x04R\x0epartitionEpoch\x12\x1d\n" +
 	"\n" +
-	"hash_slots\x18\x06 \x01(\rR\thashSlots\"~\n" +
+	"hash_slots\x18\x06 \x01(\rR\thashSlots\x12A\n" +
+	"\x1apending_replication_factor\x18\a \x01(\rH\x00R\x18pendingReplicationFactor\x88\x01\x01B\x1d\n" +
+	"\x1b_pending_replication_factor\"~\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12/\n" +
 	"\x06config\x18\x02 \x01(\v2\x17.quorumq.v1.TopicConfigR\x06config\x12#\n" +
@@ -9683,7 +10301,59 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"\x87\x01\n" +
 	"\x19ListSubscriptionsResponse\x12B\n" +
 	"\rsubscriptions\x18\x01 \x03(\v2\x1c.quorumq.v1.SubscriptionInfoR\rsubscriptions\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"Q\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc9\x02\n" +
+	"\x11ConsumerGroupInfo\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\"\n" +
+	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12\x14\n" +
+	"\x05state\x18\x03 \x01(\tR\x05state\x12#\n" +
+	"\rprotocol_type\x18\x04 \x01(\tR\fprotocolType\x12\x1a\n" +
+	"\bprotocol\x18\x05 \x01(\tR\bprotocol\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x06 \x01(\rR\n" +
+	"generation\x12\x16\n" +
+	"\x06topics\x18\a \x03(\tR\x06topics\x12&\n" +
+	"\fmember_count\x18\b \x01(\rH\x00R\vmemberCount\x88\x01\x01\x12$\n" +
+	"\vlag_records\x18\t \x01(\x04H\x01R\n" +
+	"lagRecords\x88\x01\x01B\x0f\n" +
+	"\r_member_countB\x0e\n" +
+	"\f_lag_records\"\xd6\x01\n" +
+	"\x13ConsumerGroupMember\x12\x1b\n" +
+	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x1f\n" +
+	"\vinstance_id\x18\x02 \x01(\tR\n" +
+	"instanceId\x12\x1b\n" +
+	"\tclient_id\x18\x03 \x01(\tR\bclientId\x12\x1f\n" +
+	"\vclient_host\x18\x04 \x01(\tR\n" +
+	"clientHost\x12C\n" +
+	"\n" +
+	"assignment\x18\x05 \x03(\v2#.quorumq.v1.ConsumerGroupAssignmentR\n" +
+	"assignment\"O\n" +
+	"\x17ConsumerGroupAssignment\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x02 \x03(\rR\n" +
+	"partitions\"\xa5\x01\n" +
+	"\x12ConsumerGroupTopic\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12A\n" +
+	"\n" +
+	"partitions\x18\x02 \x03(\v2!.quorumq.v1.SubscriptionPartitionR\n" +
+	"partitions\x12,\n" +
+	"\x05error\x18\x03 \x01(\v2\x11.quorumq.v1.ErrorH\x00R\x05error\x88\x01\x01B\b\n" +
+	"\x06_error\"\x97\x01\n" +
+	"\x19ListConsumerGroupsRequest\x12#\n" +
+	"\rname_contains\x18\x01 \x01(\tR\fnameContains\x12\x19\n" +
+	"\bwith_lag\x18\x02 \x01(\bR\awithLag\x12\x1b\n" +
+	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\"{\n" +
+	"\x1aListConsumerGroupsResponse\x125\n" +
+	"\x06groups\x18\x01 \x03(\v2\x1d.quorumq.v1.ConsumerGroupInfoR\x06groups\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"2\n" +
+	"\x1cDescribeConsumerGroupRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"\xc7\x01\n" +
+	"\x1dDescribeConsumerGroupResponse\x123\n" +
+	"\x05group\x18\x01 \x01(\v2\x1d.quorumq.v1.ConsumerGroupInfoR\x05group\x129\n" +
+	"\amembers\x18\x02 \x03(\v2\x1f.quorumq.v1.ConsumerGroupMemberR\amembers\x126\n" +
+	"\x06topics\x18\x03 \x03(\v2\x1e.quorumq.v1.ConsumerGroupTopicR\x06topics\"Q\n" +
 	"\x12GetMetadataRequest\x12\x16\n" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\x12#\n" +
 	"\raccept_growth\x18\x02 \x01(\bR\facceptGrowth\"d\n" +
@@ -9886,7 +10556,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\rkeep_sessions\x18\x05 \x01(\bR\fkeepSessionsB\x12\n" +
 	"\x10_subscription_id\"6\n" +
 	"\rPurgeResponse\x12%\n" +
-	"\x0epurged_records\x18\x01 \x01(\x04R\rpurgedRecords\"\xa9\x03\n" +
+	"\x0epurged_records\x18\x01 \x01(\x04R\rpurgedRecords\"\xe9\x03\n" +
 	"\x14BrowseRecordsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\"\n" +
 	"\fsubscription\x18\x02 \x01(\tR\fsubscription\x12,\n" +
@@ -9900,12 +10570,14 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\tpage_size\x18\t \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\n" +
-	" \x01(\tR\tpageTokenB\x12\n" +
+	" \x01(\tR\tpageToken\x124\n" +
+	"\x05start\x18\v \x01(\v2\x19.quorumq.v1.StartPositionH\x04R\x05start\x88\x01\x01B\x12\n" +
 	"\x10_subscription_idB\f\n" +
 	"\n" +
 	"_partitionB\x06\n" +
 	"\x04_keyB\x0f\n" +
-	"\r_header_value\"\x8f\x03\n" +
+	"\r_header_valueB\b\n" +
+	"\x06_start\"\x8f\x03\n" +
 	"\rBrowsedRecord\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12$\n" +
@@ -9974,7 +10646,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\a_reason\"F\n" +
 	"\x0fRedriveResponse\x123\n" +
 	"\toperation\x18\x01 \x01(\v2\x15.quorumq.v1.OperationR\toperation\"\x13\n" +
-	"\x11GetClusterRequest\"\xf5\x06\n" +
+	"\x11GetClusterRequest\"\x95\b\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12+\n" +
@@ -9995,11 +10667,15 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x1bunder_replicated_partitions\x18\x10 \x01(\rH\x00R\x19underReplicatedPartitions\x88\x01\x01\x12-\n" +
 	"\x12connection_trouble\x18\x11 \x01(\tR\x11connectionTrouble\x12.\n" +
 	"\x14out_of_sync_node_ids\x18\x12 \x03(\x04R\x10outOfSyncNodeIds\x12Z\n" +
-	"\x12protocol_endpoints\x18\x13 \x03(\v2+.quorumq.v1.NodeInfo.ProtocolEndpointsEntryR\x11protocolEndpoints\x1aD\n" +
+	"\x12protocol_endpoints\x18\x13 \x03(\v2+.quorumq.v1.NodeInfo.ProtocolEndpointsEntryR\x11protocolEndpoints\x121\n" +
+	"\x12foreign_cluster_id\x18\x1e \x01(\tH\x01R\x10foreignClusterId\x88\x01\x01\x12.\n" +
+	"\x13has_empty_successor\x18\x1f \x01(\bR\x11hasEmptySuccessor\x12$\n" +
+	"\x0elists_no_peers\x18  \x01(\bR\flistsNoPeers\x1aD\n" +
 	"\x16ProtocolEndpointsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x1e\n" +
-	"\x1c_under_replicated_partitions\"u\n" +
+	"\x1c_under_replicated_partitionsB\x15\n" +
+	"\x13_foreign_cluster_id\"u\n" +
 	"\vFeatureInfo\x12-\n" +
 	"\afeature\x18\x01 \x01(\x0e2\x13.quorumq.v1.FeatureR\afeature\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12#\n" +
@@ -10011,7 +10687,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"partitions\x12>\n" +
 	"\x1bunder_replicated_partitions\x18\x03 \x01(\rR\x19underReplicatedPartitions\x123\n" +
 	"\x15leaderless_partitions\x18\x04 \x01(\rR\x14leaderlessPartitions\x12-\n" +
-	"\x12running_operations\x18\x05 \x01(\rR\x11runningOperations\"\xba\x03\n" +
+	"\x12running_operations\x18\x05 \x01(\rR\x11runningOperations\"\xf1\x04\n" +
 	"\x12GetClusterResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x127\n" +
@@ -10022,9 +10698,13 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x06counts\x18\x04 \x01(\v2\x19.quorumq.v1.ClusterCountsR\x06counts\x123\n" +
 	"\bfeatures\x18\x05 \x03(\v2\x17.quorumq.v1.FeatureInfoR\bfeatures\x12)\n" +
 	"\x06codecs\x18\x06 \x03(\x0e2\x11.quorumq.v1.CodecR\x06codecs\x12)\n" +
-	"\x06limits\x18\a \x03(\v2\x11.quorumq.v1.LimitR\x06limits\x12'\n" +
+	"\x06limits\x18\a \x03(\v2\x11.quorumq.v1.LimitR\x06limits\x12\"\n" +
+	"\rclock_jump_ms\x18\x1e \x01(\x03R\vclockJumpMs\x12:\n" +
+	"\x1aclock_jump_may_be_downtime\x18\x1f \x01(\bR\x16clockJumpMayBeDowntime\x12'\n" +
 	"\x0fmachine_version\x18\b \x01(\rR\x0emachineVersion\x12*\n" +
-	"\x11answering_node_id\x18\t \x01(\x04R\x0fansweringNodeIdB\r\n" +
+	"\x11answering_node_id\x18\t \x01(\x04R\x0fansweringNodeId\x12.\n" +
+	"\x13fragile_topic_count\x18\x14 \x01(\rR\x11fragileTopicCount\x12%\n" +
+	"\x0efragile_topics\x18\x15 \x03(\tR\rfragileTopicsB\r\n" +
 	"\v_controller\"N\n" +
 	"\x0eAddNodeRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12#\n" +
@@ -10308,7 +10988,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x14is_dead_letter_topic\x18\t \x01(\bR\x11isDeadLetterTopic\x12.\n" +
 	"\x13dead_letter_records\x18\n" +
 	" \x01(\x04R\x11deadLetterRecords\x12&\n" +
-	"\x0fis_delay_target\x18\v \x01(\bR\risDelayTarget\"\xf4\x04\n" +
+	"\x0fis_delay_target\x18\v \x01(\bR\risDelayTarget\"\xc0\x05\n" +
 	"\x16SubscriptionStatistics\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x120\n" +
@@ -10326,7 +11006,10 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\tconsumers\x18\f \x01(\rR\tconsumers\x12*\n" +
 	"\x11dead_letter_topic\x18\r \x01(\tR\x0fdeadLetterTopic\x12:\n" +
 	"\x19retention_dropped_records\x18\x0e \x01(\x04R\x17retentionDroppedRecords\x12'\n" +
-	"\x0fexpired_records\x18\x0f \x01(\x04R\x0eexpiredRecords\"\xb1\x03\n" +
+	"\x0fexpired_records\x18\x0f \x01(\x04R\x0eexpiredRecords\x12+\n" +
+	"\x11polled_partitions\x18\x11 \x01(\rR\x10polledPartitions\x12\x1d\n" +
+	"\n" +
+	"is_unknown\x18\x1e \x01(\bR\tisUnknown\"\xe6\x03\n" +
 	"\x10StatisticsTotals\x12\x16\n" +
 	"\x06topics\x18\x01 \x01(\rR\x06topics\x12$\n" +
 	"\rsubscriptions\x18\x02 \x01(\rR\rsubscriptions\x12\x1e\n" +
@@ -10340,7 +11023,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0eleased_records\x18\b \x01(\x04R\rleasedRecords\x12'\n" +
 	"\x0ffailing_records\x18\t \x01(\x04R\x0efailingRecords\x12.\n" +
 	"\x13dead_letter_records\x18\n" +
-	" \x01(\x04R\x11deadLetterRecords\"\x83\x03\n" +
+	" \x01(\x04R\x11deadLetterRecords\x123\n" +
+	"\x15unreported_partitions\x18\v \x01(\rR\x14unreportedPartitions\"\x83\x03\n" +
 	"\x15GetStatisticsResponse\x120\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x1a.quorumq.v1.NodeStatisticsR\x05nodes\x12H\n" +
 	"\x11unreachable_nodes\x18\x02 \x03(\v2\x1b.quorumq.v1.UnreachableNodeR\x10unreachableNodes\x123\n" +
@@ -10428,7 +11112,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x13WAIT_REASON_EXPIRED\x10\n" +
 	"\x12\x17\n" +
 	"\x13WAIT_REASON_IN_LINE\x10\v\x12-\n" +
-	")WAIT_REASON_DEAD_LETTER_TOPIC_UNAVAILABLE\x10\f2\xa5\x18\n" +
+	")WAIT_REASON_DEAD_LETTER_TOPIC_UNAVAILABLE\x10\f2\xeb\x1c\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.quorumq.v1.CreateTopicRequest\x1a\x1f.quorumq.v1.CreateTopicResponse\x12K\n" +
 	"\n" +
@@ -10441,7 +11125,9 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x11AlterSubscription\x12$.quorumq.v1.AlterSubscriptionRequest\x1a%.quorumq.v1.AlterSubscriptionResponse\x12c\n" +
 	"\x12DeleteSubscription\x12%.quorumq.v1.DeleteSubscriptionRequest\x1a&.quorumq.v1.DeleteSubscriptionResponse\x12i\n" +
 	"\x14DescribeSubscription\x12'.quorumq.v1.DescribeSubscriptionRequest\x1a(.quorumq.v1.DescribeSubscriptionResponse\x12`\n" +
-	"\x11ListSubscriptions\x12$.quorumq.v1.ListSubscriptionsRequest\x1a%.quorumq.v1.ListSubscriptionsResponse\x12N\n" +
+	"\x11ListSubscriptions\x12$.quorumq.v1.ListSubscriptionsRequest\x1a%.quorumq.v1.ListSubscriptionsResponse\x12c\n" +
+	"\x12ListConsumerGroups\x12%.quorumq.v1.ListConsumerGroupsRequest\x1a&.quorumq.v1.ListConsumerGroupsResponse\x12l\n" +
+	"\x15DescribeConsumerGroup\x12(.quorumq.v1.DescribeConsumerGroupRequest\x1a).quorumq.v1.DescribeConsumerGroupResponse\x12N\n" +
 	"\vGetMetadata\x12\x1e.quorumq.v1.GetMetadataRequest\x1a\x1f.quorumq.v1.GetMetadataResponse\x12N\n" +
 	"\vListOffsets\x12\x1e.quorumq.v1.ListOffsetsRequest\x1a\x1f.quorumq.v1.ListOffsetsResponse\x12H\n" +
 	"\tGetRecord\x12\x1c.quorumq.v1.GetRecordRequest\x1a\x1d.quorumq.v1.GetRecordResponse\x12T\n" +
@@ -10459,7 +11145,11 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\aRedrive\x12\x1a.quorumq.v1.RedriveRequest\x1a\x1b.quorumq.v1.RedriveResponse\x12i\n" +
 	"\x14SummarizeDeadLetters\x12'.quorumq.v1.SummarizeDeadLettersRequest\x1a(.quorumq.v1.SummarizeDeadLettersResponse\x12N\n" +
 	"\vTraceRecord\x12\x1e.quorumq.v1.TraceRecordRequest\x1a\x1f.quorumq.v1.TraceRecordResponse\x12T\n" +
-	"\rGetStatistics\x12 .quorumq.v1.GetStatisticsRequest\x1a!.quorumq.v1.GetStatisticsResponse\x12K\n" +
+	"\rGetStatistics\x12 .quorumq.v1.GetStatisticsRequest\x1a!.quorumq.v1.GetStatisticsResponse\x12Z\n" +
+	"\x0fListConnections\x12\".quorumq.v1.ListConnectionsRequest\x1a#.quorumq.v1.ListConnectionsResponse\x12T\n" +
+	"\rListConsumers\x12 .quorumq.v1.ListConsumersRequest\x1a!.quorumq.v1.ListConsumersResponse\x12c\n" +
+	"\x12DescribeConnection\x12%.quorumq.v1.DescribeConnectionRequest\x1a&.quorumq.v1.DescribeConnectionResponse\x12Z\n" +
+	"\x0fCloseConnection\x12\".quorumq.v1.CloseConnectionRequest\x1a#.quorumq.v1.CloseConnectionResponse\x12K\n" +
 	"\n" +
 	"GetCluster\x12\x1d.quorumq.v1.GetClusterRequest\x1a\x1e.quorumq.v1.GetClusterResponse\x12B\n" +
 	"\aAddNode\x12\x1a.quorumq.v1.AddNodeRequest\x1a\x1b.quorumq.v1.AddNodeResponse\x12H\n" +
@@ -10490,157 +11180,173 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 124)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 132)
 var file_quorumq_v1_admin_proto_goTypes = []any{
-	(DedupOverflow)(0),                   // 0: quorumq.v1.DedupOverflow
-	(ReplicaRole)(0),                     // 1: quorumq.v1.ReplicaRole
-	(SubscriptionKind)(0),                // 2: quorumq.v1.SubscriptionKind
-	(RecordState)(0),                     // 3: quorumq.v1.RecordState
-	(NodeState)(0),                       // 4: quorumq.v1.NodeState
-	(OperationKind)(0),                   // 5: quorumq.v1.OperationKind
-	(OperationState)(0),                  // 6: quorumq.v1.OperationState
-	(RecordPresence)(0),                  // 7: quorumq.v1.RecordPresence
-	(OriginKind)(0),                      // 8: quorumq.v1.OriginKind
-	(TraceState)(0),                      // 9: quorumq.v1.TraceState
-	(WaitReason)(0),                      // 10: quorumq.v1.WaitReason
-	(*TopicConfig)(nil),                  // 11: quorumq.v1.TopicConfig
-	(*TopicInfo)(nil),                    // 12: quorumq.v1.TopicInfo
-	(*CreateTopicRequest)(nil),           // 13: quorumq.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),          // 14: quorumq.v1.CreateTopicResponse
-	(*AlterTopicRequest)(nil),            // 15: quorumq.v1.AlterTopicRequest
-	(*AlterTopicResponse)(nil),           // 16: quorumq.v1.AlterTopicResponse
-	(*DeleteTopicRequest)(nil),           // 17: quorumq.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),          // 18: quorumq.v1.DeleteTopicResponse
-	(*DescribeTopicRequest)(nil),         // 19: quorumq.v1.DescribeTopicRequest
-	(*ReplicaInfo)(nil),                  // 20: quorumq.v1.ReplicaInfo
-	(*PartitionDescription)(nil),         // 21: quorumq.v1.PartitionDescription
-	(*DescribeTopicResponse)(nil),        // 22: quorumq.v1.DescribeTopicResponse
-	(*ListTopicsRequest)(nil),            // 23: quorumq.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),           // 24: quorumq.v1.ListTopicsResponse
-	(*SubscriptionConfig)(nil),           // 25: quorumq.v1.SubscriptionConfig
-	(*SubscriptionInfo)(nil),             // 26: quorumq.v1.SubscriptionInfo
-	(*CreateSubscriptionRequest)(nil),    // 27: quorumq.v1.CreateSubscriptionRequest
-	(*CreateSubscriptionResponse)(nil),   // 28: quorumq.v1.CreateSubscriptionResponse
-	(*AlterSubscriptionRequest)(nil),     // 29: quorumq.v1.AlterSubscriptionRequest
-	(*AlterSubscriptionResponse)(nil),    // 30: quorumq.v1.AlterSubscriptionResponse
-	(*DeleteSubscriptionRequest)(nil),    // 31: quorumq.v1.DeleteSubscriptionRequest
-	(*DeleteSubscriptionResponse)(nil),   // 32: quorumq.v1.DeleteSubscriptionResponse
-	(*DescribeSubscriptionRequest)(nil),  // 33: quorumq.v1.DescribeSubscriptionRequest
-	(*SubscriptionPartition)(nil),        // 34: quorumq.v1.SubscriptionPartition
-	(*DescribeSubscriptionResponse)(nil), // 35: quorumq.v1.DescribeSubscriptionResponse
-	(*ListSubscriptionsRequest)(nil),     // 36: quorumq.v1.ListSubscriptionsRequest
-	(*ListSubscriptionsResponse)(nil),    // 37: quorumq.v1.ListSubscriptionsResponse
-	(*GetMetadataRequest)(nil),           // 38: quorumq.v1.GetMetadataRequest
-	(*NodeEndpoint)(nil),                 // 39: quorumq.v1.NodeEndpoint
-	(*PartitionMetadata)(nil),            // 40: quorumq.v1.PartitionMetadata
-	(*TopicMetadata)(nil),                // 41: quorumq.v1.TopicMetadata
-	(*GetMetadataResponse)(nil),          // 42: quorumq.v1.GetMetadataResponse
-	(*OffsetQuery)(nil),                  // 43: quorumq.v1.OffsetQuery
-	(*ListOffsetsRequest)(nil),           // 44: quorumq.v1.ListOffsetsRequest
-	(*OffsetResult)(nil),                 // 45: quorumq.v1.OffsetResult
-	(*ListOffsetsResponse)(nil),          // 46: quorumq.v1.ListOffsetsResponse
-	(*GetRecordRequest)(nil),             // 47: quorumq.v1.GetRecordRequest
-	(*GetRecordResponse)(nil),            // 48: quorumq.v1.GetRecordResponse
-	(*PartitionOffset)(nil),              // 49: quorumq.v1.PartitionOffset
-	(*DeleteRecordsRequest)(nil),         // 50: quorumq.v1.DeleteRecordsRequest
-	(*DeleteRecordsResponse)(nil),        // 51: quorumq.v1.DeleteRecordsResponse
-	(*ListProducersRequest)(nil),         // 52: quorumq.v1.ListProducersRequest
-	(*ProducerInfo)(nil),                 // 53: quorumq.v1.ProducerInfo
-	(*ListProducersResponse)(nil),        // 54: quorumq.v1.ListProducersResponse
-	(*ListLeasesRequest)(nil),            // 55: quorumq.v1.ListLeasesRequest
-	(*LeaseInfo)(nil),                    // 56: quorumq.v1.LeaseInfo
-	(*ListLeasesResponse)(nil),           // 57: quorumq.v1.ListLeasesResponse
-	(*LeaseToRelease)(nil),               // 58: quorumq.v1.LeaseToRelease
-	(*ReleaseLeasesRequest)(nil),         // 59: quorumq.v1.ReleaseLeasesRequest
-	(*ReleaseLeasesResponse)(nil),        // 60: quorumq.v1.ReleaseLeasesResponse
-	(*ListSessionsRequest)(nil),          // 61: quorumq.v1.ListSessionsRequest
-	(*SessionInfo)(nil),                  // 62: quorumq.v1.SessionInfo
-	(*ListSessionsResponse)(nil),         // 63: quorumq.v1.ListSessionsResponse
-	(*KickSessionRequest)(nil),           // 64: quorumq.v1.KickSessionRequest
-	(*KickSessionResponse)(nil),          // 65: quorumq.v1.KickSessionResponse
-	(*SeekPartition)(nil),                // 66: quorumq.v1.SeekPartition
-	(*SeekRequest)(nil),                  // 67: quorumq.v1.SeekRequest
-	(*SeekResponse)(nil),                 // 68: quorumq.v1.SeekResponse
-	(*PurgeRequest)(nil),                 // 69: quorumq.v1.PurgeRequest
-	(*PurgeResponse)(nil),                // 70: quorumq.v1.PurgeResponse
-	(*BrowseRecordsRequest)(nil),         // 71: quorumq.v1.BrowseRecordsRequest
-	(*BrowsedRecord)(nil),                // 72: quorumq.v1.BrowsedRecord
-	(*BrowseRecordsResponse)(nil),        // 73: quorumq.v1.BrowseRecordsResponse
-	(*RecordToCancel)(nil),               // 74: quorumq.v1.RecordToCancel
-	(*CancelRecordsRequest)(nil),         // 75: quorumq.v1.CancelRecordsRequest
-	(*CancelResult)(nil),                 // 76: quorumq.v1.CancelResult
-	(*CancelRecordsResponse)(nil),        // 77: quorumq.v1.CancelRecordsResponse
-	(*RedriveRequest)(nil),               // 78: quorumq.v1.RedriveRequest
-	(*RedriveSelection)(nil),             // 79: quorumq.v1.RedriveSelection
-	(*RedriveResponse)(nil),              // 80: quorumq.v1.RedriveResponse
-	(*GetClusterRequest)(nil),            // 81: quorumq.v1.GetClusterRequest
-	(*NodeInfo)(nil),                     // 82: quorumq.v1.NodeInfo
-	(*FeatureInfo)(nil),                  // 83: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                // 84: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),           // 85: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),               // 86: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),              // 87: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),             // 88: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),            // 89: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),            // 90: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),           // 91: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),           // 92: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),          // 93: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),        // 94: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),       // 95: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),      // 96: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),     // 97: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                    // 98: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),          // 99: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),         // 100: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),       // 101: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),      // 102: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),        // 103: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),       // 104: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                 // 105: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),  // 106: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),              // 107: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil), // 108: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),             // 109: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),           // 110: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),          // 111: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                  // 112: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),               // 113: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                 // 114: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),            // 115: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                    // 116: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                // 117: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                 // 118: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),             // 119: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                // 120: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),         // 121: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),             // 122: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),               // 123: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),           // 124: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),              // 125: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),              // 126: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),       // 127: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),             // 128: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),        // 129: quorumq.v1.GetStatisticsResponse
-	nil,                                  // 130: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                  // 131: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                  // 132: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                  // 133: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                  // 134: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),        // 135: google.protobuf.FieldMask
-	(*Leader)(nil),                       // 136: quorumq.v1.Leader
-	(*Error)(nil),                        // 137: quorumq.v1.Error
-	(*QueueConfig)(nil),                  // 138: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                // 139: quorumq.v1.StartPosition
-	(*PartitionGrowth)(nil),              // 140: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                          // 141: quorumq.v1.TimeBy
-	(*Record)(nil),                       // 142: quorumq.v1.Record
-	(*DeliveryRange)(nil),                // 143: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),            // 144: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),               // 145: quorumq.v1.SettlementOutcome
-	(Feature)(0),                         // 146: quorumq.v1.Feature
-	(Codec)(0),                           // 147: quorumq.v1.Codec
-	(*Limit)(nil),                        // 148: quorumq.v1.Limit
+	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
+	(ReplicaRole)(0),                      // 1: quorumq.v1.ReplicaRole
+	(SubscriptionKind)(0),                 // 2: quorumq.v1.SubscriptionKind
+	(RecordState)(0),                      // 3: quorumq.v1.RecordState
+	(NodeState)(0),                        // 4: quorumq.v1.NodeState
+	(OperationKind)(0),                    // 5: quorumq.v1.OperationKind
+	(OperationState)(0),                   // 6: quorumq.v1.OperationState
+	(RecordPresence)(0),                   // 7: quorumq.v1.RecordPresence
+	(OriginKind)(0),                       // 8: quorumq.v1.OriginKind
+	(TraceState)(0),                       // 9: quorumq.v1.TraceState
+	(WaitReason)(0),                       // 10: quorumq.v1.WaitReason
+	(*TopicConfig)(nil),                   // 11: quorumq.v1.TopicConfig
+	(*TopicInfo)(nil),                     // 12: quorumq.v1.TopicInfo
+	(*CreateTopicRequest)(nil),            // 13: quorumq.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),           // 14: quorumq.v1.CreateTopicResponse
+	(*AlterTopicRequest)(nil),             // 15: quorumq.v1.AlterTopicRequest
+	(*AlterTopicResponse)(nil),            // 16: quorumq.v1.AlterTopicResponse
+	(*DeleteTopicRequest)(nil),            // 17: quorumq.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),           // 18: quorumq.v1.DeleteTopicResponse
+	(*DescribeTopicRequest)(nil),          // 19: quorumq.v1.DescribeTopicRequest
+	(*ReplicaInfo)(nil),                   // 20: quorumq.v1.ReplicaInfo
+	(*PartitionDescription)(nil),          // 21: quorumq.v1.PartitionDescription
+	(*DescribeTopicResponse)(nil),         // 22: quorumq.v1.DescribeTopicResponse
+	(*ListTopicsRequest)(nil),             // 23: quorumq.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),            // 24: quorumq.v1.ListTopicsResponse
+	(*SubscriptionConfig)(nil),            // 25: quorumq.v1.SubscriptionConfig
+	(*SubscriptionInfo)(nil),              // 26: quorumq.v1.SubscriptionInfo
+	(*CreateSubscriptionRequest)(nil),     // 27: quorumq.v1.CreateSubscriptionRequest
+	(*CreateSubscriptionResponse)(nil),    // 28: quorumq.v1.CreateSubscriptionResponse
+	(*AlterSubscriptionRequest)(nil),      // 29: quorumq.v1.AlterSubscriptionRequest
+	(*AlterSubscriptionResponse)(nil),     // 30: quorumq.v1.AlterSubscriptionResponse
+	(*DeleteSubscriptionRequest)(nil),     // 31: quorumq.v1.DeleteSubscriptionRequest
+	(*DeleteSubscriptionResponse)(nil),    // 32: quorumq.v1.DeleteSubscriptionResponse
+	(*DescribeSubscriptionRequest)(nil),   // 33: quorumq.v1.DescribeSubscriptionRequest
+	(*SubscriptionPartition)(nil),         // 34: quorumq.v1.SubscriptionPartition
+	(*DescribeSubscriptionResponse)(nil),  // 35: quorumq.v1.DescribeSubscriptionResponse
+	(*ListSubscriptionsRequest)(nil),      // 36: quorumq.v1.ListSubscriptionsRequest
+	(*ListSubscriptionsResponse)(nil),     // 37: quorumq.v1.ListSubscriptionsResponse
+	(*ConsumerGroupInfo)(nil),             // 38: quorumq.v1.ConsumerGroupInfo
+	(*ConsumerGroupMember)(nil),           // 39: quorumq.v1.ConsumerGroupMember
+	(*ConsumerGroupAssignment)(nil),       // 40: quorumq.v1.ConsumerGroupAssignment
+	(*ConsumerGroupTopic)(nil),            // 41: quorumq.v1.ConsumerGroupTopic
+	(*ListConsumerGroupsRequest)(nil),     // 42: quorumq.v1.ListConsumerGroupsRequest
+	(*ListConsumerGroupsResponse)(nil),    // 43: quorumq.v1.ListConsumerGroupsResponse
+	(*DescribeConsumerGroupRequest)(nil),  // 44: quorumq.v1.DescribeConsumerGroupRequest
+	(*DescribeConsumerGroupResponse)(nil), // 45: quorumq.v1.DescribeConsumerGroupResponse
+	(*GetMetadataRequest)(nil),            // 46: quorumq.v1.GetMetadataRequest
+	(*NodeEndpoint)(nil),                  // 47: quorumq.v1.NodeEndpoint
+	(*PartitionMetadata)(nil),             // 48: quorumq.v1.PartitionMetadata
+	(*TopicMetadata)(nil),                 // 49: quorumq.v1.TopicMetadata
+	(*GetMetadataResponse)(nil),           // 50: quorumq.v1.GetMetadataResponse
+	(*OffsetQuery)(nil),                   // 51: quorumq.v1.OffsetQuery
+	(*ListOffsetsRequest)(nil),            // 52: quorumq.v1.ListOffsetsRequest
+	(*OffsetResult)(nil),                  // 53: quorumq.v1.OffsetResult
+	(*ListOffsetsResponse)(nil),           // 54: quorumq.v1.ListOffsetsResponse
+	(*GetRecordRequest)(nil),              // 55: quorumq.v1.GetRecordRequest
+	(*GetRecordResponse)(nil),             // 56: quorumq.v1.GetRecordResponse
+	(*PartitionOffset)(nil),               // 57: quorumq.v1.PartitionOffset
+	(*DeleteRecordsRequest)(nil),          // 58: quorumq.v1.DeleteRecordsRequest
+	(*DeleteRecordsResponse)(nil),         // 59: quorumq.v1.DeleteRecordsResponse
+	(*ListProducersRequest)(nil),          // 60: quorumq.v1.ListProducersRequest
+	(*ProducerInfo)(nil),                  // 61: quorumq.v1.ProducerInfo
+	(*ListProducersResponse)(nil),         // 62: quorumq.v1.ListProducersResponse
+	(*ListLeasesRequest)(nil),             // 63: quorumq.v1.ListLeasesRequest
+	(*LeaseInfo)(nil),                     // 64: quorumq.v1.LeaseInfo
+	(*ListLeasesResponse)(nil),            // 65: quorumq.v1.ListLeasesResponse
+	(*LeaseToRelease)(nil),                // 66: quorumq.v1.LeaseToRelease
+	(*ReleaseLeasesRequest)(nil),          // 67: quorumq.v1.ReleaseLeasesRequest
+	(*ReleaseLeasesResponse)(nil),         // 68: quorumq.v1.ReleaseLeasesResponse
+	(*ListSessionsRequest)(nil),           // 69: quorumq.v1.ListSessionsRequest
+	(*SessionInfo)(nil),                   // 70: quorumq.v1.SessionInfo
+	(*ListSessionsResponse)(nil),          // 71: quorumq.v1.ListSessionsResponse
+	(*KickSessionRequest)(nil),            // 72: quorumq.v1.KickSessionRequest
+	(*KickSessionResponse)(nil),           // 73: quorumq.v1.KickSessionResponse
+	(*SeekPartition)(nil),                 // 74: quorumq.v1.SeekPartition
+	(*SeekRequest)(nil),                   // 75: quorumq.v1.SeekRequest
+	(*SeekResponse)(nil),                  // 76: quorumq.v1.SeekResponse
+	(*PurgeRequest)(nil),                  // 77: quorumq.v1.PurgeRequest
+	(*PurgeResponse)(nil),                 // 78: quorumq.v1.PurgeResponse
+	(*BrowseRecordsRequest)(nil),          // 79: quorumq.v1.BrowseRecordsRequest
+	(*BrowsedRecord)(nil),                 // 80: quorumq.v1.BrowsedRecord
+	(*BrowseRecordsResponse)(nil),         // 81: quorumq.v1.BrowseRecordsResponse
+	(*RecordToCancel)(nil),                // 82: quorumq.v1.RecordToCancel
+	(*CancelRecordsRequest)(nil),          // 83: quorumq.v1.CancelRecordsRequest
+	(*CancelResult)(nil),                  // 84: quorumq.v1.CancelResult
+	(*CancelRecordsResponse)(nil),         // 85: quorumq.v1.CancelRecordsResponse
+	(*RedriveRequest)(nil),                // 86: quorumq.v1.RedriveRequest
+	(*RedriveSelection)(nil),              // 87: quorumq.v1.RedriveSelection
+	(*RedriveResponse)(nil),               // 88: quorumq.v1.RedriveResponse
+	(*GetClusterRequest)(nil),             // 89: quorumq.v1.GetClusterRequest
+	(*NodeInfo)(nil),                      // 90: quorumq.v1.NodeInfo
+	(*FeatureInfo)(nil),                   // 91: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 92: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 93: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 94: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 95: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 96: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 97: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 98: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 99: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 100: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 101: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 102: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 103: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 104: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 105: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 106: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 107: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 108: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 109: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 110: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 111: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 112: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 113: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 114: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 115: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 116: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 117: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 118: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 119: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 120: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 121: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 122: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 123: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 124: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 125: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 126: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 127: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 128: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 129: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 130: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 131: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 132: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 133: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 134: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 135: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 136: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 137: quorumq.v1.GetStatisticsResponse
+	nil,                                   // 138: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 139: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 140: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 141: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 142: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 143: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 144: quorumq.v1.Leader
+	(*Error)(nil),                         // 145: quorumq.v1.Error
+	(*QueueConfig)(nil),                   // 146: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                 // 147: quorumq.v1.StartPosition
+	(*PartitionGrowth)(nil),               // 148: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 149: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 150: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 151: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 152: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 153: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 154: quorumq.v1.Feature
+	(Codec)(0),                            // 155: quorumq.v1.Codec
+	(*Limit)(nil),                         // 156: quorumq.v1.Limit
+	(*ListConnectionsRequest)(nil),        // 157: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 158: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 159: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 160: quorumq.v1.CloseConnectionRequest
+	(*ListConnectionsResponse)(nil),       // 161: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 162: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 163: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 164: quorumq.v1.CloseConnectionResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -10648,200 +11354,220 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	11,  // 2: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
 	12,  // 3: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	11,  // 4: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	135, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	143, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
 	12,  // 6: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	1,   // 7: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	136, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	144, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
 	20,  // 9: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	137, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	145, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
 	12,  // 11: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	21,  // 12: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	12,  // 13: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
 	2,   // 14: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	138, // 15: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	138, // 16: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	146, // 15: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	146, // 16: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
 	25,  // 17: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
 	25,  // 18: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	139, // 19: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	147, // 19: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
 	26,  // 20: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	25,  // 21: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	135, // 22: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	143, // 22: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
 	26,  // 23: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	137, // 24: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	145, // 24: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
 	26,  // 25: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	34,  // 26: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
 	26,  // 27: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
-	136, // 28: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
-	40,  // 29: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	137, // 30: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	140, // 31: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
-	39,  // 32: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
-	41,  // 33: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	136, // 34: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	139, // 35: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
-	43,  // 36: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	141, // 37: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	137, // 38: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
-	45,  // 39: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	142, // 40: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
-	49,  // 41: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
-	49,  // 42: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
-	53,  // 43: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	143, // 44: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
-	56,  // 45: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
-	58,  // 46: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
-	62,  // 47: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	139, // 48: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	139, // 49: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
-	66,  // 50: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	144, // 51: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
-	3,   // 52: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	3,   // 53: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	142, // 54: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
-	72,  // 55: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
-	74,  // 56: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	145, // 57: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
-	76,  // 58: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
-	79,  // 59: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
-	49,  // 60: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	98,  // 61: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
-	4,   // 62: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	130, // 63: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	146, // 64: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	136, // 65: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	82,  // 66: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	84,  // 67: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	83,  // 68: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	147, // 69: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	148, // 70: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	98,  // 71: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 72: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 73: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 74: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	136, // 75: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	136, // 76: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	5,   // 77: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	6,   // 78: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	137, // 79: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	98,  // 80: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 81: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	98,  // 82: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	137, // 83: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	49,  // 84: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	107, // 85: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	105, // 86: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	109, // 87: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	112, // 88: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	112, // 89: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	105, // 90: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	7,   // 91: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	142, // 92: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	113, // 93: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	114, // 94: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	115, // 95: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	8,   // 96: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	2,   // 97: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	120, // 98: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	10,  // 99: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	49,  // 100: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	9,   // 101: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	116, // 102: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	118, // 103: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	117, // 104: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	119, // 105: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	131, // 106: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	132, // 107: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	122, // 108: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	122, // 109: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	122, // 110: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	124, // 111: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	133, // 112: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	134, // 113: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	2,   // 114: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	123, // 115: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	125, // 116: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	126, // 117: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	127, // 118: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	128, // 119: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	13,  // 120: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	15,  // 121: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	17,  // 122: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	19,  // 123: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	23,  // 124: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	27,  // 125: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	29,  // 126: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	31,  // 127: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	33,  // 128: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	36,  // 129: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	38,  // 130: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	44,  // 131: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	47,  // 132: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	50,  // 133: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	52,  // 134: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	55,  // 135: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	59,  // 136: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	61,  // 137: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	64,  // 138: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	67,  // 139: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	69,  // 140: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	71,  // 141: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	75,  // 142: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	78,  // 143: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	106, // 144: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	110, // 145: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	121, // 146: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	81,  // 147: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	86,  // 148: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	88,  // 149: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	90,  // 150: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	92,  // 151: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	94,  // 152: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	96,  // 153: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	99,  // 154: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	101, // 155: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	103, // 156: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	14,  // 157: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	16,  // 158: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	18,  // 159: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	22,  // 160: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	24,  // 161: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	28,  // 162: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	30,  // 163: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	32,  // 164: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	35,  // 165: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	37,  // 166: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	42,  // 167: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	46,  // 168: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	48,  // 169: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	51,  // 170: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	54,  // 171: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	57,  // 172: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	60,  // 173: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	63,  // 174: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	65,  // 175: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	68,  // 176: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	70,  // 177: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	73,  // 178: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	77,  // 179: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	80,  // 180: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	108, // 181: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	111, // 182: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	129, // 183: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	85,  // 184: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	87,  // 185: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	89,  // 186: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	91,  // 187: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	93,  // 188: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	95,  // 189: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	97,  // 190: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	100, // 191: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	102, // 192: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	104, // 193: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	157, // [157:194] is the sub-list for method output_type
-	120, // [120:157] is the sub-list for method input_type
-	120, // [120:120] is the sub-list for extension type_name
-	120, // [120:120] is the sub-list for extension extendee
-	0,   // [0:120] is the sub-list for field type_name
+	40,  // 28: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
+	34,  // 29: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
+	145, // 30: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	38,  // 31: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
+	38,  // 32: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
+	39,  // 33: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
+	41,  // 34: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
+	144, // 35: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	48,  // 36: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
+	145, // 37: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	148, // 38: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	47,  // 39: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
+	49,  // 40: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
+	144, // 41: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	147, // 42: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	51,  // 43: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
+	149, // 44: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	145, // 45: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	53,  // 46: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
+	150, // 47: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	57,  // 48: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
+	57,  // 49: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
+	61,  // 50: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
+	151, // 51: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	64,  // 52: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
+	66,  // 53: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
+	70,  // 54: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
+	147, // 55: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	147, // 56: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	74,  // 57: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
+	152, // 58: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	3,   // 59: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
+	147, // 60: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	3,   // 61: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
+	150, // 62: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	80,  // 63: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
+	82,  // 64: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
+	153, // 65: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	84,  // 66: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
+	87,  // 67: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
+	57,  // 68: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
+	106, // 69: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	4,   // 70: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
+	138, // 71: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	154, // 72: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	144, // 73: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	90,  // 74: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	92,  // 75: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	91,  // 76: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	155, // 77: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	156, // 78: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	106, // 79: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	106, // 80: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	106, // 81: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	106, // 82: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	144, // 83: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	144, // 84: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	5,   // 85: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	6,   // 86: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	145, // 87: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	106, // 88: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	106, // 89: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	106, // 90: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	145, // 91: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	57,  // 92: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	115, // 93: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	113, // 94: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	117, // 95: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	120, // 96: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	120, // 97: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	113, // 98: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	7,   // 99: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	150, // 100: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	121, // 101: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	122, // 102: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	123, // 103: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	8,   // 104: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	2,   // 105: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	128, // 106: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	10,  // 107: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	57,  // 108: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	9,   // 109: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	124, // 110: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	126, // 111: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	125, // 112: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	127, // 113: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	139, // 114: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	140, // 115: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	130, // 116: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	130, // 117: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	130, // 118: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	132, // 119: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	141, // 120: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	142, // 121: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	2,   // 122: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	131, // 123: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	133, // 124: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	134, // 125: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	135, // 126: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	136, // 127: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	13,  // 128: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	15,  // 129: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	17,  // 130: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	19,  // 131: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	23,  // 132: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	27,  // 133: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	29,  // 134: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	31,  // 135: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	33,  // 136: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	36,  // 137: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	42,  // 138: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	44,  // 139: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	46,  // 140: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	52,  // 141: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	55,  // 142: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	58,  // 143: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	60,  // 144: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	63,  // 145: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	67,  // 146: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	69,  // 147: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	72,  // 148: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	75,  // 149: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	77,  // 150: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	79,  // 151: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	83,  // 152: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	86,  // 153: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	114, // 154: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	118, // 155: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	129, // 156: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	157, // 157: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	158, // 158: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	159, // 159: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	160, // 160: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	89,  // 161: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	94,  // 162: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	96,  // 163: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	98,  // 164: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	100, // 165: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	102, // 166: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	104, // 167: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	107, // 168: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	109, // 169: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	111, // 170: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	14,  // 171: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	16,  // 172: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	18,  // 173: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	22,  // 174: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	24,  // 175: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	28,  // 176: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	30,  // 177: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	32,  // 178: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	35,  // 179: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	37,  // 180: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	43,  // 181: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	45,  // 182: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	50,  // 183: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	54,  // 184: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	56,  // 185: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	59,  // 186: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	62,  // 187: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	65,  // 188: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	68,  // 189: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	71,  // 190: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	73,  // 191: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	76,  // 192: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	78,  // 193: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	81,  // 194: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	85,  // 195: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	88,  // 196: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	116, // 197: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	119, // 198: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	137, // 199: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	161, // 200: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	162, // 201: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	163, // 202: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	164, // 203: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	93,  // 204: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	95,  // 205: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	97,  // 206: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	99,  // 207: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	101, // 208: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	103, // 209: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	105, // 210: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	108, // 211: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	110, // 212: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	112, // 213: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	171, // [171:214] is the sub-list for method output_type
+	128, // [128:171] is the sub-list for method input_type
+	128, // [128:128] is the sub-list for extension type_name
+	128, // [128:128] is the sub-list for extension extendee
+	0,   // [0:128] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -10849,11 +11575,13 @@ func file_quorumq_v1_admin_proto_init() {
 	if File_quorumq_v1_admin_proto != nil {
 		return
 	}
+	file_quorumq_v1_connections_proto_init()
 	file_quorumq_v1_errors_proto_init()
 	file_quorumq_v1_messaging_proto_init()
 	file_quorumq_v1_queues_proto_init()
 	file_quorumq_v1_records_proto_init()
 	file_quorumq_v1_admin_proto_msgTypes[0].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[4].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[5].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
@@ -10866,54 +11594,56 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[20].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[22].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[23].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[29].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[27].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[30].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[32].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[33].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[34].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[36].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[37].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[38].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[39].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[40].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[41].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[42].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[44].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[45].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[48].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[47].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[49].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[50].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[63].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[64].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[67].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[66].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[68].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[71].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[74].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[83].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[94].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[99].OneofWrappers = []any{
+	file_quorumq_v1_admin_proto_msgTypes[69].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[72].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[73].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[75].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[79].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[82].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[91].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[95].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[96].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[102].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[107].OneofWrappers = []any{
 		(*TraceRecordRequest_Offset)(nil),
 		(*TraceRecordRequest_Key)(nil),
 		(*TraceRecordRequest_DedupId)(nil),
 	}
-	file_quorumq_v1_admin_proto_msgTypes[101].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[103].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[105].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[107].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[108].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[109].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[111].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[113].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[115].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[116].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[117].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
 			NumEnums:      11,
-			NumMessages:   124,
+			NumMessages:   132,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,43 +19,49 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	AdminService_CreateTopic_FullMethodName          = "/quorumq.v1.AdminService/CreateTopic"
-	AdminService_AlterTopic_FullMethodName           = "/quorumq.v1.AdminService/AlterTopic"
-	AdminService_DeleteTopic_FullMethodName          = "/quorumq.v1.AdminService/DeleteTopic"
-	AdminService_DescribeTopic_FullMethodName        = "/quorumq.v1.AdminService/DescribeTopic"
-	AdminService_ListTopics_FullMethodName           = "/quorumq.v1.AdminService/ListTopics"
-	AdminService_CreateSubscription_FullMethodName   = "/quorumq.v1.AdminService/CreateSubscription"
-	AdminService_AlterSubscription_FullMethodName    = "/quorumq.v1.AdminService/AlterSubscription"
-	AdminService_DeleteSubscription_FullMethodName   = "/quorumq.v1.AdminService/DeleteSubscription"
-	AdminService_DescribeSubscription_FullMethodName = "/quorumq.v1.AdminService/DescribeSubscription"
-	AdminService_ListSubscriptions_FullMethodName    = "/quorumq.v1.AdminService/ListSubscriptions"
-	AdminService_GetMetadata_FullMethodName          = "/quorumq.v1.AdminService/GetMetadata"
-	AdminService_ListOffsets_FullMethodName          = "/quorumq.v1.AdminService/ListOffsets"
-	AdminService_GetRecord_FullMethodName            = "/quorumq.v1.AdminService/GetRecord"
-	AdminService_DeleteRecords_FullMethodName        = "/quorumq.v1.AdminService/DeleteRecords"
-	AdminService_ListProducers_FullMethodName        = "/quorumq.v1.AdminService/ListProducers"
-	AdminService_ListLeases_FullMethodName           = "/quorumq.v1.AdminService/ListLeases"
-	AdminService_ReleaseLeases_FullMethodName        = "/quorumq.v1.AdminService/ReleaseLeases"
-	AdminService_ListSessions_FullMethodName         = "/quorumq.v1.AdminService/ListSessions"
-	AdminService_KickSession_FullMethodName          = "/quorumq.v1.AdminService/KickSession"
-	AdminService_Seek_FullMethodName                 = "/quorumq.v1.AdminService/Seek"
-	AdminService_Purge_FullMethodName                = "/quorumq.v1.AdminService/Purge"
-	AdminService_BrowseRecords_FullMethodName        = "/quorumq.v1.AdminService/BrowseRecords"
-	AdminService_CancelRecords_FullMethodName        = "/quorumq.v1.AdminService/CancelRecords"
-	AdminService_Redrive_FullMethodName              = "/quorumq.v1.AdminService/Redrive"
-	AdminService_SummarizeDeadLetters_FullMethodName = "/quorumq.v1.AdminService/SummarizeDeadLetters"
-	AdminService_TraceRecord_FullMethodName          = "/quorumq.v1.AdminService/TraceRecord"
-	AdminService_GetStatistics_FullMethodName        = "/quorumq.v1.AdminService/GetStatistics"
-	AdminService_GetCluster_FullMethodName           = "/quorumq.v1.AdminService/GetCluster"
-	AdminService_AddNode_FullMethodName              = "/quorumq.v1.AdminService/AddNode"
-	AdminService_DrainNode_FullMethodName            = "/quorumq.v1.AdminService/DrainNode"
-	AdminService_RemoveNode_FullMethodName           = "/quorumq.v1.AdminService/RemoveNode"
-	AdminService_MoveReplica_FullMethodName          = "/quorumq.v1.AdminService/MoveReplica"
-	AdminService_TransferLeader_FullMethodName       = "/quorumq.v1.AdminService/TransferLeader"
-	AdminService_RecoverPartition_FullMethodName     = "/quorumq.v1.AdminService/RecoverPartition"
-	AdminService_GetOperation_FullMethodName         = "/quorumq.v1.AdminService/GetOperation"
-	AdminService_CancelOperation_FullMethodName      = "/quorumq.v1.AdminService/CancelOperation"
-	AdminService_ListOperations_FullMethodName       = "/quorumq.v1.AdminService/ListOperations"
+	AdminService_CreateTopic_FullMethodName           = "/quorumq.v1.AdminService/CreateTopic"
+	AdminService_AlterTopic_FullMethodName            = "/quorumq.v1.AdminService/AlterTopic"
+	AdminService_DeleteTopic_FullMethodName           = "/quorumq.v1.AdminService/DeleteTopic"
+	AdminService_DescribeTopic_FullMethodName         = "/quorumq.v1.AdminService/DescribeTopic"
+	AdminService_ListTopics_FullMethodName            = "/quorumq.v1.AdminService/ListTopics"
+	AdminService_CreateSubscription_FullMethodName    = "/quorumq.v1.AdminService/CreateSubscription"
+	AdminService_AlterSubscription_FullMethodName     = "/quorumq.v1.AdminService/AlterSubscription"
+	AdminService_DeleteSubscription_FullMethodName    = "/quorumq.v1.AdminService/DeleteSubscription"
+	AdminService_DescribeSubscription_FullMethodName  = "/quorumq.v1.AdminService/DescribeSubscription"
+	AdminService_ListSubscriptions_FullMethodName     = "/quorumq.v1.AdminService/ListSubscriptions"
+	AdminService_ListConsumerGroups_FullMethodName    = "/quorumq.v1.AdminService/ListConsumerGroups"
+	AdminService_DescribeConsumerGroup_FullMethodName = "/quorumq.v1.AdminService/DescribeConsumerGroup"
+	AdminService_GetMetadata_FullMethodName           = "/quorumq.v1.AdminService/GetMetadata"
+	AdminService_ListOffsets_FullMethodName           = "/quorumq.v1.AdminService/ListOffsets"
+	AdminService_GetRecord_FullMethodName             = "/quorumq.v1.AdminService/GetRecord"
+	AdminService_DeleteRecords_FullMethodName         = "/quorumq.v1.AdminService/DeleteRecords"
+	AdminService_ListProducers_FullMethodName         = "/quorumq.v1.AdminService/ListProducers"
+	AdminService_ListLeases_FullMethodName            = "/quorumq.v1.AdminService/ListLeases"
+	AdminService_ReleaseLeases_FullMethodName         = "/quorumq.v1.AdminService/ReleaseLeases"
+	AdminService_ListSessions_FullMethodName          = "/quorumq.v1.AdminService/ListSessions"
+	AdminService_KickSession_FullMethodName           = "/quorumq.v1.AdminService/KickSession"
+	AdminService_Seek_FullMethodName                  = "/quorumq.v1.AdminService/Seek"
+	AdminService_Purge_FullMethodName                 = "/quorumq.v1.AdminService/Purge"
+	AdminService_BrowseRecords_FullMethodName         = "/quorumq.v1.AdminService/BrowseRecords"
+	AdminService_CancelRecords_FullMethodName         = "/quorumq.v1.AdminService/CancelRecords"
+	AdminService_Redrive_FullMethodName               = "/quorumq.v1.AdminService/Redrive"
+	AdminService_SummarizeDeadLetters_FullMethodName  = "/quorumq.v1.AdminService/SummarizeDeadLetters"
+	AdminService_TraceRecord_FullMethodName           = "/quorumq.v1.AdminService/TraceRecord"
+	AdminService_GetStatistics_FullMethodName         = "/quorumq.v1.AdminService/GetStatistics"
+	AdminService_ListConnections_FullMethodName       = "/quorumq.v1.AdminService/ListConnections"
+	AdminService_ListConsumers_FullMethodName         = "/quorumq.v1.AdminService/ListConsumers"
+	AdminService_DescribeConnection_FullMethodName    = "/quorumq.v1.AdminService/DescribeConnection"
+	AdminService_CloseConnection_FullMethodName       = "/quorumq.v1.AdminService/CloseConnection"
+	AdminService_GetCluster_FullMethodName            = "/quorumq.v1.AdminService/GetCluster"
+	AdminService_AddNode_FullMethodName               = "/quorumq.v1.AdminService/AddNode"
+	AdminService_DrainNode_FullMethodName             = "/quorumq.v1.AdminService/DrainNode"
+	AdminService_RemoveNode_FullMethodName            = "/quorumq.v1.AdminService/RemoveNode"
+	AdminService_MoveReplica_FullMethodName           = "/quorumq.v1.AdminService/MoveReplica"
+	AdminService_TransferLeader_FullMethodName        = "/quorumq.v1.AdminService/TransferLeader"
+	AdminService_RecoverPartition_FullMethodName      = "/quorumq.v1.AdminService/RecoverPartition"
+	AdminService_GetOperation_FullMethodName          = "/quorumq.v1.AdminService/GetOperation"
+	AdminService_CancelOperation_FullMethodName       = "/quorumq.v1.AdminService/CancelOperation"
+	AdminService_ListOperations_FullMethodName        = "/quorumq.v1.AdminService/ListOperations"
 )
 
 // AdminServiceClient is the client API for AdminService service.
@@ -72,6 +78,8 @@ type AdminServiceClient interface {
 	DeleteSubscription(ctx context.Context, in *DeleteSubscriptionRequest, opts ...grpc.CallOption) (*DeleteSubscriptionResponse, error)
 	DescribeSubscription(ctx context.Context, in *DescribeSubscriptionRequest, opts ...grpc.CallOption) (*DescribeSubscriptionResponse, error)
 	ListSubscriptions(ctx context.Context, in *ListSubscriptionsRequest, opts ...grpc.CallOption) (*ListSubscriptionsResponse, error)
+	ListConsumerGroups(ctx context.Context, in *ListConsumerGroupsRequest, opts ...grpc.CallOption) (*ListConsumerGroupsResponse, error)
+	DescribeConsumerGroup(ctx context.Context, in *DescribeConsumerGroupRequest, opts ...grpc.CallOption) (*DescribeConsumerGroupResponse, error)
 	GetMetadata(ctx context.Context, in *GetMetadataRequest, opts ...grpc.CallOption) (*GetMetadataResponse, error)
 	ListOffsets(ctx context.Context, in *ListOffsetsRequest, opts ...grpc.CallOption) (*ListOffsetsResponse, error)
 	GetRecord(ctx context.Context, in *GetRecordRequest, opts ...grpc.CallOption) (*GetRecordResponse, error)
@@ -89,6 +97,10 @@ type AdminServiceClient interface {
 	SummarizeDeadLetters(ctx context.Context, in *SummarizeDeadLettersRequest, opts ...grpc.CallOption) (*SummarizeDeadLettersResponse, error)
 	TraceRecord(ctx context.Context, in *TraceRecordRequest, opts ...grpc.CallOption) (*TraceRecordResponse, error)
 	GetStatistics(ctx context.Context, in *GetStatisticsRequest, opts ...grpc.CallOption) (*GetStatisticsResponse, error)
+	ListConnections(ctx context.Context, in *ListConnectionsRequest, opts ...grpc.CallOption) (*ListConnectionsResponse, error)
+	ListConsumers(ctx context.Context, in *ListConsumersRequest, opts ...grpc.CallOption) (*ListConsumersResponse, error)
+	DescribeConnection(ctx context.Context, in *DescribeConnectionRequest, opts ...grpc.CallOption) (*DescribeConnectionResponse, error)
+	CloseConnection(ctx context.Context, in *CloseConnectionRequest, opts ...grpc.CallOption) (*CloseConnectionResponse, error)
 	GetCluster(ctx context.Context, in *GetClusterRequest, opts ...grpc.CallOption) (*GetClusterResponse, error)
 	AddNode(ctx context.Context, in *AddNodeRequest, opts ...grpc.CallOption) (*AddNodeResponse, error)
 	DrainNode(ctx context.Context, in *DrainNodeRequest, opts ...grpc.CallOption) (*DrainNodeResponse, error)
@@ -203,6 +215,26 @@ func (c *adminServiceClient) ListSubscriptions(ctx context.Context, in *ListSubs
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListSubscriptionsResponse)
 	err := c.cc.Invoke(ctx, AdminService_ListSubscriptions_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListConsumerGroups(ctx context.Context, in *ListConsumerGroupsRequest, opts ...grpc.CallOption) (*ListConsumerGroupsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListConsumerGroupsResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListConsumerGroups_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) DescribeConsumerGroup(ctx context.Context, in *DescribeConsumerGroupRequest, opts ...grpc.CallOption) (*DescribeConsumerGroupResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DescribeConsumerGroupResponse)
+	err := c.cc.Invoke(ctx, AdminService_DescribeConsumerGroup_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -379,6 +411,46 @@ func (c *adminServiceClient) GetStatistics(ctx context.Context, in *GetStatistic
 	return out, nil
 }
 
+func (c *adminServiceClient) ListConnections(ctx context.Context, in *ListConnectionsRequest, opts ...grpc.CallOption) (*ListConnectionsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListConnectionsResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListConnections_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListConsumers(ctx context.Context, in *ListConsumersRequest, opts ...grpc.CallOption) (*ListConsumersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListConsumersResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListConsumers_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) DescribeConnection(ctx context.Context, in *DescribeConnectionRequest, opts ...grpc.CallOption) (*DescribeConnectionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DescribeConnectionResponse)
+	err := c.cc.Invoke(ctx, AdminService_DescribeConnection_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) CloseConnection(ctx context.Context, in *CloseConnectionRequest, opts ...grpc.CallOption) (*CloseConnectionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CloseConnectionResponse)
+	err := c.cc.Invoke(ctx, AdminService_CloseConnection_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) GetCluster(ctx context.Context, in *GetClusterRequest, opts ...grpc.CallOption) (*GetClusterResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetClusterResponse)
@@ -493,6 +565,8 @@ type AdminServiceServer interface {
 	DeleteSubscription(context.Context, *DeleteSubscriptionRequest) (*DeleteSubscriptionResponse, error)
 	DescribeSubscription(context.Context, *DescribeSubscriptionRequest) (*DescribeSubscriptionResponse, error)
 	ListSubscriptions(context.Context, *ListSubscriptionsRequest) (*ListSubscriptionsResponse, error)
+	ListConsumerGroups(context.Context, *ListConsumerGroupsRequest) (*ListConsumerGroupsResponse, error)
+	DescribeConsumerGroup(context.Context, *DescribeConsumerGroupRequest) (*DescribeConsumerGroupResponse, error)
 	GetMetadata(context.Context, *GetMetadataRequest) (*GetMetadataResponse, error)
 	ListOffsets(context.Context, *ListOffsetsRequest) (*ListOffsetsResponse, error)
 	GetRecord(context.Context, *GetRecordRequest) (*GetRecordResponse, error)
@@ -510,6 +584,10 @@ type AdminServiceServer interface {
 	SummarizeDeadLetters(context.Context, *SummarizeDeadLettersRequest) (*SummarizeDeadLettersResponse, error)
 	TraceRecord(context.Context, *TraceRecordRequest) (*TraceRecordResponse, error)
 	GetStatistics(context.Context, *GetStatisticsRequest) (*GetStatisticsResponse, error)
+	ListConnections(context.Context, *ListConnectionsRequest) (*ListConnectionsResponse, error)
+	ListConsumers(context.Context, *ListConsumersRequest) (*ListConsumersResponse, error)
+	DescribeConnection(context.Context, *DescribeConnectionRequest) (*DescribeConnectionResponse, error)
+	CloseConnection(context.Context, *CloseConnectionRequest) (*CloseConnectionResponse, error)
 	GetCluster(context.Context, *GetClusterRequest) (*GetClusterResponse, error)
 	AddNode(context.Context, *AddNodeRequest) (*AddNodeResponse, error)
 	DrainNode(context.Context, *DrainNodeRequest) (*DrainNodeResponse, error)
@@ -559,6 +637,12 @@ func (UnimplementedAdminServiceServer) DescribeSubscription(context.Context, *De
 }
 func (UnimplementedAdminServiceServer) ListSubscriptions(context.Context, *ListSubscriptionsRequest) (*ListSubscriptionsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListSubscriptions not implemented")
+}
+func (UnimplementedAdminServiceServer) ListConsumerGroups(context.Context, *ListConsumerGroupsRequest) (*ListConsumerGroupsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListConsumerGroups not implemented")
+}
+func (UnimplementedAdminServiceServer) DescribeConsumerGroup(context.Context, *DescribeConsumerGroupRequest) (*DescribeConsumerGroupResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DescribeConsumerGroup not implemented")
 }
 func (UnimplementedAdminServiceServer) GetMetadata(context.Context, *GetMetadataRequest) (*GetMetadataResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetMetadata not implemented")
@@ -610,6 +694,18 @@ func (UnimplementedAdminServiceServer) TraceRecord(context.Context, *TraceRecord
 }
 func (UnimplementedAdminServiceServer) GetStatistics(context.Context, *GetStatisticsRequest) (*GetStatisticsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetStatistics not implemented")
+}
+func (UnimplementedAdminServiceServer) ListConnections(context.Context, *ListConnectionsRequest) (*ListConnectionsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListConnections not implemented")
+}
+func (UnimplementedAdminServiceServer) ListConsumers(context.Context, *ListConsumersRequest) (*ListConsumersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListConsumers not implemented")
+}
+func (UnimplementedAdminServiceServer) DescribeConnection(context.Context, *DescribeConnectionRequest) (*DescribeConnectionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DescribeConnection not implemented")
+}
+func (UnimplementedAdminServiceServer) CloseConnection(context.Context, *CloseConnectionRequest) (*CloseConnectionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CloseConnection not implemented")
 }
 func (UnimplementedAdminServiceServer) GetCluster(context.Context, *GetClusterRequest) (*GetClusterResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetCluster not implemented")
@@ -838,6 +934,42 @@ func _AdminService_ListSubscriptions_Handler(srv interface{}, ctx context.Contex
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).ListSubscriptions(ctx, req.(*ListSubscriptionsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListConsumerGroups_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListConsumerGroupsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListConsumerGroups(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListConsumerGroups_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListConsumerGroups(ctx, req.(*ListConsumerGroupsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_DescribeConsumerGroup_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DescribeConsumerGroupRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).DescribeConsumerGroup(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_DescribeConsumerGroup_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).DescribeConsumerGroup(ctx, req.(*DescribeConsumerGroupRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1148,6 +1280,78 @@ func _AdminService_GetStatistics_Handler(srv interface{}, ctx context.Context, d
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_ListConnections_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListConnectionsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListConnections(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListConnections_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListConnections(ctx, req.(*ListConnectionsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListConsumers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListConsumersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListConsumers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListConsumers_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListConsumers(ctx, req.(*ListConsumersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_DescribeConnection_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DescribeConnectionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).DescribeConnection(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_DescribeConnection_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).DescribeConnection(ctx, req.(*DescribeConnectionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_CloseConnection_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CloseConnectionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).CloseConnection(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_CloseConnection_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).CloseConnection(ctx, req.(*CloseConnectionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_GetCluster_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetClusterRequest)
 	if err := dec(in); err != nil {
@@ -1376,6 +1580,14 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _AdminService_ListSubscriptions_Handler,
 		},
 		{
+			MethodName: "ListConsumerGroups",
+			Handler:    _AdminService_ListConsumerGroups_Handler,
+		},
+		{
+			MethodName: "DescribeConsumerGroup",
+			Handler:    _AdminService_DescribeConsumerGroup_Handler,
+		},
+		{
 			MethodName: "GetMetadata",
 			Handler:    _AdminService_GetMetadata_Handler,
 		},
@@ -1442,6 +1654,22 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetStatistics",
 			Handler:    _AdminService_GetStatistics_Handler,
+		},
+		{
+			MethodName: "ListConnections",
+			Handler:    _AdminService_ListConnections_Handler,
+		},
+		{
+			MethodName: "ListConsumers",
+			Handler:    _AdminService_ListConsumers_Handler,
+		},
+		{
+			MethodName: "DescribeConnection",
+			Handler:    _AdminService_DescribeConnection_Handler,
+		},
+		{
+			MethodName: "CloseConnection",
+			Handler:    _AdminService_CloseConnection_Handler,
 		},
 		{
 			MethodName: "GetCluster",

@@ -544,6 +544,7 @@ type QueueInfo struct {
 	RefusedMessages        *uint64                `protobuf:"varint,12,opt,name=refused_messages,json=refusedMessages,proto3,oneof" json:"refused_messages,omitempty"`
 	LastRefusal            *string                `protobuf:"bytes,13,opt,name=last_refusal,json=lastRefusal,proto3,oneof" json:"last_refusal,omitempty"`
 	LastRefusedAtMs        *int64                 `protobuf:"varint,14,opt,name=last_refused_at_ms,json=lastRefusedAtMs,proto3,oneof" json:"last_refused_at_ms,omitempty"`
+	Activity               *QueueActivity         `protobuf:"bytes,15,opt,name=activity,proto3,oneof" json:"activity,omitempty"`
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -676,6 +677,125 @@ func (x *QueueInfo) GetLastRefusedAtMs() int64 {
 	return 0
 }
 
+func (x *QueueInfo) GetActivity() *QueueActivity {
+	if x != nil {
+		return x.Activity
+	}
+	return nil
+}
+
+type QueueActivity struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Published     *MessageMeter          `protobuf:"bytes,1,opt,name=published,proto3" json:"published,omitempty"`
+	Delivered     *MessageMeter          `protobuf:"bytes,2,opt,name=delivered,proto3" json:"delivered,omitempty"`
+	Acknowledged  *MessageMeter          `protobuf:"bytes,3,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *QueueActivity) Reset() {
+	*x = QueueActivity{}
+	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QueueActivity) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QueueActivity) ProtoMessage() {}
+
+func (x *QueueActivity) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QueueActivity.ProtoReflect.Descriptor instead.
+func (*QueueActivity) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *QueueActivity) GetPublished() *MessageMeter {
+	if x != nil {
+		return x.Published
+	}
+	return nil
+}
+
+func (x *QueueActivity) GetDelivered() *MessageMeter {
+	if x != nil {
+		return x.Delivered
+	}
+	return nil
+}
+
+func (x *QueueActivity) GetAcknowledged() *MessageMeter {
+	if x != nil {
+		return x.Acknowledged
+	}
+	return nil
+}
+
+type MessageMeter struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Total         uint64                 `protobuf:"varint,1,opt,name=total,proto3" json:"total,omitempty"`
+	PerSecond     float64                `protobuf:"fixed64,2,opt,name=per_second,json=perSecond,proto3" json:"per_second,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MessageMeter) Reset() {
+	*x = MessageMeter{}
+	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MessageMeter) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MessageMeter) ProtoMessage() {}
+
+func (x *MessageMeter) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MessageMeter.ProtoReflect.Descriptor instead.
+func (*MessageMeter) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *MessageMeter) GetTotal() uint64 {
+	if x != nil {
+		return x.Total
+	}
+	return 0
+}
+
+func (x *MessageMeter) GetPerSecond() float64 {
+	if x != nil {
+		return x.PerSecond
+	}
+	return 0
+}
+
 type DeclareQueueRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -688,7 +808,7 @@ type DeclareQueueRequest struct {
 
 func (x *DeclareQueueRequest) Reset() {
 	*x = DeclareQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -700,7 +820,7 @@ func (x *DeclareQueueRequest) String() string {
 func (*DeclareQueueRequest) ProtoMessage() {}
 
 func (x *DeclareQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[5]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -713,7 +833,7 @@ func (x *DeclareQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareQueueRequest.ProtoReflect.Descriptor instead.
 func (*DeclareQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{5}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DeclareQueueRequest) GetName() string {
@@ -754,7 +874,7 @@ type DeclareQueueResponse struct {
 
 func (x *DeclareQueueResponse) Reset() {
 	*x = DeclareQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -766,7 +886,7 @@ func (x *DeclareQueueResponse) String() string {
 func (*DeclareQueueResponse) ProtoMessage() {}
 
 func (x *DeclareQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[6]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -779,7 +899,7 @@ func (x *DeclareQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeclareQueueResponse.ProtoReflect.Descriptor instead.
 func (*DeclareQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{6}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DeclareQueueResponse) GetQueue() *QueueInfo {
@@ -807,7 +927,7 @@ type GetQueueRequest struct {
 
 func (x *GetQueueRequest) Reset() {
 	*x = GetQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -819,7 +939,7 @@ func (x *GetQueueRequest) String() string {
 func (*GetQueueRequest) ProtoMessage() {}
 
 func (x *GetQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[7]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -832,7 +952,7 @@ func (x *GetQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQueueRequest.ProtoReflect.Descriptor instead.
 func (*GetQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{7}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetQueueRequest) GetName() string {
@@ -865,7 +985,7 @@ type GetQueueResponse struct {
 
 func (x *GetQueueResponse) Reset() {
 	*x = GetQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -877,7 +997,7 @@ func (x *GetQueueResponse) String() string {
 func (*GetQueueResponse) ProtoMessage() {}
 
 func (x *GetQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[8]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -890,7 +1010,7 @@ func (x *GetQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetQueueResponse.ProtoReflect.Descriptor instead.
 func (*GetQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{8}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetQueueResponse) GetQueue() *QueueInfo {
@@ -908,13 +1028,14 @@ type ListQueuesRequest struct {
 	PageToken     string                 `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	WithCounts    bool                   `protobuf:"varint,5,opt,name=with_counts,json=withCounts,proto3" json:"with_counts,omitempty"`
 	AllNamespaces bool                   `protobuf:"varint,6,opt,name=all_namespaces,json=allNamespaces,proto3" json:"all_namespaces,omitempty"`
+	Names         []string               `protobuf:"bytes,7,rep,name=names,proto3" json:"names,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListQueuesRequest) Reset() {
 	*x = ListQueuesRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -926,7 +1047,7 @@ func (x *ListQueuesRequest) String() string {
 func (*ListQueuesRequest) ProtoMessage() {}
 
 func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[9]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -939,7 +1060,7 @@ func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{9}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListQueuesRequest) GetNamespace() string {
@@ -984,6 +1105,13 @@ func (x *ListQueuesRequest) GetAllNamespaces() bool {
 	return false
 }
 
+func (x *ListQueuesRequest) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
 type ListQueuesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Queues        []*QueueInfo           `protobuf:"bytes,1,rep,name=queues,proto3" json:"queues,omitempty"`
@@ -994,7 +1122,7 @@ type ListQueuesResponse struct {
 
 func (x *ListQueuesResponse) Reset() {
 	*x = ListQueuesResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1006,7 +1134,7 @@ func (x *ListQueuesResponse) String() string {
 func (*ListQueuesResponse) ProtoMessage() {}
 
 func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[10]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1019,7 +1147,7 @@ func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{10}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListQueuesResponse) GetQueues() []*QueueInfo {
@@ -1049,7 +1177,7 @@ type DeleteQueueRequest struct {
 
 func (x *DeleteQueueRequest) Reset() {
 	*x = DeleteQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1061,7 +1189,7 @@ func (x *DeleteQueueRequest) String() string {
 func (*DeleteQueueRequest) ProtoMessage() {}
 
 func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[11]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1074,7 +1202,7 @@ func (x *DeleteQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueRequest.ProtoReflect.Descriptor instead.
 func (*DeleteQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{11}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DeleteQueueRequest) GetName() string {
@@ -1122,7 +1250,7 @@ type DeleteQueueResponse struct {
 
 func (x *DeleteQueueResponse) Reset() {
 	*x = DeleteQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1134,7 +1262,7 @@ func (x *DeleteQueueResponse) String() string {
 func (*DeleteQueueResponse) ProtoMessage() {}
 
 func (x *DeleteQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[12]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1147,7 +1275,7 @@ func (x *DeleteQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteQueueResponse.ProtoReflect.Descriptor instead.
 func (*DeleteQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{12}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DeleteQueueResponse) GetExisted() bool {
@@ -1175,7 +1303,7 @@ type PurgeQueueRequest struct {
 
 func (x *PurgeQueueRequest) Reset() {
 	*x = PurgeQueueRequest{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1187,7 +1315,7 @@ func (x *PurgeQueueRequest) String() string {
 func (*PurgeQueueRequest) ProtoMessage() {}
 
 func (x *PurgeQueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[13]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1200,7 +1328,7 @@ func (x *PurgeQueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeQueueRequest.ProtoReflect.Descriptor instead.
 func (*PurgeQueueRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{13}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *PurgeQueueRequest) GetName() string {
@@ -1233,7 +1361,7 @@ type PurgeQueueResponse struct {
 
 func (x *PurgeQueueResponse) Reset() {
 	*x = PurgeQueueResponse{}
-	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1245,7 +1373,7 @@ func (x *PurgeQueueResponse) String() string {
 func (*PurgeQueueResponse) ProtoMessage() {}
 
 func (x *PurgeQueueResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_queues_proto_msgTypes[14]
+	mi := &file_quorumq_v1_queues_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1258,7 +1386,7 @@ func (x *PurgeQueueResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeQueueResponse.ProtoReflect.Descriptor instead.
 func (*PurgeQueueResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{14}
+	return file_quorumq_v1_queues_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PurgeQueueResponse) GetPurgedMessages() uint64 {
@@ -1323,7 +1451,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x1a\n" +
 	"\bexchange\x18\b \x01(\tR\bexchange\x12\x1f\n" +
 	"\vrouting_key\x18\t \x01(\tR\n" +
-	"routingKey\"\x86\x06\n" +
+	"routingKey\"\xcf\x06\n" +
 	"\tQueueInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1339,7 +1467,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x10delayed_messages\x18\v \x01(\x04H\x05R\x0fdelayedMessages\x88\x01\x01\x12.\n" +
 	"\x10refused_messages\x18\f \x01(\x04H\x06R\x0frefusedMessages\x88\x01\x01\x12&\n" +
 	"\flast_refusal\x18\r \x01(\tH\aR\vlastRefusal\x88\x01\x01\x120\n" +
-	"\x12last_refused_at_ms\x18\x0e \x01(\x03H\bR\x0flastRefusedAtMs\x88\x01\x01B\x11\n" +
+	"\x12last_refused_at_ms\x18\x0e \x01(\x03H\bR\x0flastRefusedAtMs\x88\x01\x01\x12:\n" +
+	"\bactivity\x18\x0f \x01(\v2\x19.quorumq.v1.QueueActivityH\tR\bactivity\x88\x01\x01B\x11\n" +
 	"\x0f_ready_messagesB\x1a\n" +
 	"\x18_unacknowledged_messagesB\f\n" +
 	"\n" +
@@ -1349,7 +1478,16 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\x11_delayed_messagesB\x13\n" +
 	"\x11_refused_messagesB\x0f\n" +
 	"\r_last_refusalB\x15\n" +
-	"\x13_last_refused_at_ms\"\xb9\x01\n" +
+	"\x13_last_refused_at_msB\v\n" +
+	"\t_activity\"\xbd\x01\n" +
+	"\rQueueActivity\x126\n" +
+	"\tpublished\x18\x01 \x01(\v2\x18.quorumq.v1.MessageMeterR\tpublished\x126\n" +
+	"\tdelivered\x18\x02 \x01(\v2\x18.quorumq.v1.MessageMeterR\tdelivered\x12<\n" +
+	"\facknowledged\x18\x03 \x01(\v2\x18.quorumq.v1.MessageMeterR\facknowledged\"C\n" +
+	"\fMessageMeter\x12\x14\n" +
+	"\x05total\x18\x01 \x01(\x04R\x05total\x12\x1d\n" +
+	"\n" +
+	"per_second\x18\x02 \x01(\x01R\tperSecond\"\xb9\x01\n" +
 	"\x13DeclareQueueRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12/\n" +
@@ -1364,7 +1502,7 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"\tnamespace\x18\x02 \x01(\tR\tnamespace\x12\x14\n" +
 	"\x05renew\x18\x03 \x01(\bR\x05renew\"?\n" +
 	"\x10GetQueueResponse\x12+\n" +
-	"\x05queue\x18\x01 \x01(\v2\x15.quorumq.v1.QueueInfoR\x05queue\"\xcd\x01\n" +
+	"\x05queue\x18\x01 \x01(\v2\x15.quorumq.v1.QueueInfoR\x05queue\"\xe3\x01\n" +
 	"\x11ListQueuesRequest\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\tR\tnamespace\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x12\x1b\n" +
@@ -1373,7 +1511,8 @@ const file_quorumq_v1_queues_proto_rawDesc = "" +
 	"page_token\x18\x04 \x01(\tR\tpageToken\x12\x1f\n" +
 	"\vwith_counts\x18\x05 \x01(\bR\n" +
 	"withCounts\x12%\n" +
-	"\x0eall_namespaces\x18\x06 \x01(\bR\rallNamespaces\"k\n" +
+	"\x0eall_namespaces\x18\x06 \x01(\bR\rallNamespaces\x12\x14\n" +
+	"\x05names\x18\a \x03(\tR\x05names\"k\n" +
 	"\x12ListQueuesResponse\x12-\n" +
 	"\x06queues\x18\x01 \x03(\v2\x15.quorumq.v1.QueueInfoR\x06queues\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x94\x01\n" +
@@ -1420,7 +1559,7 @@ func file_quorumq_v1_queues_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_quorumq_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_quorumq_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_quorumq_v1_queues_proto_goTypes = []any{
 	(QueueOverflow)(0),           // 0: quorumq.v1.QueueOverflow
 	(DeathReason)(0),             // 1: quorumq.v1.DeathReason
@@ -1429,16 +1568,18 @@ var file_quorumq_v1_queues_proto_goTypes = []any{
 	(*DeathHistory)(nil),         // 4: quorumq.v1.DeathHistory
 	(*DeathOrigin)(nil),          // 5: quorumq.v1.DeathOrigin
 	(*QueueInfo)(nil),            // 6: quorumq.v1.QueueInfo
-	(*DeclareQueueRequest)(nil),  // 7: quorumq.v1.DeclareQueueRequest
-	(*DeclareQueueResponse)(nil), // 8: quorumq.v1.DeclareQueueResponse
-	(*GetQueueRequest)(nil),      // 9: quorumq.v1.GetQueueRequest
-	(*GetQueueResponse)(nil),     // 10: quorumq.v1.GetQueueResponse
-	(*ListQueuesRequest)(nil),    // 11: quorumq.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),   // 12: quorumq.v1.ListQueuesResponse
-	(*DeleteQueueRequest)(nil),   // 13: quorumq.v1.DeleteQueueRequest
-	(*DeleteQueueResponse)(nil),  // 14: quorumq.v1.DeleteQueueResponse
-	(*PurgeQueueRequest)(nil),    // 15: quorumq.v1.PurgeQueueRequest
-	(*PurgeQueueResponse)(nil),   // 16: quorumq.v1.PurgeQueueResponse
+	(*QueueActivity)(nil),        // 7: quorumq.v1.QueueActivity
+	(*MessageMeter)(nil),         // 8: quorumq.v1.MessageMeter
+	(*DeclareQueueRequest)(nil),  // 9: quorumq.v1.DeclareQueueRequest
+	(*DeclareQueueResponse)(nil), // 10: quorumq.v1.DeclareQueueResponse
+	(*GetQueueRequest)(nil),      // 11: quorumq.v1.GetQueueRequest
+	(*GetQueueResponse)(nil),     // 12: quorumq.v1.GetQueueResponse
+	(*ListQueuesRequest)(nil),    // 13: quorumq.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),   // 14: quorumq.v1.ListQueuesResponse
+	(*DeleteQueueRequest)(nil),   // 15: quorumq.v1.DeleteQueueRequest
+	(*DeleteQueueResponse)(nil),  // 16: quorumq.v1.DeleteQueueResponse
+	(*PurgeQueueRequest)(nil),    // 17: quorumq.v1.PurgeQueueRequest
+	(*PurgeQueueResponse)(nil),   // 18: quorumq.v1.PurgeQueueResponse
 }
 var file_quorumq_v1_queues_proto_depIdxs = []int32{
 	0,  // 0: quorumq.v1.QueueConfig.overflow:type_name -> quorumq.v1.QueueOverflow
@@ -1448,16 +1589,20 @@ var file_quorumq_v1_queues_proto_depIdxs = []int32{
 	5,  // 4: quorumq.v1.DeathHistory.origin:type_name -> quorumq.v1.DeathOrigin
 	2,  // 5: quorumq.v1.QueueInfo.config:type_name -> quorumq.v1.QueueConfig
 	2,  // 6: quorumq.v1.QueueInfo.policy:type_name -> quorumq.v1.QueueConfig
-	2,  // 7: quorumq.v1.DeclareQueueRequest.config:type_name -> quorumq.v1.QueueConfig
-	2,  // 8: quorumq.v1.DeclareQueueRequest.policy:type_name -> quorumq.v1.QueueConfig
-	6,  // 9: quorumq.v1.DeclareQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
-	6,  // 10: quorumq.v1.GetQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
-	6,  // 11: quorumq.v1.ListQueuesResponse.queues:type_name -> quorumq.v1.QueueInfo
-	12, // [12:12] is the sub-list for method output_type
-	12, // [12:12] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	7,  // 7: quorumq.v1.QueueInfo.activity:type_name -> quorumq.v1.QueueActivity
+	8,  // 8: quorumq.v1.QueueActivity.published:type_name -> quorumq.v1.MessageMeter
+	8,  // 9: quorumq.v1.QueueActivity.delivered:type_name -> quorumq.v1.MessageMeter
+	8,  // 10: quorumq.v1.QueueActivity.acknowledged:type_name -> quorumq.v1.MessageMeter
+	2,  // 11: quorumq.v1.DeclareQueueRequest.config:type_name -> quorumq.v1.QueueConfig
+	2,  // 12: quorumq.v1.DeclareQueueRequest.policy:type_name -> quorumq.v1.QueueConfig
+	6,  // 13: quorumq.v1.DeclareQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
+	6,  // 14: quorumq.v1.GetQueueResponse.queue:type_name -> quorumq.v1.QueueInfo
+	6,  // 15: quorumq.v1.ListQueuesResponse.queues:type_name -> quorumq.v1.QueueInfo
+	16, // [16:16] is the sub-list for method output_type
+	16, // [16:16] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_queues_proto_init() }
@@ -1469,14 +1614,14 @@ func file_quorumq_v1_queues_proto_init() {
 	file_quorumq_v1_queues_proto_msgTypes[1].OneofWrappers = []any{}
 	file_quorumq_v1_queues_proto_msgTypes[2].OneofWrappers = []any{}
 	file_quorumq_v1_queues_proto_msgTypes[4].OneofWrappers = []any{}
-	file_quorumq_v1_queues_proto_msgTypes[5].OneofWrappers = []any{}
+	file_quorumq_v1_queues_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_queues_proto_rawDesc), len(file_quorumq_v1_queues_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   15,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -24,11 +24,12 @@ const (
 type ExchangeType int32
 
 const (
-	ExchangeType_EXCHANGE_TYPE_UNSPECIFIED ExchangeType = 0
-	ExchangeType_EXCHANGE_TYPE_DIRECT      ExchangeType = 1
-	ExchangeType_EXCHANGE_TYPE_FANOUT      ExchangeType = 2
-	ExchangeType_EXCHANGE_TYPE_TOPIC       ExchangeType = 3
-	ExchangeType_EXCHANGE_TYPE_HEADERS     ExchangeType = 4
+	ExchangeType_EXCHANGE_TYPE_UNSPECIFIED     ExchangeType = 0
+	ExchangeType_EXCHANGE_TYPE_DIRECT          ExchangeType = 1
+	ExchangeType_EXCHANGE_TYPE_FANOUT          ExchangeType = 2
+	ExchangeType_EXCHANGE_TYPE_TOPIC           ExchangeType = 3
+	ExchangeType_EXCHANGE_TYPE_HEADERS         ExchangeType = 4
+	ExchangeType_EXCHANGE_TYPE_CONSISTENT_HASH ExchangeType = 5
 )
 
 // Enum value maps for ExchangeType.
@@ -39,13 +40,15 @@ var (
 		2: "EXCHANGE_TYPE_FANOUT",
 		3: "EXCHANGE_TYPE_TOPIC",
 		4: "EXCHANGE_TYPE_HEADERS",
+		5: "EXCHANGE_TYPE_CONSISTENT_HASH",
 	}
 	ExchangeType_value = map[string]int32{
-		"EXCHANGE_TYPE_UNSPECIFIED": 0,
-		"EXCHANGE_TYPE_DIRECT":      1,
-		"EXCHANGE_TYPE_FANOUT":      2,
-		"EXCHANGE_TYPE_TOPIC":       3,
-		"EXCHANGE_TYPE_HEADERS":     4,
+		"EXCHANGE_TYPE_UNSPECIFIED":     0,
+		"EXCHANGE_TYPE_DIRECT":          1,
+		"EXCHANGE_TYPE_FANOUT":          2,
+		"EXCHANGE_TYPE_TOPIC":           3,
+		"EXCHANGE_TYPE_HEADERS":         4,
+		"EXCHANGE_TYPE_CONSISTENT_HASH": 5,
 	}
 )
 
@@ -84,6 +87,9 @@ type ExchangeConfig struct {
 	Internal                 bool                   `protobuf:"varint,4,opt,name=internal,proto3" json:"internal,omitempty"`
 	AlternateExchange        *string                `protobuf:"bytes,5,opt,name=alternate_exchange,json=alternateExchange,proto3,oneof" json:"alternate_exchange,omitempty"`
 	DefaultAlternateExchange *string                `protobuf:"bytes,6,opt,name=default_alternate_exchange,json=defaultAlternateExchange,proto3,oneof" json:"default_alternate_exchange,omitempty"`
+	Delayed                  bool                   `protobuf:"varint,7,opt,name=delayed,proto3" json:"delayed,omitempty"`
+	HashHeader               string                 `protobuf:"bytes,8,opt,name=hash_header,json=hashHeader,proto3" json:"hash_header,omitempty"`
+	HashProperty             string                 `protobuf:"bytes,9,opt,name=hash_property,json=hashProperty,proto3" json:"hash_property,omitempty"`
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -156,6 +162,27 @@ func (x *ExchangeConfig) GetAlternateExchange() string {
 func (x *ExchangeConfig) GetDefaultAlternateExchange() string {
 	if x != nil && x.DefaultAlternateExchange != nil {
 		return *x.DefaultAlternateExchange
+	}
+	return ""
+}
+
+func (x *ExchangeConfig) GetDelayed() bool {
+	if x != nil {
+		return x.Delayed
+	}
+	return false
+}
+
+func (x *ExchangeConfig) GetHashHeader() string {
+	if x != nil {
+		return x.HashHeader
+	}
+	return ""
+}
+
+func (x *ExchangeConfig) GetHashProperty() string {
+	if x != nil {
+		return x.HashProperty
 	}
 	return ""
 }
@@ -1401,7 +1428,7 @@ var File_quorumq_v1_routing_proto protoreflect.FileDescriptor
 const file_quorumq_v1_routing_proto_rawDesc = "" +
 	"\n" +
 	"\x18quorumq/v1/routing.proto\x12\n" +
-	"quorumq.v1\x1a\x17quorumq/v1/errors.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xc2\x02\n" +
+	"quorumq.v1\x1a\x17quorumq/v1/errors.proto\x1a\x17quorumq/v1/queues.proto\x1a\x18quorumq/v1/records.proto\"\xa2\x03\n" +
 	"\x0eExchangeConfig\x12,\n" +
 	"\x04type\x18\x01 \x01(\x0e2\x18.quorumq.v1.ExchangeTypeR\x04type\x12\x18\n" +
 	"\adurable\x18\x02 \x01(\bR\adurable\x12\x1f\n" +
@@ -1409,7 +1436,11 @@ const file_quorumq_v1_routing_proto_rawDesc = "" +
 	"autoDelete\x12\x1a\n" +
 	"\binternal\x18\x04 \x01(\bR\binternal\x122\n" +
 	"\x12alternate_exchange\x18\x05 \x01(\tH\x00R\x11alternateExchange\x88\x01\x01\x12A\n" +
-	"\x1adefault_alternate_exchange\x18\x06 \x01(\tH\x01R\x18defaultAlternateExchange\x88\x01\x01B\x15\n" +
+	"\x1adefault_alternate_exchange\x18\x06 \x01(\tH\x01R\x18defaultAlternateExchange\x88\x01\x01\x12\x18\n" +
+	"\adelayed\x18\a \x01(\bR\adelayed\x12\x1f\n" +
+	"\vhash_header\x18\b \x01(\tR\n" +
+	"hashHeader\x12#\n" +
+	"\rhash_property\x18\t \x01(\tR\fhashPropertyB\x15\n" +
 	"\x13_alternate_exchangeB\x1d\n" +
 	"\x1b_default_alternate_exchange\"\xbb\x01\n" +
 	"\fExchangeInfo\x12\x12\n" +
@@ -1495,13 +1526,14 @@ const file_quorumq_v1_routing_proto_rawDesc = "" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12*\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x12.quorumq.v1.ReasonR\x06reason\"F\n" +
 	"\x0fPublishResponse\x123\n" +
-	"\aresults\x18\x01 \x03(\v2\x19.quorumq.v1.PublishResultR\aresults*\x95\x01\n" +
+	"\aresults\x18\x01 \x03(\v2\x19.quorumq.v1.PublishResultR\aresults*\xb8\x01\n" +
 	"\fExchangeType\x12\x1d\n" +
 	"\x19EXCHANGE_TYPE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14EXCHANGE_TYPE_DIRECT\x10\x01\x12\x18\n" +
 	"\x14EXCHANGE_TYPE_FANOUT\x10\x02\x12\x17\n" +
 	"\x13EXCHANGE_TYPE_TOPIC\x10\x03\x12\x19\n" +
-	"\x15EXCHANGE_TYPE_HEADERS\x10\x042\x82\b\n" +
+	"\x15EXCHANGE_TYPE_HEADERS\x10\x04\x12!\n" +
+	"\x1dEXCHANGE_TYPE_CONSISTENT_HASH\x10\x052\x82\b\n" +
 	"\x0eRoutingService\x12Z\n" +
 	"\x0fDeclareExchange\x12\".quorumq.v1.DeclareExchangeRequest\x1a#.quorumq.v1.DeclareExchangeResponse\x12N\n" +
 	"\vGetExchange\x12\x1e.quorumq.v1.GetExchangeRequest\x1a\x1f.quorumq.v1.GetExchangeResponse\x12T\n" +

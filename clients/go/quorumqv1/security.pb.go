@@ -24,28 +24,49 @@ const (
 type AclAction int32
 
 const (
-	AclAction_ACL_ACTION_UNSPECIFIED AclAction = 0
-	AclAction_ACL_ACTION_PRODUCE     AclAction = 1
-	AclAction_ACL_ACTION_CONSUME     AclAction = 2
-	AclAction_ACL_ACTION_DESCRIBE    AclAction = 3
-	AclAction_ACL_ACTION_ADMIN       AclAction = 4
+	AclAction_ACL_ACTION_UNSPECIFIED      AclAction = 0
+	AclAction_ACL_ACTION_PRODUCE          AclAction = 1
+	AclAction_ACL_ACTION_CONSUME          AclAction = 2
+	AclAction_ACL_ACTION_DESCRIBE         AclAction = 3
+	AclAction_ACL_ACTION_ADMIN            AclAction = 4
+	AclAction_ACL_ACTION_CREATE           AclAction = 5
+	AclAction_ACL_ACTION_DELETE           AclAction = 6
+	AclAction_ACL_ACTION_READ             AclAction = 7
+	AclAction_ACL_ACTION_DESCRIBE_CONFIGS AclAction = 8
+	AclAction_ACL_ACTION_IDEMPOTENT_WRITE AclAction = 9
+	AclAction_ACL_ACTION_ALTER            AclAction = 10
+	AclAction_ACL_ACTION_ALTER_CONFIGS    AclAction = 11
 )
 
 // Enum value maps for AclAction.
 var (
 	AclAction_name = map[int32]string{
-		0: "ACL_ACTION_UNSPECIFIED",
-		1: "ACL_ACTION_PRODUCE",
-		2: "ACL_ACTION_CONSUME",
-		3: "ACL_ACTION_DESCRIBE",
-		4: "ACL_ACTION_ADMIN",
+		0:  "ACL_ACTION_UNSPECIFIED",
+		1:  "ACL_ACTION_PRODUCE",
+		2:  "ACL_ACTION_CONSUME",
+		3:  "ACL_ACTION_DESCRIBE",
+		4:  "ACL_ACTION_ADMIN",
+		5:  "ACL_ACTION_CREATE",
+		6:  "ACL_ACTION_DELETE",
+		7:  "ACL_ACTION_READ",
+		8:  "ACL_ACTION_DESCRIBE_CONFIGS",
+		9:  "ACL_ACTION_IDEMPOTENT_WRITE",
+		10: "ACL_ACTION_ALTER",
+		11: "ACL_ACTION_ALTER_CONFIGS",
 	}
 	AclAction_value = map[string]int32{
-		"ACL_ACTION_UNSPECIFIED": 0,
-		"ACL_ACTION_PRODUCE":     1,
-		"ACL_ACTION_CONSUME":     2,
-		"ACL_ACTION_DESCRIBE":    3,
-		"ACL_ACTION_ADMIN":       4,
+		"ACL_ACTION_UNSPECIFIED":      0,
+		"ACL_ACTION_PRODUCE":          1,
+		"ACL_ACTION_CONSUME":          2,
+		"ACL_ACTION_DESCRIBE":         3,
+		"ACL_ACTION_ADMIN":            4,
+		"ACL_ACTION_CREATE":           5,
+		"ACL_ACTION_DELETE":           6,
+		"ACL_ACTION_READ":             7,
+		"ACL_ACTION_DESCRIBE_CONFIGS": 8,
+		"ACL_ACTION_IDEMPOTENT_WRITE": 9,
+		"ACL_ACTION_ALTER":            10,
+		"ACL_ACTION_ALTER_CONFIGS":    11,
 	}
 )
 
@@ -205,13 +226,14 @@ func (x *WhoAmIResponse) GetAuthMode() string {
 }
 
 type UserInfo struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	HasPassword   bool                   `protobuf:"varint,2,opt,name=has_password,json=hasPassword,proto3" json:"has_password,omitempty"`
-	Disabled      bool                   `protobuf:"varint,3,opt,name=disabled,proto3" json:"disabled,omitempty"`
-	CreatedAtMs   int64                  `protobuf:"varint,4,opt,name=created_at_ms,json=createdAtMs,proto3" json:"created_at_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Name            string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	HasPassword     bool                   `protobuf:"varint,2,opt,name=has_password,json=hasPassword,proto3" json:"has_password,omitempty"`
+	Disabled        bool                   `protobuf:"varint,3,opt,name=disabled,proto3" json:"disabled,omitempty"`
+	CreatedAtMs     int64                  `protobuf:"varint,4,opt,name=created_at_ms,json=createdAtMs,proto3" json:"created_at_ms,omitempty"`
+	HasImportedHash bool                   `protobuf:"varint,5,opt,name=has_imported_hash,json=hasImportedHash,proto3" json:"has_imported_hash,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *UserInfo) Reset() {
@@ -270,6 +292,13 @@ func (x *UserInfo) GetCreatedAtMs() int64 {
 		return x.CreatedAtMs
 	}
 	return 0
+}
+
+func (x *UserInfo) GetHasImportedHash() bool {
+	if x != nil {
+		return x.HasImportedHash
+	}
+	return false
 }
 
 type CreateUserRequest struct {
@@ -373,6 +402,7 @@ type AlterUserRequest struct {
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Password      *string                `protobuf:"bytes,2,opt,name=password,proto3,oneof" json:"password,omitempty"`
 	Disabled      *bool                  `protobuf:"varint,3,opt,name=disabled,proto3,oneof" json:"disabled,omitempty"`
+	PasswordHash  string                 `protobuf:"bytes,4,opt,name=password_hash,json=passwordHash,proto3" json:"password_hash,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -426,6 +456,13 @@ func (x *AlterUserRequest) GetDisabled() bool {
 		return *x.Disabled
 	}
 	return false
+}
+
+func (x *AlterUserRequest) GetPasswordHash() string {
+	if x != nil {
+		return x.PasswordHash
+	}
+	return ""
 }
 
 type AlterUserResponse struct {
@@ -1775,22 +1812,24 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"\x04acls\x18\x05 \x03(\v2\x14.quorumq.v1.AclEntryR\x04acls\x12'\n" +
 	"\rexpires_at_ms\x18\x06 \x01(\x03H\x00R\vexpiresAtMs\x88\x01\x01\x12\x1b\n" +
 	"\tauth_mode\x18\a \x01(\tR\bauthModeB\x10\n" +
-	"\x0e_expires_at_ms\"\x81\x01\n" +
+	"\x0e_expires_at_ms\"\xad\x01\n" +
 	"\bUserInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12!\n" +
 	"\fhas_password\x18\x02 \x01(\bR\vhasPassword\x12\x1a\n" +
 	"\bdisabled\x18\x03 \x01(\bR\bdisabled\x12\"\n" +
-	"\rcreated_at_ms\x18\x04 \x01(\x03R\vcreatedAtMs\"Z\n" +
+	"\rcreated_at_ms\x18\x04 \x01(\x03R\vcreatedAtMs\x12*\n" +
+	"\x11has_imported_hash\x18\x05 \x01(\bR\x0fhasImportedHash\"Z\n" +
 	"\x11CreateUserRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12$\n" +
 	"\bpassword\x18\x02 \x01(\tB\x03\x80\x01\x01H\x00R\bpassword\x88\x01\x01B\v\n" +
 	"\t_password\">\n" +
 	"\x12CreateUserResponse\x12(\n" +
-	"\x04user\x18\x01 \x01(\v2\x14.quorumq.v1.UserInfoR\x04user\"\x87\x01\n" +
+	"\x04user\x18\x01 \x01(\v2\x14.quorumq.v1.UserInfoR\x04user\"\xb1\x01\n" +
 	"\x10AlterUserRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12$\n" +
 	"\bpassword\x18\x02 \x01(\tB\x03\x80\x01\x01H\x00R\bpassword\x88\x01\x01\x12\x1f\n" +
-	"\bdisabled\x18\x03 \x01(\bH\x01R\bdisabled\x88\x01\x01B\v\n" +
+	"\bdisabled\x18\x03 \x01(\bH\x01R\bdisabled\x88\x01\x01\x12(\n" +
+	"\rpassword_hash\x18\x04 \x01(\tB\x03\x80\x01\x01R\fpasswordHashB\v\n" +
 	"\t_passwordB\v\n" +
 	"\t_disabled\"=\n" +
 	"\x11AlterUserResponse\x12(\n" +
@@ -1887,13 +1926,21 @@ const file_quorumq_v1_security_proto_rawDesc = "" +
 	"\r_stored_bytes\"m\n" +
 	"\x12ListQuotasResponse\x12/\n" +
 	"\x06quotas\x18\x01 \x03(\v2\x17.quorumq.v1.QuotaStatusR\x06quotas\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken*\x86\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken*\xbf\x02\n" +
 	"\tAclAction\x12\x1a\n" +
 	"\x16ACL_ACTION_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12ACL_ACTION_PRODUCE\x10\x01\x12\x16\n" +
 	"\x12ACL_ACTION_CONSUME\x10\x02\x12\x17\n" +
 	"\x13ACL_ACTION_DESCRIBE\x10\x03\x12\x14\n" +
-	"\x10ACL_ACTION_ADMIN\x10\x042\xeb\a\n" +
+	"\x10ACL_ACTION_ADMIN\x10\x04\x12\x15\n" +
+	"\x11ACL_ACTION_CREATE\x10\x05\x12\x15\n" +
+	"\x11ACL_ACTION_DELETE\x10\x06\x12\x13\n" +
+	"\x0fACL_ACTION_READ\x10\a\x12\x1f\n" +
+	"\x1bACL_ACTION_DESCRIBE_CONFIGS\x10\b\x12\x1f\n" +
+	"\x1bACL_ACTION_IDEMPOTENT_WRITE\x10\t\x12\x14\n" +
+	"\x10ACL_ACTION_ALTER\x10\n" +
+	"\x12\x1c\n" +
+	"\x18ACL_ACTION_ALTER_CONFIGS\x10\v2\xeb\a\n" +
 	"\x0fSecurityService\x12?\n" +
 	"\x06WhoAmI\x12\x19.quorumq.v1.WhoAmIRequest\x1a\x1a.quorumq.v1.WhoAmIResponse\x12K\n" +
 	"\n" +
