@@ -18,6 +18,7 @@ from node.partition.machine import PartitionMachine
 from node.partition.queue import Queue
 from node.partition.queue_rows import Row
 from node.replica.local import LocalReplica
+from node.replica.progress import consumers_of
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
 
@@ -96,7 +97,7 @@ class LeaderSampler:
     def _add_queue(self, sums: pb.SubscriptionStatistics, local: LocalReplica, queue: Queue) -> int:
         """Adds a queue's figures and returns the number of rows that it visited."""
         next_offset = local.store.machine.next_offset
-        sums.consumers = max(sums.consumers, len(queue.sessions))
+        sums.consumers = max(sums.consumers, consumers_of(queue))
         sums.polled_partitions += local.is_polled(queue.subscription_id)
         sums.given_up_records += queue.next_dead_letter - 1
         sums.retention_dropped_records += queue.dropped.retention

@@ -20,7 +20,7 @@ from node.metadata.topics.model import SubscriptionKind
 from node.metadata.topics.subscription_settings import queue_settings
 from node.partition.machine import PartitionMachine
 from node.replica.local import LocalReplica
-from node.replica.progress import progress_of
+from node.replica.progress import consumers_of, progress_of
 
 SUBSCRIPTIONS_SHOWN_MAX = 200
 PLACES_MAX = 10_000  # of a subscription in a partition
@@ -150,7 +150,7 @@ class SubscriptionSums:
 def _consumers(machine: PartitionMachine, subscription_id: str) -> int | None:
     """None of a stream that never had any: its readers keep their positions themselves."""
     if (queue := machine.queues.get(subscription_id)) is not None:
-        return len(queue.sessions)
+        return consumers_of(queue)
     position = machine.positions.get(subscription_id)
     if position is None or not (position.generation or position.mark):
         return None

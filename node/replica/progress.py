@@ -32,6 +32,12 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
     )
 
 
+def consumers_of(queue: Queue) -> int:
+    """Counts the sessions of a queue, and each consumer of a session that several share."""
+    further = sum(max(0, presence.consumers - 1) for presence in queue.presence.values())
+    return len(queue.sessions) + further
+
+
 def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartition:
     machine = local.store.machine
     now_ms = local.store.stamp().wall_time_ms if local.store.leader_term else machine.wall_time_ms

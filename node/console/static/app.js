@@ -2,6 +2,7 @@
 
 import { Shell } from "./components/shell.js";
 import { loaded } from "./components/states.js";
+import { hashedNames } from "./lib/names.js";
 import { NORMAL_MS, useQuery } from "./lib/query.js";
 import { fullName, loadSession, session } from "./lib/session.js";
 import { useStore } from "./lib/store.js";
@@ -12,12 +13,16 @@ import { ConnectionView } from "./views/connection.js";
 import { Connections } from "./views/connections.js";
 import { DeadLetterTopics } from "./views/dead-letter-topics.js";
 import { DeadLetters } from "./views/dead-letters.js";
+import { Group } from "./views/group.js";
+import { Groups } from "./views/groups.js";
 import { Login } from "./views/login.js";
 import { NodeView } from "./views/node.js";
 import { Nodes } from "./views/nodes.js";
 import { Operations } from "./views/operations.js";
 import { Overview } from "./views/overview.js";
 import { Protocols } from "./views/protocols.js";
+import { Queue } from "./views/queue.js";
+import { Queues } from "./views/queues.js";
 import { Routing } from "./views/routing.js";
 import { Subscription } from "./views/subscription.js";
 import { Subscriptions } from "./views/subscriptions.js";
@@ -43,7 +48,25 @@ const SECTIONS = [
         ? html`<${Subscription} topic=${fullName(topic)} name=${name} tab=${tab} />`
         : html`<${Subscriptions} />`,
   },
-  { id: "routing", label: "Routing", view: ([tab]) => html`<${Routing} tab=${tab} />` },
+  {
+    id: "queues",
+    label: "Queues",
+    view: ([namespace, name, tab]) =>
+      name
+        ? html`<${Queue} namespace=${namespace} name=${name} tab=${tab} />`
+        : html`<${Queues} />`,
+  },
+  {
+    id: "groups",
+    label: "Consumer groups",
+    view: ([name]) => (name ? html`<${Group} name=${name} />` : html`<${Groups} />`),
+  },
+  {
+    id: "routing",
+    label: "Routing",
+    // Links of earlier releases lead to the queues through a tab of this view.
+    view: ([tab]) => (tab === "queues" ? html`<${Queues} />` : html`<${Routing} tab=${tab} />`),
+  },
   {
     id: "dead-letters",
     label: "Dead letters",
@@ -68,6 +91,7 @@ const SECTIONS = [
 
 function App() {
   const current = useStore(session);
+  useStore(hashedNames);
   const first = useQuery(current ? null : [], loadSession, NORMAL_MS);
   const [wantsLogin, setWantsLogin] = useState(false);
   if (!current) return html`<main class="standalone card">${loaded(first, () => null)}</main>`;

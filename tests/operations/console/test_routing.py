@@ -1,9 +1,16 @@
-"""The console manages exchanges, queues and bindings, and shows the AMQP listeners."""
+"""The console manages exchanges, queues and bindings, and shows the AMQP listeners.
+
+Queues and consumer groups appear under the names that users gave them.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import re
+
 import pytest
 import pytest_asyncio
+from confluent_kafka import Consumer, TopicPartition
 from playwright.async_api import expect
 
 from node.local_cluster import LocalCluster
@@ -11,16 +18,18 @@ from node.local_cluster import LocalCluster
 pytestmark = pytest.mark.timeout(300)
 
 QUEUE = "<img src=x>/jobs"
+LONG = "очередь/" * 17
+ESCAPED = re.compile(r"\.(esc|sha)\b")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def cluster():
-    async with LocalCluster(1, http=True, amqp=True) as started:
+    async with LocalCluster(1, http=True, amqp=True, kafka=True) as started:
         yield started
 
 
 async def publish(console, routing_key):
-    await console.follow("Exchanges")
+    await console.follow("Routing")
     await console.press("Publish", console.row("orders"))
     await console.submit("Publish", {"Routing key": routing_key, "Body": "teapot"})
 
@@ -35,7 +44,8 @@ async def test_a_message_follows_the_topology_that_was_created(console, client, 
     await console.follow("Queues")
     await console.press("Create queue")
     await console.submit("Create", {"Name": QUEUE, "Message TTL": "1 h", "Maximum length": "10"})
-    await console.follow("Show", console.row(QUEUE))
+    await console.follow(QUEUE)
+    await console.follow("Bindings")
     await console.press("Create binding")
     await console.submit("Create", {"From exchange": "orders", "Routing key": "order.*"})
     await expect(console.row(QUEUE)).to_contain_text("order.*")
@@ -48,19 +58,96 @@ async def test_a_message_follows_the_topology_that_was_created(console, client, 
     await console.shows("Routed to 1 queue")
     await console.photograph("routing-published")
     await console.follow(QUEUE, console.dialog)
-    await expect(console.row(QUEUE)).to_contain_text("Message TTL: 1 h")
+    await console.follow("Settings")
+    await expect(console.main.get_by_label("Queue settings")).to_contain_text("Message TTL1 h")
     await expect(console.main.locator("img")).to_have_count(0)
     await console.photograph("routing-queues")
     assert (await client.routing.get_queue(QUEUE)).ready_messages == 1
 
-    for tab, name in (("Bindings", ""), ("Queues", QUEUE), ("Exchanges", "orders")):
-        await console.follow(tab)
-        await expect(console.page.get_by_role("table", name=tab)).to_be_visible()
-        await console.press("Delete")
-        await console.submit("Delete", {f"Type {name} to confirm": name} if name else None)
-        await expect(console.row(name or QUEUE)).to_have_count(0)
+    await console.follow("Bindings")
+    await console.press("Delete", console.row(QUEUE))
+    await console.submit("Delete")
+    await console.shows("No bindings")
+    await console.press("Delete", console.main)
+    await console.submit("Delete", {f"Type {QUEUE} to confirm": QUEUE})
+    await console.shows("No queues to show")
+    await console.follow("Routing")
+    await console.press("Delete", console.row("orders"))
+    await console.submit("Delete", {"Type orders to confirm": "orders"})
+    await expect(console.row("orders")).to_have_count(0)
     assert await client.routing.list_queues() == []
 
     await console.open("protocols")
     await console.shows("AMQP")
     await expect(console.row("Node 1")).to_contain_text(cluster.nodes[1].amqp_endpoint)
+
+
+async def jump(console, text, kind):
+    await console.press("Jump to…")
+    await console.page.get_by_role("combobox", name="Name").fill(text)
+    await console.page.get_by_role("option").filter(has_text=re.compile(f"{kind}$")).first.click()
+
+
+async def test_queues_keep_their_names_and_their_figures_in_view(console, client):
+    for name in ("mail:outbound", LONG):
+        await client.routing.declare_queue(name)
+        for body in (b"first", b"second"):
+            await client.routing.publish("", body, routing_key=name)
+    polled = await client.routing.get_queue("mail:outbound")
+    (record,) = await client.pull(polled.topic, polled.subscription)
+    await client.settle([record.receipt])
+
+    await console.open("overview")
+    await console.shows(f"{LONG} has no consumers")
+    await expect(console.row("mail:outbound")).to_contain_text("Polled")
+    await expect(console.main).not_to_contain_text("mail:outbound has no consumers")
+    for view in ("Topics", "Subscriptions", "Queues"):
+        await console.follow(view)
+        table = console.page.get_by_role("table", name=view)
+        await expect(table).to_contain_text(LONG)
+        await expect(console.main).not_to_contain_text(ESCAPED)
+        await expect(table.get_by_role("columnheader").last).to_be_in_viewport(ratio=0.9)
+    await console.photograph("queues")
+
+    await jump(console, "amq.topic", "Exchange")
+    await console.shows("From amq.topic")
+    await console.follow("Overview")
+    await console.follow(LONG, console.main)
+    await expect(console.page.get_by_role("heading", level=1)).to_have_text(LONG)
+    await console.follow("Messages")
+    await console.main.get_by_label("Start").select_option("offset")
+    await console.main.get_by_label("Offset").fill("1")
+    await console.press("Show")
+    await expect(console.row("0:")).to_have_text([re.compile("second")])
+    await console.follow("Trace", console.row("second"))
+    await console.main.get_by_label("Topic").fill("mail:outbound")
+    await console.press("Trace")
+    await console.shows("mail:outbound 0:1")
+    await jump(console, "mail:out", "Queue")
+    await expect(console.page).to_have_title("mail:outbound · quorumq")
+    await console.photograph("queue")
+
+
+async def test_a_consumer_group_is_found_and_moved_to_an_offset(console, client, cluster):
+    name = "billing@eu"
+    await client.admin.create_topic("invoices")
+    async with client.producer("invoices") as producer:
+        for number in range(5):
+            producer.send(b"%d" % number)
+
+    def commit():
+        consumer = Consumer({"bootstrap.servers": cluster.kafka_bootstrap, "group.id": name})
+        consumer.commit(offsets=[TopicPartition("invoices", 0, 1)], asynchronous=False)
+        consumer.close()
+
+    await asyncio.to_thread(commit)
+    await console.open("groups")
+    await expect(console.row(name).get_by_role("cell").nth(1)).to_have_text("4")
+    await console.photograph("groups")
+    await jump(console, name, "Consumer group")
+    await console.press("Seek")
+    await console.dialog.get_by_label("Move to").select_option("offset")
+    await console.submit("Seek", {"Offset": "3", f"Type {name} to confirm": name})
+    await expect(console.row("invoices").get_by_role("cell").nth(2)).to_have_text("2")
+    await console.photograph("group")
+    assert (await client.admin.describe_consumer_group(name)).group.lag_records == 2

@@ -7,12 +7,13 @@ import { notice } from "../components/states.js";
 import { copy } from "../components/toasts.js";
 import { security } from "../lib/api.js";
 import { enumLabel } from "../lib/format.js";
+import { findSubscription, findTopic, readable } from "../lib/names.js";
 import { html } from "../lib/ui.js";
 
 /** @param {Api.AclEntry} entry */
 export function resourceText({ cluster, topic, subscription }) {
   if (cluster) return "the cluster";
-  return subscription ? `${topic}, subscription ${subscription}` : topic;
+  return readable(subscription ? `${topic}, subscription ${subscription}` : topic);
 }
 
 export function createUser() {
@@ -177,6 +178,8 @@ export function grantAccess() {
     ],
     submit: "Grant",
     async run(entry) {
+      entry.topic &&= await findTopic(entry.topic);
+      entry.subscription &&= await findSubscription(entry.subscription);
       const { added } = await security("GrantAccess", { entries: [entry] });
       return added ? "Granted the right." : "The entry already existed.";
     },

@@ -7,7 +7,7 @@ import { notice } from "../components/states.js";
 import { routing } from "../lib/api.js";
 import { fromText, toBase64 } from "../lib/bytes.js";
 import { plural } from "../lib/format.js";
-import { href } from "../lib/router.js";
+import { queueHref } from "../lib/router.js";
 import { html } from "../lib/ui.js";
 import { bytesOf, parseHeaders } from "./publish.js";
 
@@ -204,8 +204,7 @@ function Destinations({ namespace, result }) {
   const unnamed = queue_count - refused_count - queues.length;
   const refused = refusals.map((it) => `${it.queue} (${it.reason.replace("REASON_", "")})`);
   /** @param {string} name */
-  const item = (name) =>
-    html`<li>${link(href(["routing", "queues"], { q: `${namespace}/${name}` }), name)}</li>`;
+  const item = (name) => html`<li>${link(queueHref({ namespace, name }), name)}</li>`;
   return html`<${Dialog} title=${queue_count ? `Routed to ${plural(queue_count, "queue")}` : "Not routed"}>
     <div class="dialog-body">
       ${!queue_count && html`<p>No binding led to a queue, so the message was discarded.</p>`}

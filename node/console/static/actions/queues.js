@@ -3,6 +3,7 @@
 import { openForm } from "../components/form.js";
 import { routing } from "../lib/api.js";
 import { plural } from "../lib/format.js";
+import { href, navigate } from "../lib/router.js";
 import { DURABLE, NAMESPACE, switchField } from "./exchanges.js";
 
 /** @type {import("../components/form.js").Field[]} */
@@ -85,7 +86,7 @@ export function purgeQueue({ name, namespace, topic }) {
   openForm({
     title: `Purge ${name}`,
     explanation: "The ready messages are discarded for good. Unacknowledged ones stay.",
-    confirmName: name.trim(),
+    confirmName: name,
     submit: "Purge",
     danger: true,
     async run() {
@@ -100,11 +101,12 @@ export function deleteQueue({ name, namespace, topic }) {
   openForm({
     title: `Delete ${name}`,
     explanation: "The queue, its messages and its bindings are deleted. This cannot be undone.",
-    confirmName: name.trim(),
+    confirmName: name,
     submit: "Delete",
     danger: true,
     async run() {
       await routing("DeleteQueue", { name, namespace, force: !topic });
+      navigate(href(["queues"]));
       return `Deleted ${name}.`;
     },
   });

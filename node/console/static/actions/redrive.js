@@ -2,7 +2,8 @@
 
 import { openForm } from "../components/form.js";
 import { admin } from "../lib/api.js";
-import { plural, shortName } from "../lib/format.js";
+import { plural, subscriptionLabel, subscriptionName } from "../lib/format.js";
+import { readable } from "../lib/names.js";
 import { failureOf } from "../lib/records.js";
 import { navigate, setParams, traceHref } from "../lib/router.js";
 import { html } from "../lib/ui.js";
@@ -31,7 +32,7 @@ async function run(body) {
     return withProgress("The operation is running.", { operation });
   if (operation.state !== "OPERATION_STATE_SUCCEEDED") {
     throw new Error(
-      operation.error?.message || operation.progress || "The operation was cancelled.",
+      readable(operation.error?.message || operation.progress) || "The operation was cancelled.",
     );
   }
   return `${body.discard ? "Discarded" : "Redrove"} ${plural(operation.steps_done, "dead letter")}. ${operation.progress}`;
@@ -44,7 +45,7 @@ function wording(discard, what, { source_topic, source_subscription }) {
   const submit = discard ? "Discard" : "Redrive";
   const explanation = discard
     ? "Discarded dead letters are deleted without being processed. This cannot be undone."
-    : `Redriven records return to ${source_subscription} on ${shortName(source_topic)} with their attempts reset. Other subscriptions do not see them again.`;
+    : `Redriven records return to ${subscriptionLabel(source_topic, source_subscription)} with their attempts reset. Other subscriptions do not see them again.`;
   return { title: `${submit} ${what}`, submit, explanation, danger: discard };
 }
 
@@ -67,7 +68,7 @@ export function redriveGroup(dead_letter_topic, group, discard) {
             placeholder: "No limit",
           },
         ],
-    confirmName: discard ? source_subscription : undefined,
+    confirmName: discard ? subscriptionName(source_topic, source_subscription) : undefined,
     run: (values) =>
       run({
         ...values,

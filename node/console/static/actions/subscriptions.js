@@ -3,8 +3,10 @@
 import { openForm } from "../components/form.js";
 import { changesOf } from "../components/settings.js";
 import { admin } from "../lib/api.js";
-import { plural, shortName } from "../lib/format.js";
+import { plural, shortName, subscriptionName } from "../lib/format.js";
+import { findTopic, readable } from "../lib/names.js";
 import { navigate, subscriptionHref, topicHref } from "../lib/router.js";
+import { startFields, startOf } from "./seek.js";
 
 /** @import { Field, Values } from "../components/form.js" */
 
@@ -150,26 +152,10 @@ export const SUBSCRIPTION_FIELDS = [
   },
 ];
 
-/** @param {string} label
- * @param {Record<string, string>} ends
- * @returns {Field[]} */
-function startFields(label, ends) {
-  return [
-    { name: "start", label, options: { ...ends, time: "A point in time" } },
-    {
-      name: "time",
-      label: "Local time",
-      type: "datetime-local",
-      required: true,
-      applies: (it) => it.start === "time",
-    },
-  ];
-}
-
-/** @param {string} start
- * @param {number | undefined} time_ms */
-function startOf(start, time_ms) {
-  return start === "time" ? { time_ms } : { [start]: {} };
+/** @param {Values} config */
+async function withStoredNames(config) {
+  const name = config.dead_letter_topic;
+  return name ? { ...config, dead_letter_topic: await findTopic(name) } : config;
 }
 
 /** @param {string} [topic] */
@@ -188,10 +174,10 @@ export function createSubscription(topic) {
     submit: "Create",
     async run({ topic, name, start, time, ...config }) {
       const created = await admin("CreateSubscription", {
-        topic,
+        topic: await findTopic(topic),
         name,
-        config,
-        start: startOf(start, time),
+        config: await withStoredNames(config),
+        start: startOf({ start, time }),
       });
       navigate(subscriptionHref(created.subscription.topic, name));
       return created.already_existed ? "The subscription already existed." : `Created ${name}.`;
@@ -205,13 +191,13 @@ export function editSubscription({ topic, name, subscription_id, config }) {
     .filter((it) => it.applies?.(config) ?? true)
     .map((it) => ({ ...it, applies: undefined }));
   openForm({
-    title: `Edit ${name}`,
+    title: `Edit ${subscriptionName(topic, name)}`,
     explanation: "An empty field returns to its default.",
     fields,
-    initial: config,
+    initial: { ...config, dead_letter_topic: readable(config.dead_letter_topic ?? "") },
     submit: "Save",
     async run(values) {
-      const changes = changesOf(values, config);
+      const changes = changesOf(await withStoredNames(values), config);
       if (changes) await admin("AlterSubscription", { topic, name, subscription_id, ...changes });
       return changes ? "Saved the settings." : "Nothing was changed.";
     },
@@ -219,34 +205,12 @@ export function editSubscription({ topic, name, subscription_id, config }) {
 }
 
 /** @param {Api.SubscriptionInfo} subscription */
-export function seekSubscription({ topic, name, subscription_id }) {
-  openForm({
-    title: `Seek ${name}`,
-    explanation:
-      "Records before the new position are skipped, and those after it are delivered again. Consumers lose what they hold.",
-    fields: startFields("Move to", { earliest: "The oldest record", latest: "The end" }),
-    confirmName: name,
-    submit: "Seek",
-    danger: true,
-    async run({ start, time }) {
-      await admin("Seek", {
-        topic,
-        subscription: name,
-        subscription_id,
-        start: startOf(start, time),
-      });
-      return `Moved ${name}.`;
-    },
-  });
-}
-
-/** @param {Api.SubscriptionInfo} subscription */
 export function purgeSubscription({ topic, name, subscription_id }) {
   openForm({
-    title: `Purge ${name}`,
+    title: `Purge ${subscriptionName(topic, name)}`,
     explanation:
       "All unprocessed records are skipped, including those that consumers hold. Other subscriptions are not affected.",
-    confirmName: name,
+    confirmName: subscriptionName(topic, name),
     submit: "Purge",
     danger: true,
     async run() {
@@ -263,16 +227,16 @@ export function purgeSubscription({ topic, name, subscription_id }) {
 /** @param {Api.SubscriptionInfo} subscription */
 export function deleteSubscription({ topic, name, subscription_id }) {
   openForm({
-    title: `Delete ${name}`,
+    title: `Delete ${subscriptionName(topic, name)}`,
     explanation:
       "Its position, leases and retries are deleted, and its dead letters can no longer be redriven. This cannot be undone.",
-    confirmName: name,
+    confirmName: subscriptionName(topic, name),
     submit: "Delete",
     danger: true,
     async run() {
       await admin("DeleteSubscription", { topic, name, subscription_id });
       navigate(topicHref(topic));
-      return `Deleted ${name}.`;
+      return `Deleted ${subscriptionName(topic, name)}.`;
     },
   });
 }

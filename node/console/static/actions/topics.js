@@ -20,7 +20,7 @@ export const TOPIC_FIELDS = [
     label: "Replicas",
     type: "integer",
     placeholder: "3, or one per node",
-    help: "Copies of each partition. With 3, one node can fail.",
+    help: "Use an odd number: 2 replicas survive no failure, and 3 survive one.",
   },
   {
     name: "retention_ms",

@@ -1,7 +1,7 @@
 // Defines the charts of the cluster and of one node.
 
 import { compact, duration, NONE, rate, size } from "../lib/format.js";
-import { counterRate, plotted, quantile } from "../lib/statistics.js";
+import { counterRate, plotted, quantile, total } from "../lib/statistics.js";
 import { chart } from "./chart.js";
 
 /** @import { Measure, Sample } from "../lib/statistics.js" */
@@ -35,7 +35,7 @@ export function clusterCharts(samples, nodeId = 0) {
     produceLatency: of("Produce latency", quantiles("produce_latency"), duration),
     backlog: of(
       "Backlog of all subscriptions",
-      { Backlog: (now) => now.totals.backlog_records, Leased: (now) => now.totals.leased_records },
+      { Backlog: total("backlog_records"), Leased: total("leased_records") },
       compact,
     ),
     deliveryLatency: of("Time to first delivery", quantiles("delivery_latency"), duration),
@@ -52,6 +52,6 @@ export function clusterCharts(samples, nodeId = 0) {
       rate,
     ),
     loopDelay: of("Event loop delay", quantiles("loop_delay"), duration),
-    stored: of("Stored data, one replica", { Stored: (now) => now.totals.stored_bytes }, size),
+    stored: of("Stored data, one replica", { Stored: total("stored_bytes") }, size),
   };
 }

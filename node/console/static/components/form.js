@@ -89,7 +89,10 @@ function Form({ title, explanation, fields = [], initial = {}, submit, danger, c
   );
   const shown = fields.filter((field) => field.applies?.(inputs) ?? true);
   const advanced = shown.filter((field) => field.advanced);
-  const unconfirmed = confirmName !== undefined && typedName !== confirmName;
+  // Nobody can be expected to type a long name, or one with characters that a field drops.
+  const isTypable = confirmName?.match(/^\P{C}{1,60}$/u) && confirmName.trim();
+  const confirmation = confirmName === undefined ? undefined : isTypable || submit.toLowerCase();
+  const unconfirmed = confirmation !== undefined && typedName !== confirmation;
 
   /** @param {Event} event */
   async function onSubmit(event) {
@@ -115,7 +118,7 @@ function Form({ title, explanation, fields = [], initial = {}, submit, danger, c
     html`<${Control} key=${field.name} field=${field} input=${inputs[field.name]}
       autofocus=${field === shown[0]}
       set=${(/** @type {string | boolean} */ input) => setInputs((old) => ({ ...old, [field.name]: input }))} />`;
-  const nameField = { name: "confirmation", label: `Type ${confirmName} to confirm` };
+  const nameField = { name: "confirmation", label: `Type ${confirmation} to confirm` };
   return html`<${Dialog} title=${title} kind=${fields.length > 4 ? "large" : ""}>
     <form onSubmit=${onSubmit}>
       <div class="dialog-body">

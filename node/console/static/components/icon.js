@@ -9,6 +9,9 @@ const PATHS = {
   protocols: "M9 3v5M15 3v5M6 8h12v4a6 6 0 0 1-12 0zM12 18v3",
   topics: "M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 17l9 5 9-5",
   subscriptions: "M3 13h5l2 3h4l2-3h5M3 13l3-8h12l3 8v6H3z",
+  queues: "M3 7h18M3 17h18M8 10v4M12 10v4M16 10v4",
+  groups:
+    "M9 5a3 3 0 1 0 0 6 3 3 0 0 0 0-6zM3 20a6 6 0 0 1 12 0M16 5a3 3 0 0 1 0 6M18 15a6 6 0 0 1 3 5",
   routing:
     "M3 12h18M9 12c4 0 3-7 7-7h5M9 12c4 0 3 7 7 7h5M19 3l2 2-2 2M19 10l2 2-2 2M19 17l2 2-2 2",
   "dead-letters": "M12 19H3V5h18v7M3 6l9 7 9-7M16 16l5 5M21 16l-5 5",

@@ -16,7 +16,7 @@ export function Page({ title, parents = [], badges, summary, actions, children }
   return html`<header class="page-header">
       <div>
         ${trail.length > 0 && html`<nav class="breadcrumbs" aria-label="Breadcrumb">${trail}</nav>`}
-        <div class="row"><h1>${title}</h1>${badges}</div>
+        <div class="row"><h1 title=${title}>${title}</h1>${badges}</div>
         ${summary && html`<p class="muted">${summary}</p>`}
       </div>
       <div class="row">${actions}</div>

@@ -1,10 +1,27 @@
-// Jumps to a view, topic, subscription or node by name.
+// Jumps to a view, topic, subscription, queue, consumer group, exchange or node by name.
 
-import { admin, listSubscriptions, listTopics } from "../lib/api.js";
-import { shortName } from "../lib/format.js";
+import {
+  admin,
+  listExchanges,
+  listGroups,
+  listQueues,
+  listSubscriptions,
+  listTopics,
+} from "../lib/api.js";
+import { qualifiedName, shortName, subscriptionLabel } from "../lib/format.js";
+import { hashedNames } from "../lib/names.js";
 import { useQuery } from "../lib/query.js";
-import { href, navigate, subscriptionHref, topicHref } from "../lib/router.js";
-import { html, useEffect, useState } from "../lib/ui.js";
+import {
+  exchangeHref,
+  groupHref,
+  href,
+  navigate,
+  queueHref,
+  subscriptionHref,
+  topicHref,
+} from "../lib/router.js";
+import { useStore } from "../lib/store.js";
+import { html, useEffect, useMemo, useState } from "../lib/ui.js";
 import { closeDialog, Dialog } from "./dialog.js";
 import { icon } from "./icon.js";
 
@@ -12,37 +29,54 @@ import { icon } from "./icon.js";
 
 const SHOWN_MAX = 30;
 
-/** @param {AbortSignal} signal
- * @returns {Promise<Destination[]>} */
-async function destinations(signal) {
-  const [topics, subscriptions, { nodes }] = await Promise.all([
-    listTopics(signal),
-    listSubscriptions("", signal),
-    admin("GetMetadata", {}, signal),
-  ]);
-  /** @type {(symbol: Destination["symbol"], label: string, kind: string, link: string) => Destination} */
-  const to = (symbol, label, kind, link) => ({ symbol, label, kind, link });
-  return [
-    ...topics.map(({ name }) => to("topics", shortName(name), "Topic", topicHref(name))),
-    ...subscriptions.map(({ topic, name }) =>
-      to(
-        "subscriptions",
-        `${name} on ${shortName(topic)}`,
-        "Subscription",
-        subscriptionHref(topic, name),
+/** @type {(symbol: Destination["symbol"], label: string, kind: string, link: string) => Destination} */
+const to = (symbol, label, kind, link) => ({ symbol, label, kind, link });
+
+/** Loads the lists separately, so that a long or failing one does not hold up the others. */
+function useDestinations() {
+  const queues = useQuery([], listQueues);
+  const groups = useQuery([], listGroups);
+  const exchanges = useQuery([], listExchanges);
+  const topics = useQuery([], listTopics);
+  const subscriptions = useQuery([], (signal) => listSubscriptions("", signal));
+  const metadata = useQuery([], (signal) => admin("GetMetadata", {}, signal));
+  const names = useStore(hashedNames);
+  const queries = [queues, groups, exchanges, topics, subscriptions, metadata];
+  const found = useMemo(() => {
+    const ofQueues = new Set(queues.data?.map((it) => `${it.topic} ${it.subscription}`));
+    return [
+      queues.data?.map((it) => to("queues", qualifiedName(it), "Queue", queueHref(it))),
+      groups.data?.map(({ name }) => to("groups", name, "Consumer group", groupHref(name))),
+      exchanges.data
+        ?.filter((it) => it.name)
+        .map((it) => to("routing", qualifiedName(it), "Exchange", exchangeHref(it))),
+      topics.data?.map(({ name }) => to("topics", shortName(name), "Topic", topicHref(name))),
+      subscriptions.data
+        ?.filter(({ topic, name }) => !ofQueues.has(`${topic} ${name}`))
+        .map(({ topic, name }) =>
+          to(
+            "subscriptions",
+            subscriptionLabel(topic, name),
+            "Subscription",
+            subscriptionHref(topic, name),
+          ),
+        ),
+      metadata.data?.nodes.map(({ node_id }) =>
+        to("nodes", `Node ${node_id}`, "Node", href(["nodes", node_id])),
       ),
-    ),
-    ...nodes.map(({ node_id }) => to("nodes", `Node ${node_id}`, "Node", href(["nodes", node_id]))),
-  ];
+    ].flatMap((it) => it ?? []);
+  }, [names, ...queries.map((it) => it.data)]);
+  const isComplete = queries.every((it) => it.data || it.error);
+  return { found, isComplete, error: queries.find((it) => it.error)?.error };
 }
 
 /** @param {{views: Destination[]}} props */
 export function Palette({ views }) {
   const [text, setText] = useState("");
   const [cursor, setCursor] = useState(0);
-  const { data, error } = useQuery([], destinations);
+  const { found, isComplete, error } = useDestinations();
   const words = text.toLowerCase().split(/\s+/);
-  const matches = [...views, ...(data ?? [])]
+  const matches = [...views, ...found]
     .filter(({ label }) => words.every((word) => label.toLowerCase().includes(word)))
     .sort((a, b) => (text ? a.label.length - b.label.length : 0))
     .slice(0, SHOWN_MAX);
@@ -68,16 +102,16 @@ export function Palette({ views }) {
     setText(event.currentTarget.value);
     setCursor(0);
   }
-  const status = error?.message ?? (data ? "Nothing matches." : "Loading names…");
+  const status = error?.message ?? (isComplete ? "Nothing matches." : "Loading names…");
   return html`<${Dialog} title="Jump to" kind="palette">
     <input autofocus role="combobox" aria-label="Name" aria-expanded="true" aria-controls="destinations"
-      aria-activedescendant="destination-${cursor}" placeholder="A view, topic, subscription or node"
+      aria-activedescendant="destination-${cursor}" placeholder="A view, topic, queue, group, exchange or node"
       value=${text} onInput=${onInput} onKeyDown=${onKeyDown} />
-    <ul id="destinations" role="listbox" aria-label="Destinations">
+    <ul aria-busy=${!isComplete} id="destinations" role="listbox" aria-label="Destinations">
       ${matches.map(
         (it, index) =>
           html`<li id="destination-${index}" role="option" aria-selected=${index === cursor} onClick=${() => go(it)}>
-            ${icon(it.symbol)}<span>${it.label}</span><span class="muted">${it.kind}</span>
+            ${icon(it.symbol)}<span class="name">${it.label}</span><span class="muted">${it.kind}</span>
           </li>`,
       )}
     </ul>

@@ -1,7 +1,7 @@
 // Shows one record: its failure if it is a dead letter, its value, headers and attributes.
 
 import { asText, hexDump, jsonTokens, preview, toText } from "../lib/bytes.js";
-import { count, plural, shortName, size, timestamp } from "../lib/format.js";
+import { count, plural, shortName, size, subscriptionName, timestamp } from "../lib/format.js";
 import { failureOf, ownHeaders, positionText } from "../lib/records.js";
 import { setParams, subscriptionHref, traceHref, useRoute } from "../lib/router.js";
 import { html, useMemo } from "../lib/ui.js";
@@ -59,7 +59,8 @@ function failureDetails(record) {
     <pre class="reason">${failure.reason || "No reason was given."}</pre>
     ${facts({
       Queue: failure.queue,
-      Subscription: topic && link(subscriptionHref(topic, subscription), subscription),
+      Subscription:
+        topic && link(subscriptionHref(topic, subscription), subscriptionName(topic, subscription)),
       "Original record":
         topic && link(traceHref(topic, failure), `${shortName(topic)} ${positionText(failure)}`),
       "Failed attempts": topic && count(failure.attempts),

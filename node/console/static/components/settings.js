@@ -1,6 +1,7 @@
 // Shows the settings of a topic or subscription, using the definitions of its form.
 
 import { count, exactQuantity } from "../lib/format.js";
+import { readable } from "../lib/names.js";
 import { html } from "../lib/ui.js";
 
 /** @import { Field, Values } from "./form.js" */
@@ -33,7 +34,9 @@ function shown({ type, options, placeholder = "None" }, value) {
   if (type === "integer") return count(value);
   // A placeholder is either a default value or the meaning of having none.
   if (!value) return /^\d/.test(placeholder) ? "0" : placeholder;
-  return type === "size" || type === "duration" ? exactQuantity(value, type) : value;
+  return type === "size" || type === "duration"
+    ? exactQuantity(value, type)
+    : readable(String(value));
 }
 
 /** Returns the part of an Alter request that changes only what the user edited, so that it does

@@ -34,11 +34,19 @@ export function topicStatus(topic) {
 /** @param {Api.SubscriptionStatistics | undefined} it */
 export function subscriptionStatus(it) {
   if (!it) return NONE;
+  if (it.is_unknown) return badge("neutral", "Not reported");
   if (it.is_partial) return badge("neutral", "Partly reported");
   if (it.failing_records) return badge("warning", `${count(it.failing_records)} failing`);
   if (it.consumers || it.leased_records) return badge("good", "Active");
+  if (it.polled_partitions) return badge("good", "Polled");
   const isNeeded = it.backlog_records > it.delayed_records;
   return isNeeded ? badge("warning", "No consumers") : badge("neutral", "Idle");
+}
+
+/** @param {Api.ConsumerGroupInfo} group */
+export function groupStatus({ state }) {
+  if (state === "Stable") return badge("good", state);
+  return state === "Empty" ? badge("neutral", state) : badge("info", "Rebalancing");
 }
 
 /** @param {Api.Operation} operation */

@@ -99,7 +99,7 @@ function Table({ label, rows, columns, id, search, tools, prefix = "", empty: no
     html`<div class="table">
       <table aria-label=${label}>
         <thead><tr>${columns.map((column) => heading(column, order, setOrder))}</tr></thead>
-        <tbody>
+        <tbody onMouseOver=${revealCutText}>
           ${shown.map(
             (row) =>
               html`<tr key=${id(row)}>
@@ -116,6 +116,13 @@ function Table({ label, rows, columns, id, search, tools, prefix = "", empty: no
         page < pages && (() => setParams({ [pageParam]: page + 1 })),
       ),
   ];
+}
+
+/** Gives a cell that is too narrow for its text a tooltip.
+ * @param {{target: Element}} event */
+function revealCutText({ target }) {
+  const cell = target.closest("td");
+  if (cell) cell.title = cell.scrollWidth > cell.clientWidth ? cell.textContent : "";
 }
 
 /** @param {Content} caption

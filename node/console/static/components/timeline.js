@@ -1,6 +1,14 @@
 // Shows what each subscription has done with a record, in order of time.
 
-import { duration, enumLabel, plural, shortName, timestamp } from "../lib/format.js";
+import {
+  duration,
+  enumLabel,
+  plural,
+  shortName,
+  subscriptionName,
+  timestamp,
+} from "../lib/format.js";
+import { readable } from "../lib/names.js";
 import { positionText } from "../lib/records.js";
 import { href, subscriptionHref, traceHref } from "../lib/router.js";
 import { html } from "../lib/ui.js";
@@ -59,13 +67,17 @@ export function timeline(trace, subscription) {
         </div>
       </li>`,
   );
-  return card(subscription.name, html`<ol class="timeline">${items}</ol>`, [
-    link(
-      subscriptionHref(trace.topic, subscription.name),
-      `View ${enumLabel(subscription.kind).toLowerCase()}`,
-    ),
-    stateBadge(subscription),
-  ]);
+  return card(
+    subscriptionName(trace.topic, subscription.name),
+    html`<ol class="timeline">${items}</ol>`,
+    [
+      link(
+        subscriptionHref(trace.topic, subscription.name),
+        `View ${enumLabel(subscription.kind).toLowerCase()}`,
+      ),
+      stateBadge(subscription),
+    ],
+  );
 }
 
 /** @param {Content} text */
@@ -104,7 +116,7 @@ function* stepsOf(trace, name, delivery, isCopy) {
       details: reason && html`<pre>${reason}</pre>`,
     };
   }
-  const notes = delivery.notes.map(note);
+  const notes = delivery.notes.map(readable).map(note);
   const endsAsLetter =
     letter && (state === "TRACE_STATE_DEAD_LETTERED" || state === "TRACE_STATE_REDRIVEN");
   if (letter) {
@@ -135,7 +147,7 @@ function* stepsOf(trace, name, delivery, isCopy) {
   const [tone, title, meaning] = STATES[state] ?? STATES.TRACE_STATE_UNSPECIFIED;
   const waits = delivery.waits.map(
     ({ message, behind_offset: behind }) =>
-      html`<p>${message} ${behind !== undefined && link(traceHref(topic, { partition, offset: behind }), "Trace that record")}</p>`,
+      html`<p>${readable(message)} ${behind !== undefined && link(traceHref(topic, { partition, offset: behind }), "Trace that record")}</p>`,
   );
   const held =
     holder &&

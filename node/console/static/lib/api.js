@@ -112,20 +112,44 @@ export async function listAll(fetchPage, field, limit = Infinity) {
   return items;
 }
 
-/** @param {AbortSignal} signal
+/** @param {AbortSignal} [signal]
  * @returns {Promise<Api.TopicInfo[]>} */
 export function listTopics(signal) {
   return listAll((paging) => admin("ListTopics", paging, signal), "topics");
 }
 
 /** @param {string} topic Empty for all topics.
- * @param {AbortSignal} signal
+ * @param {AbortSignal} [signal]
  * @returns {Promise<Api.SubscriptionInfo[]>} */
 export function listSubscriptions(topic, signal) {
   return listAll(
     (paging) => admin("ListSubscriptions", { topic, ...paging }, signal),
     "subscriptions",
   );
+}
+
+/** @param {AbortSignal} [signal]
+ * @returns {Promise<Api.QueueInfo[]>} */
+export function listQueues(signal) {
+  return listAll(
+    (paging) => routing("ListQueues", { all_namespaces: true, ...paging }, signal),
+    "queues",
+  );
+}
+
+/** @param {AbortSignal} signal
+ * @returns {Promise<Api.ExchangeInfo[]>} */
+export function listExchanges(signal) {
+  return listAll(
+    (paging) => routing("ListExchanges", { all_namespaces: true, ...paging }, signal),
+    "exchanges",
+  );
+}
+
+/** @param {AbortSignal} [signal]
+ * @returns {Promise<Api.ConsumerGroupInfo[]>} */
+export function listGroups(signal) {
+  return listAll((paging) => admin("ListConsumerGroups", paging, signal), "groups");
 }
 
 /** @param {string} topic */

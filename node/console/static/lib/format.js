@@ -1,5 +1,7 @@
 // Formats numbers, sizes, times and names for people, and parses what they type.
 
+import { QUEUE_SUBSCRIPTION, readable } from "./names.js";
+
 const integers = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
 const compacts = new Intl.NumberFormat("en-US", {
   notation: "compact",
@@ -85,10 +87,32 @@ export function enumLabel(name) {
   return words.charAt(0) + words.slice(1).toLowerCase();
 }
 
-/** Leaves out the default namespace.
+/** Returns the name of a topic for people, without the default namespace.
  * @param {string} topic */
 export function shortName(topic) {
-  return topic.replace(/^default\//, "");
+  return readable(topic.replace(/^default\//, ""));
+}
+
+/** Does the same for a queue or an exchange, whose own name is not escaped.
+ * @param {{namespace: string, name: string}} named */
+export function qualifiedName({ namespace, name }) {
+  return namespace === "default" ? name : `${readable(namespace)}/${name}`;
+}
+
+/** Returns the name of a subscription for people. That of a named queue is the queue's.
+ * @param {string} topic
+ * @param {string} name */
+export function subscriptionName(topic, name) {
+  return name === QUEUE_SUBSCRIPTION ? shortName(topic) : readable(name);
+}
+
+/** Adds the topic, unless the name implies it.
+ * @param {string} topic
+ * @param {string} name */
+export function subscriptionLabel(topic, name) {
+  return name === QUEUE_SUBSCRIPTION
+    ? shortName(topic)
+    : `${readable(name)} on ${shortName(topic)}`;
 }
 
 /** @typedef {"size" | "duration"} Quantity */

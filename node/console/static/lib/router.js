@@ -65,6 +65,23 @@ export function subscriptionHref(topic, name, tab, params) {
   return href(["subscriptions", topic, name, ...(tab ? [tab] : [])], params);
 }
 
+/** @param {{namespace: string, name: string}} queue
+ * @param {string} [tab]
+ * @param {Params} [params] */
+export function queueHref({ namespace, name }, tab, params) {
+  return href(["queues", namespace, name, ...(tab ? [tab] : [])], params);
+}
+
+/** @param {string} name */
+export function groupHref(name) {
+  return href(["groups", name]);
+}
+
+/** @param {{namespace: string, name: string}} exchange */
+export function exchangeHref({ namespace, name }) {
+  return href(["routing", "bindings"], { namespace, source: name });
+}
+
 /** @param {string} topic
  * @param {{partition: number, offset: number}} position */
 export function traceHref(topic, { partition, offset }) {

@@ -6,6 +6,8 @@ import { FAST_MS, useQuery } from "./query.js";
 /** @typedef {Api.GetStatisticsResponse & {at: number}} Sample */
 /** @typedef {(now: Sample, before: Sample | undefined) => number | null} Measure */
 
+/** @typedef {Api.TopicStatistics | Api.SubscriptionStatistics | Api.StatisticsTotals} Sums */
+
 const HISTORY_MS = 15 * 60_000;
 const GAP_MS = 40_000;
 const SCOPES_MAX = 4;
@@ -36,6 +38,21 @@ export function useSamples(topic = "") {
 /** @param {Sample[]} samples */
 export function latest(samples) {
   return samples[samples.length - 1];
+}
+
+/** Returns whether partitions are missing from the sums.
+ * @param {Sums} sums */
+export function isPartial(sums) {
+  if ("is_partial" in sums) return sums.is_partial;
+  if ("reported_partitions" in sums) return sums.reported_partitions < sums.partitions;
+  return sums.unreported_partitions > 0;
+}
+
+/** Measures one of the totals. While partitions are missing, the chart has a gap instead of a dip.
+ * @param {keyof Api.StatisticsTotals} name
+ * @returns {Measure} */
+export function total(name) {
+  return ({ totals }) => (isPartial(totals) ? null : totals[name]);
 }
 
 /** Applies a measure to the latest sample.

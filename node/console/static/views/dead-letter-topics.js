@@ -1,8 +1,9 @@
+import { figureColumn } from "../components/figures.js";
 import { badge, card, link, Page } from "../components/page.js";
 import { empty, loaded } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
 import { admin, listSubscriptions } from "../lib/api.js";
-import { plural, shortName, size } from "../lib/format.js";
+import { plural, shortName, size, subscriptionLabel } from "../lib/format.js";
 import { STATISTICS_MAX } from "../lib/listing.js";
 import { NORMAL_MS, SLOW_MS, useQuery } from "../lib/query.js";
 import { href, subscriptionHref } from "../lib/router.js";
@@ -45,7 +46,7 @@ export function DeadLetterTopics() {
       ? plural(rows.length, "subscription")
       : rows.map((it, index) => [
           index ? ", " : "",
-          link(subscriptionHref(it.topic, it.name), `${it.name} on ${shortName(it.topic)}`),
+          link(subscriptionHref(it.topic, it.name), subscriptionLabel(it.topic, it.name)),
         ]);
   return html`<${Page} title="Dead letters" summary="Records that a queue gave up on, by the topic that keeps them. The counts are estimates.">
     ${card(
@@ -66,6 +67,7 @@ export function DeadLetterTopics() {
           columns: [
             {
               label: "Topic",
+              kind: "wide",
               cell: (name) =>
                 html`${link(href(["dead-letters", name]), shortName(name))} ${isMissing(name) && badge("critical", "Does not exist")}`,
             },
@@ -75,8 +77,17 @@ export function DeadLetterTopics() {
               cell: (name) =>
                 sources.has(name) ? listed(sources.get(name) ?? []) : "A dead-letter exchange",
             },
-            numeric("Dead letters", (name) => byName.get(name)?.dead_letter_records),
-            numeric("Size", (name) => byName.get(name)?.stored_bytes, size),
+            figureColumn(
+              "Dead letters",
+              (name) => byName.get(name),
+              (it) => it.dead_letter_records,
+            ),
+            figureColumn(
+              "Size",
+              (name) => byName.get(name),
+              (it) => it.stored_bytes,
+              size,
+            ),
           ],
         }),
       ),

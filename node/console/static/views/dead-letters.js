@@ -5,13 +5,14 @@ import { button, card, link, Page, when } from "../components/page.js";
 import { previewCell } from "../components/record.js";
 import { RecordDrawer, recordLink } from "../components/record-drawer.js";
 import { scanFooter } from "../components/scan-footer.js";
+import { readStart, StartForm } from "../components/start-form.js";
 import { empty, loaded, notice } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
 import { admin } from "../lib/api.js";
-import { count, plural, shortName, timestamp } from "../lib/format.js";
+import { count, plural, shortName, subscriptionLabel, timestamp } from "../lib/format.js";
 import { refresh, useQuery } from "../lib/query.js";
 import { failureOf, matcher, positionText } from "../lib/records.js";
-import { href, setParams, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
+import { href, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
 import { range, useScan } from "../lib/scan.js";
 import { can } from "../lib/session.js";
 import { sum } from "../lib/statistics.js";
@@ -74,7 +75,7 @@ export function DeadLetters({ topic }) {
         allowed: mayRedrive(topic, group, false),
       }),
     ];
-    return html`<${Page} title="Failed in ${subscription} on ${shortName(source)}" actions=${actions}
+    return html`<${Page} title="Failed in ${subscriptionLabel(source, subscription)}" actions=${actions}
       parents=${[...parents, [shortName(topic), href(["dead-letters", topic])]]}>
       <pre class="reason">${reason || NO_REASON}</pre>
       <${GroupRecords} key=${groupId(group)} topic=${topic} group=${group} />
@@ -122,12 +123,11 @@ function Groups({ topic }) {
         label: "Reasons",
         rows,
         id: groupId,
-        search: (it) => `${it.reason} ${it.source_subscription} ${it.source_topic}`,
-        empty: empty(
-          "good",
-          "No dead letters",
-          "Records appear here when a queue gives up on them.",
-        ),
+        search: (it) =>
+          `${it.reason} ${subscriptionLabel(it.source_topic, it.source_subscription)}`,
+        empty: skipped
+          ? empty("warning", "The dead letters are unknown")
+          : empty("good", "No dead letters", "Records appear here when a queue gives up on them."),
         columns: [
           {
             label: "Reason",
@@ -139,7 +139,10 @@ function Groups({ topic }) {
           {
             label: "Subscription",
             cell: (it) =>
-              html`${link(subscriptionHref(it.source_topic, it.source_subscription), it.source_subscription)} <span class="muted">on ${shortName(it.source_topic)}</span>`,
+              link(
+                subscriptionHref(it.source_topic, it.source_subscription),
+                subscriptionLabel(it.source_topic, it.source_subscription),
+              ),
           },
           numeric("Records", (it) => it.record_count),
           { label: "Latest", cell: (it) => when(it.last_at_ms), sort: (it) => it.last_at_ms },
@@ -193,7 +196,8 @@ function GroupRecords({ topic, group }) {
 
 /** @param {{topic: string, group: Group, partitions: number, listed: Awaited<ReturnType<typeof listUnsettled>>}} props */
 function Letters({ topic, group, partitions, listed }) {
-  const search = useRoute().params.search ?? "";
+  const { params } = useRoute();
+  const search = params.search ?? "";
   const matches = matcher(search);
   /** @param {ShownRecord} record */
   function isInGroup(record) {
@@ -209,8 +213,8 @@ function Letters({ topic, group, partitions, listed }) {
   const test = (record) => isInGroup(record) && matches(record);
   const query = useScan([group, search], {
     topic,
-    partitions: range(partitions),
-    start: { start: "earliest" },
+    partitions: params.partition ? [Number(params.partition)] : range(partitions),
+    start: readStart(params),
     test,
   });
   const [chosen, setChosen] = useState(/** @type {Set<string>} */ (new Set()));
@@ -232,14 +236,11 @@ function Letters({ topic, group, partitions, listed }) {
       allowed: mayRedrive(topic, group, false),
     }),
   ];
-  /** @param {{currentTarget: HTMLInputElement}} event */
-  const onSearch = (event) => setParams({ search: event.currentTarget.value, page: "" });
   return [
     card("", [
-      html`<div class="toolbar">
-        <input type="search" aria-label="Search dead letters" placeholder="Search keys, values and headers" defaultValue=${search} onChange=${onSearch} />
+      html`<${StartForm} partitions=${partitions} search="Search dead letters" keep=${["source", "subscription", "reason"]}>
         <div class="row end">${selected.length ? actions(selected, ` ${count(selected.length)} selected`) : html`<span class="muted">Select records to redrive them.</span>`}</div>
-      </div>`,
+      <//>`,
       loaded(query, () =>
         table({
           label: "Dead letters",

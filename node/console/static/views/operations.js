@@ -6,6 +6,7 @@ import { table } from "../components/table.js";
 import { admin } from "../lib/api.js";
 import { useOperations } from "../lib/cluster.js";
 import { count, duration, enumLabel, NONE, shortName } from "../lib/format.js";
+import { readable } from "../lib/names.js";
 import { FAST_MS } from "../lib/query.js";
 import { href, topicHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
@@ -87,7 +88,7 @@ export function Operations() {
               label: "Details",
               kind: "wide",
               cell: (it) =>
-                html`<span class="muted wrapped">${it.error?.message || it.progress}</span>`,
+                html`<span class="muted wrapped">${readable(it.error?.message || it.progress)}</span>`,
             },
             { label: "Started", cell: (it) => when(it.started_at_ms) },
             {

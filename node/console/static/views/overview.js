@@ -1,5 +1,6 @@
 import { createTopic } from "../actions/topics.js";
 import { clusterCharts } from "../components/cluster-charts.js";
+import { figure, figureColumn } from "../components/figures.js";
 import { badge, button, card, link, Page, tiles } from "../components/page.js";
 import { problemList } from "../components/problem-list.js";
 import { empty, loaded, notice } from "../components/states.js";
@@ -7,12 +8,19 @@ import { diskBar, nodeStatus, subscriptionStatus } from "../components/status.js
 import { numeric, table } from "../components/table.js";
 import { reachable } from "../lib/api.js";
 import { useCluster, useOperations } from "../lib/cluster.js";
-import { count, duration, plural, rate, shortName, size } from "../lib/format.js";
+import { duration, plural, rate, size, subscriptionLabel } from "../lib/format.js";
 import { problemsOf } from "../lib/problems.js";
 import { SLOW_MS } from "../lib/query.js";
 import { href, subscriptionHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
-import { counterRate, current, latest, quantile, useSamples } from "../lib/statistics.js";
+import {
+  counterRate,
+  current,
+  isPartial,
+  latest,
+  quantile,
+  useSamples,
+} from "../lib/statistics.js";
 import { html } from "../lib/ui.js";
 
 /** @import { Sample } from "../lib/statistics.js" */
@@ -31,7 +39,9 @@ export function Overview() {
       plural(totals.topics, "topic"),
       plural(totals.partitions, "partition"),
       plural(totals.subscriptions, "subscription"),
-      `${size(totals.stored_bytes)} stored`,
+      isPartial(totals) && !totals.stored_bytes
+        ? "size unknown"
+        : `${figure(totals, totals.stored_bytes, size)} stored`,
     ].join(" · ");
   // Health is claimed only when everything that decides it is current.
   const isKnown =
@@ -64,6 +74,10 @@ function figures(samples) {
   const per = (name) => current(samples, counterRate(name));
   /** @param {number} share */
   const latency = (share) => duration(current(samples, quantile("produce_latency", share)));
+  /** @param {number} value
+   * @param {string} words */
+  const noted = (value, words) =>
+    isPartial(totals) && !value ? "Partitions are missing" : `${figure(totals, value)} ${words}`;
   const ofNodes = [
     {
       label: "Produced",
@@ -81,13 +95,13 @@ function figures(samples) {
     ...(nodes.length ? ofNodes : []),
     {
       label: "Backlog",
-      value: count(totals.backlog_records),
-      note: `${count(totals.leased_records)} leased`,
+      value: figure(totals, totals.backlog_records),
+      note: noted(totals.leased_records, "leased"),
     },
     {
       label: "Dead letters",
-      value: count(totals.dead_letter_records),
-      note: `${count(totals.failing_records)} being retried`,
+      value: figure(totals, totals.dead_letter_records),
+      note: noted(totals.failing_records, "being retried"),
       tone: totals.dead_letter_records > 0 && "warning",
     },
   ]);
@@ -130,10 +144,14 @@ function backlogs({ subscriptions }) {
           label: "Subscription",
           kind: "wide",
           cell: (it) =>
-            html`${link(subscriptionHref(it.topic, it.name), it.name)} <span class="muted">on ${shortName(it.topic)}</span>`,
+            link(subscriptionHref(it.topic, it.name), subscriptionLabel(it.topic, it.name)),
         },
         { label: "Status", cell: subscriptionStatus },
-        numeric("Backlog", (it) => it.backlog_records),
+        figureColumn(
+          "Backlog",
+          (it) => it,
+          (it) => it.backlog_records,
+        ),
       ],
     }),
     link(href(["subscriptions"]), "All subscriptions"),

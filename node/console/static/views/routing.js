@@ -1,4 +1,4 @@
-// Lists exchanges, queues and bindings.
+// Lists exchanges and bindings.
 
 import {
   createBinding,
@@ -8,16 +8,15 @@ import {
   exchangeLabel,
   publishMessage,
 } from "../actions/exchanges.js";
-import { createQueue, deleteQueue, purgeQueue, QUEUE_FIELDS } from "../actions/queues.js";
 import { badge, button, card, code, knownTab, link, Page, tabs } from "../components/page.js";
 import { empty, loaded, notice } from "../components/states.js";
-import { numeric, pageOf, table, unsortable } from "../components/table.js";
-import { listAll, routing } from "../lib/api.js";
-import { count, enumLabel, exactQuantity, NONE } from "../lib/format.js";
-import { STATISTICS_MAX, useListStatistics } from "../lib/listing.js";
+import { numeric, table } from "../components/table.js";
+import { listAll, listExchanges, routing } from "../lib/api.js";
+import { count, enumLabel, NONE } from "../lib/format.js";
+import { readable } from "../lib/names.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
 import { protoHeader } from "../lib/records.js";
-import { href, subscriptionHref, useRoute } from "../lib/router.js";
+import { exchangeHref, href, queueHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
@@ -26,10 +25,14 @@ import { html } from "../lib/ui.js";
 /** @typedef {{namespace: string, name: string}} Named */
 
 const BINDINGS_MAX = 5000;
-const LABELS = { exchanges: "Exchanges", queues: "Queues", bindings: "Bindings" };
+const LABELS = { exchanges: "Exchanges", bindings: "Bindings" };
 
 /** @type {Column<{namespace: string}>} */
-const NAMESPACE = { label: "Namespace", cell: (it) => it.namespace, sort: (it) => it.namespace };
+const NAMESPACE = {
+  label: "Namespace",
+  cell: (it) => readable(it.namespace),
+  sort: (it) => it.namespace,
+};
 
 /** @param {Named} it */
 const fullName = (it) => `${it.namespace}/${it.name}`;
@@ -42,12 +45,17 @@ export function Routing({ tab: wanted }) {
   const bind = () => createBinding({ namespace, source, destination: queue });
   const create = {
     exchanges: button("Create exchange", createExchange, { kind, allowed: can("ADMIN", "*") }),
-    queues: button("Create queue", createQueue, { kind, allowed: can("ADMIN", "*") }),
     bindings: button("Create binding", bind, { kind, allowed: can("CONSUME", "*") }),
   }[tab];
-  const View = { queues: Queues, bindings: Bindings }[tab] ?? Exchanges;
+  const only = source ? `From ${source}` : queue && `To ${queue}`;
+  const showAll = link(href(["routing", "bindings"]), "Show all");
+  const tools = only && html`<span class="muted wrapped">${only} · ${showAll}</span>`;
+  const content =
+    tab === "bindings"
+      ? html`<${Bindings} namespace=${namespace} source=${source} queue=${queue} tools=${tools} />`
+      : html`<${Exchanges} />`;
   return html`<${Page} title="Routing" actions=${create}>
-    ${tabs(LABELS, tab, (id) => href(["routing", id]))}${card("", html`<${View} />`)}
+    ${tabs(LABELS, tab, (id) => href(["routing", id]))}${card("", content)}
   <//>`;
 }
 
@@ -87,27 +95,18 @@ function exchangeActions(exchange) {
 }
 
 function Exchanges() {
-  /** @type {Query<Api.ExchangeInfo[]>} */
-  const query = useQuery(
-    [],
-    (signal) =>
-      listAll(
-        (paging) => routing("ListExchanges", { all_namespaces: true, ...paging }, signal),
-        "exchanges",
-      ),
-    SLOW_MS,
-  );
+  const query = useQuery([], listExchanges, SLOW_MS);
   /** @param {Api.ExchangeInfo} it */
   const nameCell = ({ name, namespace }) =>
     name
-      ? link(href(["routing", "bindings"], { namespace, source: name }), name)
+      ? link(exchangeHref({ namespace, name }), name)
       : html`<span class="muted">${exchangeLabel(name)}</span>`;
   return loaded(query, (rows) =>
     table({
       label: "Exchanges",
       rows: [...rows].sort((a, b) => Number(a.predeclared) - Number(b.predeclared)),
       id: fullName,
-      search: fullName,
+      search: (it) => `${readable(it.namespace)}/${it.name}`,
       empty: empty("routing", "No exchanges to show", "Only those that you may use are listed."),
       columns: [
         { label: "Exchange", kind: "wide", cell: nameCell, sort: (it) => it.name },
@@ -121,104 +120,6 @@ function Exchanges() {
         { label: "Settings", kind: "wide", cell: exchangeSettings },
         { label: "Actions", kind: "actions", cell: exchangeActions },
       ],
-    }),
-  );
-}
-
-/** Lists the settings in effect that differ from the defaults.
- * @param {Api.QueueInfo} queue */
-function queueSettings({ config, policy }) {
-  /** @param {any} value */
-  const isSet = (value) => ![undefined, false, "QUEUE_OVERFLOW_UNSPECIFIED"].includes(value);
-  const settings = QUEUE_FIELDS.map(({ name, label, type, options }) => {
-    const key = /** @type {keyof Api.QueueConfig} */ (name);
-    const origin = isSet(policy?.[key]) ? " (policy)" : "";
-    /** @type {any} */
-    const value = (origin ? policy : config)?.[key];
-    if (key === "durable") return !value && "Transient";
-    if (!isSet(value) || type === "switch") return value === true && label;
-    if (type === "size" || type === "duration")
-      return `${label}: ${exactQuantity(value, type)}${origin}`;
-    const text = key === "dead_letter_exchange" ? exchangeLabel(value) : options?.[value];
-    return `${label}: ${text ?? value}${origin}`;
-  });
-  return html`<span class="wrapped">${settings.filter(Boolean).join(" · ") || NONE}</span>`;
-}
-
-/** @param {Api.QueueInfo} queue */
-function lastRefusal({ last_refusal: reason }) {
-  return reason && html`<div class="wrapped muted">Last refusal: ${reason}</div>`;
-}
-
-/** @param {Api.QueueInfo} queue */
-function queueActions(queue) {
-  const resource = queue.topic || `${queue.namespace}/${queue.name}`;
-  const options = { kind: "small", allowed: can("ADMIN", resource) };
-  return [
-    button("Purge", () => purgeQueue(queue), options),
-    button("Delete", () => deleteQueue(queue), options),
-  ];
-}
-
-/** Counts the ready and the unacknowledged messages of an exclusive queue.
- * @param {Api.QueueInfo} queue */
-function heldMessages({ ready_messages: ready, unacknowledged_messages: unacknowledged }) {
-  return ready === undefined ? undefined : Number(ready) + Number(unacknowledged);
-}
-
-function Queues() {
-  const { params } = useRoute();
-  /** @type {Query<Api.QueueInfo[]>} */
-  const query = useQuery(
-    [],
-    (signal) =>
-      listAll(
-        (paging) => routing("ListQueues", { all_namespaces: true, ...paging }, signal),
-        "queues",
-      ),
-    SLOW_MS,
-  );
-  const rows = query.data ?? [];
-  const statistics = useListStatistics(rows.length, () =>
-    pageOf({ rows, columns: [], search: fullName }, params).shown.flatMap((it) => it.topic || []),
-  );
-  const byName = new Map(
-    statistics.data?.subscriptions.map((it) => [`${it.topic} ${it.name}`, it]),
-  );
-  /** @param {Api.QueueInfo} it */
-  const figures = (it) => byName.get(`${it.topic} ${it.subscription}`);
-  /** @type {Column<Api.QueueInfo>[]} */
-  const columns = [
-    {
-      label: "Queue",
-      kind: "wide",
-      cell: (it) =>
-        it.topic
-          ? link(subscriptionHref(it.topic, it.subscription), it.name)
-          : html`${it.name} ${badge("neutral", `Exclusive, node ${it.exclusive_node_id}`)}`,
-      sort: (it) => it.name,
-    },
-    NAMESPACE,
-    numeric("Messages", (it) => figures(it)?.backlog_records ?? heldMessages(it)),
-    numeric("Unacknowledged", (it) => figures(it)?.leased_records ?? it.unacknowledged_messages),
-    numeric("Delayed", (it) => figures(it)?.delayed_records),
-    numeric("Refused", (it) => Number(it.refused_messages ?? 0)),
-    { label: "Settings", kind: "wide", cell: (it) => [queueSettings(it), lastRefusal(it)] },
-    {
-      label: "Bindings",
-      cell: ({ namespace, name }) =>
-        link(href(["routing", "bindings"], { namespace, queue: name }), "Show"),
-    },
-    { label: "Actions", kind: "actions", cell: queueActions },
-  ];
-  return loaded({ data: query.data, error: query.error ?? statistics.error }, () =>
-    table({
-      label: "Queues",
-      rows,
-      id: fullName,
-      search: fullName,
-      columns: rows.length > STATISTICS_MAX ? unsortable(columns) : columns,
-      empty: empty("routing", "No queues to show", "A queue receives messages from exchanges."),
     }),
   );
 }
@@ -237,7 +138,10 @@ const BINDING_COLUMNS = [
   {
     label: "To",
     kind: "wide",
-    cell: (it) => it.queue ?? html`${it.exchange} ${badge("neutral", "Exchange")}`,
+    cell: (it) =>
+      it.queue
+        ? link(queueHref({ namespace: it.namespace, name: it.queue }), it.queue)
+        : html`${badge("neutral", "Exchange")} ${it.exchange}`,
     sort: (it) => it.queue ?? it.exchange ?? "",
   },
   NAMESPACE,
@@ -262,8 +166,8 @@ const BINDING_COLUMNS = [
   },
 ];
 
-function Bindings() {
-  const { namespace, source, queue } = useRoute().params;
+/** @param {{namespace?: string, source?: string, queue?: string, tools?: import("../lib/ui.js").Content}} props */
+export function Bindings({ namespace, source, queue, tools }) {
   const selection = { all_namespaces: !namespace, namespace, source, queue };
   /** @type {Query<Api.Binding[]>} */
   const query = useQuery(
@@ -276,8 +180,6 @@ function Bindings() {
       ),
     SLOW_MS,
   );
-  const only = source ? `From ${source}` : queue && `To ${queue}`;
-  const showAll = link(href(["routing", "bindings"]), "Show all");
   return loaded(query, (rows) => [
     rows.length >= BINDINGS_MAX &&
       notice(
@@ -289,10 +191,15 @@ function Bindings() {
       rows,
       id: (it) => JSON.stringify(it),
       search: (it) =>
-        [it.namespace, it.source, it.queue, it.exchange, it.routing_key, argumentsText(it)].join(
-          " ",
-        ),
-      tools: only && html`<span class="muted">${only} · ${showAll}</span>`,
+        [
+          readable(it.namespace),
+          it.source,
+          it.queue,
+          it.exchange,
+          it.routing_key,
+          argumentsText(it),
+        ].join(" "),
+      tools,
       columns: BINDING_COLUMNS,
       empty: empty("routing", "No bindings", "A binding leads from an exchange to a queue."),
     }),

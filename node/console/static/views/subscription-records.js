@@ -4,11 +4,12 @@ import { openForm } from "../components/form.js";
 import { badge, button, card, knownTab, segmented, when } from "../components/page.js";
 import { previewCell } from "../components/record.js";
 import { RecordDrawer, recordLink } from "../components/record-drawer.js";
+import { StartForm } from "../components/start-form.js";
 import { denied, empty, loaded } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
 import { useTokenPage } from "../components/token-pages.js";
 import { admin } from "../lib/api.js";
-import { enumLabel, NONE } from "../lib/format.js";
+import { enumLabel, NONE, subscriptionName } from "../lib/format.js";
 import { refresh, useQuery } from "../lib/query.js";
 import { fromProto, positionText } from "../lib/records.js";
 import { setParams, traceHref, useRoute } from "../lib/router.js";
@@ -55,11 +56,18 @@ async function browse(body, failingOnly, signal) {
 /** @param {{subscription: Api.SubscriptionInfo}} props */
 export function SubscriptionRecords({ subscription: { topic, name, subscription_id } }) {
   const target = { topic, subscription: name, subscription_id };
-  const state = knownTab(FILTERS, useRoute().params.state);
+  const { params } = useRoute();
+  const state = knownTab(FILTERS, params.state);
+  const at = Number(params.at);
+  const place = {
+    partition: params.partition ? Number(params.partition) : undefined,
+    start: { offset: { offset: at }, time: { time_ms: at } }[params.start],
+  };
+  const metadata = useQuery([topic], (signal) => admin("GetMetadata", { topics: [topic] }, signal));
   const { paging, controls } = useTokenPage();
   const allowed = can("CONSUME", topic, name);
-  const query = useQuery(allowed ? [target, state, paging] : null, (signal) =>
-    browse({ ...target, ...paging, states: STATES[state] }, state === "failing", signal),
+  const query = useQuery(allowed ? [target, state, place, paging] : null, (signal) =>
+    browse({ ...target, ...place, ...paging, states: STATES[state] }, state === "failing", signal),
   );
   if (!allowed)
     return card("", denied("Reading records needs the right to consume the subscription."));
@@ -67,7 +75,7 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
   const cancel = ({ partition, offset }) =>
     openForm({
       title: `Cancel record ${partition}:${offset}`,
-      explanation: `It counts as settled in ${name} without being processed. This cannot be undone.`,
+      explanation: `It counts as settled in ${subscriptionName(topic, name)} without being processed. This cannot be undone.`,
       submit: "Cancel record",
       danger: true,
       async run() {
@@ -86,10 +94,10 @@ export function SubscriptionRecords({ subscription: { topic, name, subscription_
       : previewCell(bytes);
   return [
     card("", [
-      html`<div class="toolbar">
+      html`<${StartForm} partitions=${metadata.data?.topics[0].partition_count ?? 1} keep=${["state"]}>
         ${segmented("State", FILTERS, state, (next) => setParams({ state: next, after: "", page: "" }))}
         ${button("Refresh", refresh, { kind: "small end" })}
-      </div>`,
+      <//>`,
       loaded(query, (page) => [
         table({
           label: "Unsettled records",

@@ -1,12 +1,13 @@
+import { seekSubscription } from "../actions/seek.js";
 import {
   deleteSubscription,
   editSubscription,
   purgeSubscription,
   QUEUE,
   SUBSCRIPTION_FIELDS,
-  seekSubscription,
 } from "../actions/subscriptions.js";
 import { chart } from "../components/chart.js";
+import { countOrUnknown, figure } from "../components/figures.js";
 import { badge, button, card, knownTab, link, Page, tabs, tiles } from "../components/page.js";
 import { usePartitionPage } from "../components/partition-pages.js";
 import { problemList } from "../components/problem-list.js";
@@ -15,15 +16,18 @@ import { loaded } from "../components/states.js";
 import { subscriptionStatus } from "../components/status.js";
 import { numeric, table } from "../components/table.js";
 import { admin, listSubscriptions } from "../lib/api.js";
-import { compact, count, duration, enumLabel, NONE, shortName } from "../lib/format.js";
+import { compact, duration, enumLabel, NONE, shortName, subscriptionName } from "../lib/format.js";
+import { queueOf } from "../lib/names.js";
 import { subscriptionProblems } from "../lib/problems.js";
 import { NORMAL_MS, SLOW_MS, useQuery } from "../lib/query.js";
-import { href, subscriptionHref, topicHref } from "../lib/router.js";
+import { href, queueHref, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
 import { can, fullName } from "../lib/session.js";
 import { latest, plotted, subscriptionIn, useSamples } from "../lib/statistics.js";
-import { html } from "../lib/ui.js";
+import { html, useEffect } from "../lib/ui.js";
 import { Consumers, Leases } from "./subscription-consumers.js";
 import { SubscriptionRecords } from "./subscription-records.js";
+
+/** @import { Sample } from "../lib/statistics.js" */
 
 const QUEUE_TABS = {
   summary: "Summary",
@@ -40,16 +44,29 @@ const STREAM_TABS = {
   settings: "Settings",
 };
 
-/** @param {{topic: string, name: string, tab?: string}} props */
-export function Subscription({ topic, name, tab: wanted }) {
-  /** The list comes from the node's catalog and so needs no partition leader.
-   * @param {AbortSignal} signal */
+/** Looks a subscription up in the node's catalog, which needs no partition leader.
+ * @param {string} topic
+ * @param {string} name */
+export function useSubscription(topic, name) {
+  /** @param {AbortSignal} signal */
   const load = async (signal) =>
     (await listSubscriptions(topic, signal)).find((it) => it.name === name) ??
     (await admin("DescribeSubscription", { topic, name, partitions: [0] }, signal)).subscription;
-  const query = useQuery([topic, name], load, SLOW_MS);
+  return useQuery([topic, name], load, SLOW_MS);
+}
+
+/** @param {{topic: string, name: string, tab?: string}} props */
+export function Subscription({ topic, name, tab: wanted }) {
+  const { params } = useRoute();
+  const query = useSubscription(topic, name);
   const samples = useSamples(topic);
   const info = query.data;
+  const queue = info?.config.kind === QUEUE && queueOf(info);
+  const queuePage = queue && queueHref(queue, wanted, params);
+  useEffect(() => {
+    if (queuePage) location.replace(queuePage);
+  }, [queuePage]);
+  if (queuePage) return null;
   const figures = samples.data && subscriptionIn(latest(samples.data), topic, name);
   const allowed = can("ADMIN", topic, name);
   const actions = info && [
@@ -66,60 +83,91 @@ export function Subscription({ topic, name, tab: wanted }) {
     info && badge("info", enumLabel(info.config.kind ?? "")),
     figures && subscriptionStatus(figures),
   ];
-  const deadLetters = info?.config.dead_letter_topic;
-  const summary =
-    deadLetters &&
-    html`Dead letters go to ${link(href(["dead-letters", fullName(deadLetters)]), shortName(deadLetters))}.`;
-  return html`<${Page} title=${name} parents=${parents} badges=${badges} summary=${summary} actions=${actions}>
+  return html`<${Page} title=${subscriptionName(topic, name)} parents=${parents} badges=${badges}
+    summary=${info && deadLetterNote(info)} actions=${actions}>
     ${loaded(query, (subscription) => {
       const labels = subscription.config.kind === QUEUE ? QUEUE_TABS : STREAM_TABS;
       const tab = knownTab(labels, wanted);
-      const content = {
-        records: () => html`<${SubscriptionRecords} subscription=${subscription} />`,
-        consumers: () => html`<${Consumers} subscription=${subscription} />`,
-        leases: () => html`<${Leases} subscription=${subscription} />`,
-        partitions: () => html`<${Partitions} topic=${topic} name=${name} />`,
-        settings: () => card("", settingsTable(SUBSCRIPTION_FIELDS, subscription.config)),
-      }[tab];
       return [
         tabs(labels, tab, (id) => subscriptionHref(topic, name, id)),
-        content?.() ?? loaded(samples, (all) => summaryOf(all, subscription)),
+        subscriptionTab(tab, subscription) ??
+          loaded(samples, (all) => [
+            subscriptionProblemList(all, subscription),
+            counts(figures, subscription),
+            subscriptionCharts(all, subscription),
+          ]),
       ];
     })}
   <//>`;
 }
 
-/** @param {import("../lib/statistics.js").Sample[]} samples
+/** Returns the content of any tab but the summary.
+ * @param {string} tab
  * @param {Api.SubscriptionInfo} subscription */
-function summaryOf(samples, { topic, name, config }) {
+export function subscriptionTab(tab, subscription) {
+  /** @type {Record<string, () => import("../lib/ui.js").Content>} */
+  const contents = {
+    records: () => html`<${SubscriptionRecords} subscription=${subscription} />`,
+    consumers: () => html`<${Consumers} subscription=${subscription} />`,
+    leases: () => html`<${Leases} subscription=${subscription} />`,
+    partitions: () => html`<${Partitions} topic=${subscription.topic} name=${subscription.name} />`,
+    settings: () => card("", settingsTable(SUBSCRIPTION_FIELDS, subscription.config)),
+  };
+  return contents[tab]?.();
+}
+
+/** @param {Api.SubscriptionInfo} subscription */
+export function deadLetterNote({ config: { dead_letter_topic: name } }) {
+  return (
+    name &&
+    html`Dead letters go to ${link(href(["dead-letters", fullName(name)]), shortName(name))}.`
+  );
+}
+
+/** @param {Sample[]} samples
+ * @param {Api.SubscriptionInfo} subscription */
+export function subscriptionProblemList(samples, { topic, name }) {
   const it = subscriptionIn(latest(samples), topic, name);
   const problems = it ? [...subscriptionProblems(it, samples)] : [];
-  /** @param {"backlog_records" | "leased_records" | "failing_records" | "oldest_unsettled_ms"} figure
-   * @returns {import("../lib/statistics.js").Measure} */
-  const of = (figure) => (sample) => subscriptionIn(sample, topic, name)?.[figure] ?? null;
-  const isQueue = config.kind === QUEUE;
+  return problems.length > 0 && card("", problemList(problems, subscriptionHref(topic, name)));
+}
+
+/** @param {Api.SubscriptionStatistics | undefined} it
+ * @param {Api.SubscriptionInfo} subscription */
+function counts(it, { config }) {
   const ofQueue = [
-    { label: "Leased", value: count(it?.leased_records) },
-    { label: "Delayed", value: count(it?.delayed_records) },
-    { label: "Given up so far", value: count(it?.given_up_records) },
+    { label: "Leased", value: figure(it, it?.leased_records) },
+    { label: "Delayed", value: figure(it, it?.delayed_records) },
+    { label: "Given up so far", value: figure(it, it?.given_up_records) },
   ];
+  return tiles([
+    { label: "Backlog", value: figure(it, it?.backlog_records) },
+    ...(config.kind === QUEUE ? ofQueue : []),
+    { label: "Consumers", value: figure(it, it?.consumers) },
+    {
+      label: "Oldest unsettled",
+      value: figure(it, it?.oldest_unsettled_ms || undefined, duration),
+    },
+  ]);
+}
+
+/** @param {Sample[]} samples
+ * @param {Api.SubscriptionInfo} subscription */
+export function subscriptionCharts(samples, { topic, name, config }) {
+  /** @param {"backlog_records" | "leased_records" | "failing_records" | "oldest_unsettled_ms"} field
+   * @returns {import("../lib/statistics.js").Measure} */
+  const of = (field) => (sample) => {
+    const it = subscriptionIn(sample, topic, name);
+    return it && !it.is_partial ? it[field] : null;
+  };
   const measures = {
     Backlog: of("backlog_records"),
-    ...(isQueue && { Leased: of("leased_records"), Failing: of("failing_records") }),
+    ...(config.kind === QUEUE && { Leased: of("leased_records"), Failing: of("failing_records") }),
   };
-  return [
-    problems.length > 0 && card("", problemList(problems, subscriptionHref(topic, name))),
-    tiles([
-      { label: "Backlog", value: count(it?.backlog_records) },
-      ...(isQueue ? ofQueue : []),
-      { label: "Consumers", value: count(it?.consumers) },
-      { label: "Oldest unsettled", value: duration(it?.oldest_unsettled_ms || undefined) },
-    ]),
-    html`<div class="columns">
-      ${chart({ title: "Unsettled records", ...plotted(samples, measures), format: compact })}
-      ${chart({ title: "Age of the oldest unsettled record", ...plotted(samples, { Age: of("oldest_unsettled_ms") }), format: duration })}
-    </div>`,
-  ];
+  return html`<div class="columns">
+    ${chart({ title: "Unsettled records", ...plotted(samples, measures), format: compact })}
+    ${chart({ title: "Age of the oldest unsettled record", ...plotted(samples, { Age: of("oldest_unsettled_ms") }), format: duration })}
+  </div>`;
 }
 
 /** @param {{topic: string, name: string}} props */
@@ -132,11 +180,12 @@ function Partitions({ topic, name }) {
     NORMAL_MS,
   );
   /** @param {string} label
-   * @param {(it: Api.SubscriptionPartition) => number | undefined} figure */
-  const column = (label, figure, format = count) =>
+   * @param {(it: Api.SubscriptionPartition) => number | undefined} read
+   * @param {(value: number | null | undefined) => import("../lib/ui.js").Content} format */
+  const column = (label, read, format = countOrUnknown) =>
     numeric(
       label,
-      (/** @type {Api.SubscriptionPartition} */ it) => (it.error ? undefined : figure(it)),
+      (/** @type {Api.SubscriptionPartition} */ it) => (it.error ? undefined : read(it)),
       format,
     );
   return card("", [

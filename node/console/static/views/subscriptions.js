@@ -1,18 +1,20 @@
 import { createSubscription } from "../actions/subscriptions.js";
+import { figureColumn } from "../components/figures.js";
 import { button, card, link, Page } from "../components/page.js";
 import { empty, loaded } from "../components/states.js";
 import { subscriptionStatus } from "../components/status.js";
-import { numeric, pageOf, table, unsortable } from "../components/table.js";
+import { pageOf, table, unsortable } from "../components/table.js";
 import { listSubscriptions } from "../lib/api.js";
-import { duration, enumLabel, plural, shortName } from "../lib/format.js";
+import { duration, enumLabel, plural, shortName, subscriptionName } from "../lib/format.js";
 import { STATISTICS_MAX, useListStatistics } from "../lib/listing.js";
+import { readable } from "../lib/names.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
 import { subscriptionHref, topicHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
 /** @param {Api.SubscriptionInfo} subscription */
-const search = ({ name, topic }) => `${name} ${shortName(topic)}`;
+const search = ({ name, topic }) => `${readable(name)} ${shortName(topic)}`;
 
 export function Subscriptions() {
   const { params } = useRoute();
@@ -46,21 +48,23 @@ export function subscriptionTable(rows, statistics, ofAllTopics) {
   const all = [
     {
       label: "Subscription",
-      cell: (it) => link(subscriptionHref(it.topic, it.name), it.name),
-      sort: (it) => it.name,
+      kind: "wide",
+      cell: (it) => link(subscriptionHref(it.topic, it.name), subscriptionName(it.topic, it.name)),
+      sort: (it) => subscriptionName(it.topic, it.name),
     },
     {
       label: "Topic",
+      kind: "wide",
       cell: (it) => link(topicHref(it.topic), shortName(it.topic)),
       sort: (it) => it.topic,
     },
     { label: "Kind", cell: (it) => enumLabel(it.config.kind ?? "") },
     { label: "Status", cell: (it) => subscriptionStatus(figures(it)) },
-    numeric("Consumers", (it) => figures(it)?.consumers),
-    numeric("Backlog", (it) => figures(it)?.backlog_records),
-    numeric("Leased", (it) => figures(it)?.leased_records),
-    numeric("Delayed", (it) => figures(it)?.delayed_records),
-    numeric("Oldest unsettled", (it) => figures(it)?.oldest_unsettled_ms || undefined, duration),
+    figureColumn("Consumers", figures, (it) => it.consumers),
+    figureColumn("Backlog", figures, (it) => it.backlog_records),
+    figureColumn("Leased", figures, (it) => it.leased_records),
+    figureColumn("Delayed", figures, (it) => it.delayed_records),
+    figureColumn("Oldest", figures, (it) => it.oldest_unsettled_ms || undefined, duration),
   ];
   const columns = all.filter((column) => ofAllTopics || column.label !== "Topic");
   return table({

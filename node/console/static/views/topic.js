@@ -2,16 +2,25 @@ import { publishRecord } from "../actions/publish.js";
 import { createSubscription } from "../actions/subscriptions.js";
 import { addPartitions, deleteTopic, editTopic, TOPIC_FIELDS } from "../actions/topics.js";
 import { chart } from "../components/chart.js";
+import { figure } from "../components/figures.js";
 import { button, card, knownTab, Page, tabs, tiles } from "../components/page.js";
 import { settingsTable } from "../components/settings.js";
 import { loaded } from "../components/states.js";
 import { topicStatus } from "../components/status.js";
 import { ApiError, admin, listAll, listSubscriptions } from "../lib/api.js";
-import { compact, count, plural, rate, shortName, size } from "../lib/format.js";
+import { compact, plural, rate, shortName, size } from "../lib/format.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
 import { href, topicHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
-import { appendRate, current, latest, plotted, sum, useSamples } from "../lib/statistics.js";
+import {
+  appendRate,
+  current,
+  isPartial,
+  latest,
+  plotted,
+  sum,
+  useSamples,
+} from "../lib/statistics.js";
 import { html } from "../lib/ui.js";
 import { subscriptionTable } from "./subscriptions.js";
 import { TopicPartitions } from "./topic-partitions.js";
@@ -67,9 +76,11 @@ export function Topic({ name, tab: wanted }) {
       allowed: can("PRODUCE", name),
     }),
   ];
+  const planned = topic?.pending_replication_factor;
+  const pending = planned ? `, ${planned} when the cluster has grown` : "";
   const summary =
     topic &&
-    `${plural(topic.config.partitions ?? 0, "partition")} · ${plural(topic.config.replication_factor ?? 0, "replica")} · Retention ${retentionText(topic.config)}`;
+    `${plural(topic.config.partitions ?? 0, "partition")} · ${plural(topic.config.replication_factor ?? 0, "replica")}${pending} · Retention ${retentionText(topic.config)}`;
   return html`<${Page} title=${shortName(name)} parents=${[["Topics", href(["topics"])]]}
     badges=${figures && topicStatus(figures)} summary=${summary} actions=${actions}>
     ${loaded(query, ({ config }) => {
@@ -93,17 +104,20 @@ function Summary({ name, query }) {
   const subscriptions = useQuery([name], (signal) => listSubscriptions(name, signal), SLOW_MS);
   /** @param {import("../lib/statistics.js").Sample} sample */
   const backlog = (sample) => sum(sample.subscriptions.map((it) => it.backlog_records));
+  /** @type {import("../lib/statistics.js").Measure} */
+  const Backlog = (sample) => (sample.subscriptions.some(isPartial) ? null : backlog(sample));
+  const sums = query.data && latest(query.data).topics[0];
   return [
     loaded(query, (samples) => [
       tiles([
-        { label: "Records", value: count(latest(samples).topics[0]?.record_count) },
-        { label: "Size of one replica", value: size(latest(samples).topics[0]?.stored_bytes) },
+        { label: "Records", value: figure(sums, sums?.record_count) },
+        { label: "Size of one replica", value: figure(sums, sums?.stored_bytes, size) },
         { label: "Produced", value: rate(current(samples, appendRate)) },
-        { label: "Backlog", value: count(backlog(latest(samples))) },
+        { label: "Backlog", value: figure(sums, backlog(latest(samples))) },
       ]),
       html`<div class="columns">
         ${chart({ title: "Records", ...plotted(samples, { Produced: appendRate }), format: rate })}
-        ${chart({ title: "Backlog of all subscriptions", ...plotted(samples, { Backlog: backlog }), format: compact })}
+        ${chart({ title: "Backlog of all subscriptions", ...plotted(samples, { Backlog }), format: compact })}
       </div>`,
     ]),
     card(

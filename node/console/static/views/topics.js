@@ -1,4 +1,5 @@
 import { createTopic } from "../actions/topics.js";
+import { figureColumn } from "../components/figures.js";
 import { badge, button, card, link, Page } from "../components/page.js";
 import { empty, loaded } from "../components/states.js";
 import { topicStatus } from "../components/status.js";
@@ -32,6 +33,8 @@ export function Topics() {
     pageOf({ rows, columns: [], search }, params).shown.map((it) => it.name),
   );
   const byName = new Map(statistics.data?.topics.map((it) => [it.name, it]));
+  /** @param {Api.TopicInfo} topic */
+  const sums = (topic) => byName.get(topic.name);
   /** @type {import("../components/table.js").Column<Api.TopicInfo>[]} */
   const columns = [
     {
@@ -53,8 +56,8 @@ export function Topics() {
     },
     numeric("Partitions", (it) => it.config.partitions),
     numeric("Replicas", (it) => it.config.replication_factor),
-    numeric("Records", (it) => byName.get(it.name)?.record_count),
-    numeric("Size", (it) => byName.get(it.name)?.stored_bytes, size),
+    figureColumn("Records", sums, (it) => it.record_count),
+    figureColumn("Size", sums, (it) => it.stored_bytes, size),
     { label: "Retention", cell: (it) => retentionText(it.config) },
   ];
   const create = button("Create topic", createTopic, {

@@ -7,7 +7,8 @@ import { table } from "../components/table.js";
 import { stateBadge, timeline } from "../components/timeline.js";
 import { admin } from "../lib/api.js";
 import { fromBase64, fromText, preview, toBase64 } from "../lib/bytes.js";
-import { plural, shortName, size, timestamp } from "../lib/format.js";
+import { plural, shortName, size, subscriptionName, timestamp } from "../lib/format.js";
+import { findTopic, readable } from "../lib/names.js";
 import { FAST_MS, useQuery } from "../lib/query.js";
 import { fromProto, parsePosition, positionText } from "../lib/records.js";
 import { setParams, topicHref, traceHref, useRoute } from "../lib/router.js";
@@ -22,6 +23,7 @@ export function Trace() {
   const { topic } = params;
   const by = Object.keys(WAYS).find((way) => params[way]) ?? "position";
   const position = parsePosition(params.position);
+  const stored = useQuery(topic ? [topic] : null, (signal) => findTopic(topic, signal));
   let result;
   if (!topic || !params[by]) {
     result = card(
@@ -33,14 +35,17 @@ export function Trace() {
       ),
     );
   } else if (by !== "position") {
-    result = html`<${Search} topic=${topic} by=${by} value=${params[by]} />`;
+    result = loaded(
+      stored,
+      (name) => html`<${Search} topic=${name} by=${by} value=${params[by]} />`,
+    );
   } else {
     result = position
-      ? html`<${Followed} topic=${topic} position=${position} />`
+      ? loaded(stored, (name) => html`<${Followed} topic=${name} position=${position} />`)
       : notice("critical", "A position has the form PARTITION:OFFSET, such as 0:42.");
   }
   return html`<${Page} title="Trace">
-    ${card("", html`<${TraceForm} key=${JSON.stringify([topic, by, params[by]])} topic=${topic ?? ""} by=${by} value=${params[by] ?? ""} />`)}
+    ${card("", html`<${TraceForm} key=${JSON.stringify([shortName(topic ?? ""), by, params[by]])} topic=${topic ?? ""} by=${by} value=${params[by] ?? ""} />`)}
     ${result}
   <//>`;
 }
@@ -51,7 +56,7 @@ function TraceForm({ topic, by: initial, value }) {
   const known =
     useQuery([], (signal) => admin("ListTopics", { page_size: 200 }, signal)).data?.topics ?? [];
   return html`<${QueryForm}>
-    <input name="topic" list="topics" aria-label="Topic" placeholder="Topic" autocomplete="off" required defaultValue=${shortName(topic)} />
+    <input name="topic" list="topics" aria-label="Topic" placeholder="Topic or queue" autocomplete="off" required defaultValue=${shortName(topic)} />
     <datalist id="topics">${known.map((it) => html`<option value=${shortName(it.name)} />`)}</datalist>
     <select aria-label="Find by" value=${by} onInput=${(/** @type {any} */ event) => setBy(event.currentTarget.value)}>
       ${Object.entries(WAYS).map(([way, label]) => html`<option value=${way}>${label}</option>`)}
@@ -109,7 +114,7 @@ function Search({ topic, by, value }) {
             label: "Subscriptions",
             kind: "wide",
             cell: (it) =>
-              html`<div class="row">${it.subscriptions.map((each) => html`<span>${each.name} ${stateBadge(each)}</span>`)}</div>`,
+              html`<div class="row">${it.subscriptions.map((each) => html`<span>${subscriptionName(it.topic, each.name)} ${stateBadge(each)}</span>`)}</div>`,
           },
         ],
       }),
@@ -191,7 +196,10 @@ function traceOf(trace) {
   return html`<div class="trace">
     ${card(
       `${shortName(topic)} ${positionText(trace)}`,
-      [about, trace.notes.map((text) => notice(trace.is_partial ? "warning" : "info", text))],
+      [
+        about,
+        trace.notes.map((text) => notice(trace.is_partial ? "warning" : "info", readable(text))),
+      ],
       isStored && link(topicHref(topic, "records", { record: positionText(trace) }), "View record"),
     )}
     <div class="stack">

@@ -1,0 +1,54 @@
+// Shows sums over partitions. Without some partitions, a sum is a lower bound, and 0 says nothing.
+
+import { count, NONE } from "../lib/format.js";
+import { isPartial } from "../lib/statistics.js";
+import { html } from "../lib/ui.js";
+
+/** @import { Sums } from "../lib/statistics.js" */
+/** @typedef {(value: number | null | undefined) => string} Format */
+
+export const UNKNOWN = "Unknown";
+
+/** @param {Sums | undefined} sums Where the value comes from.
+ * @param {number | undefined} value
+ * @param {Format} [format] */
+export function figure(sums, value, format = count) {
+  if (!sums) return NONE;
+  if (!isPartial(sums)) return format(value);
+  return value ? `≥ ${format(value)}` : UNKNOWN;
+}
+
+/** Returns a sortable column of sums.
+ * @template T
+ * @template {Sums} S
+ * @param {string} label
+ * @param {(row: T) => S | undefined} sumsOf
+ * @param {(sums: S) => number | undefined} read
+ * @param {Format} [format]
+ * @returns {import("./table.js").Column<T>} */
+export function figureColumn(label, sumsOf, read, format) {
+  /** @param {T} row */
+  const value = (row) => {
+    const sums = sumsOf(row);
+    return sums && read(sums);
+  };
+  return {
+    label,
+    kind: "number",
+    cell: (row) => muteUnknown(figure(sumsOf(row), value(row), format)),
+    sort: (row) => value(row) ?? -1,
+  };
+}
+
+/** Shows a figure that the node leaves out when it does not know it.
+ * @param {number | null | undefined} value */
+export function countOrUnknown(value) {
+  return muteUnknown(value == null ? UNKNOWN : count(value));
+}
+
+/** @param {string} text */
+function muteUnknown(text) {
+  return text === UNKNOWN
+    ? html`<span class="muted" title="No answer from its partitions">${text}</span>`
+    : text;
+}

@@ -1,0 +1,115 @@
+// Shows the members of a Kafka consumer group, and its lag in each partition.
+
+import { seekGroup } from "../actions/seek.js";
+import { countOrUnknown } from "../components/figures.js";
+import { button, card, code, link, Page, tiles } from "../components/page.js";
+import { empty, loaded, notice } from "../components/states.js";
+import { groupStatus } from "../components/status.js";
+import { numeric, table } from "../components/table.js";
+import { admin } from "../lib/api.js";
+import { count, duration, NONE, shortName } from "../lib/format.js";
+import { NORMAL_MS, useQuery } from "../lib/query.js";
+import { href, subscriptionHref, topicHref } from "../lib/router.js";
+import { can } from "../lib/session.js";
+import { html } from "../lib/ui.js";
+
+/** @typedef {Api.SubscriptionPartition & {topic: string}} Place */
+
+/** @param {{name: string}} props */
+export function Group({ name }) {
+  const query = useQuery(
+    [name],
+    (signal) => admin("DescribeConsumerGroup", { name }, signal),
+    NORMAL_MS,
+  );
+  const group = query.data?.group;
+  const seek =
+    group &&
+    button("Seek", () => seekGroup(group), {
+      allowed: group.topics.some((it) => can("ADMIN", it, group.subscription)),
+    });
+  return html`<${Page} title=${name} parents=${[["Consumer groups", href(["groups"])]]}
+    badges=${group && groupStatus(group)} actions=${group?.topics.length ? seek : undefined}>
+    ${loaded(query, (described) => [
+      tiles([
+        { label: "Lag", value: countOrUnknown(described.group.lag_records) },
+        { label: "Members", value: countOrUnknown(described.group.member_count) },
+        { label: "Topics", value: count(described.topics.length) },
+        {
+          label: "Generation",
+          value: count(described.group.generation),
+          note: described.group.protocol && `Assigned by ${described.group.protocol}`,
+        },
+      ]),
+      card("Members", members(described)),
+      card("Partitions", partitions(described)),
+    ])}
+  <//>`;
+}
+
+/** @param {Api.DescribeConsumerGroupResponse} described */
+function members({ group, members }) {
+  /** @param {Api.ConsumerGroupMember} member */
+  const assignment = (member) =>
+    member.assignment.map((it) => `${shortName(it.topic)}: ${it.partitions.join(", ")}`).join("; ");
+  return table({
+    label: "Members",
+    prefix: "member-",
+    rows: members,
+    id: (it) => it.member_id,
+    empty:
+      group.member_count === undefined
+        ? empty("groups", "Too many members to list", "Kafka's own tools can list them.")
+        : empty("groups", "No members", "Its offsets are kept for a consumer that joins."),
+    columns: [
+      { label: "Client", cell: (it) => it.instance_id || it.client_id, sort: (it) => it.client_id },
+      { label: "Host", cell: (it) => it.client_host || NONE, sort: (it) => it.client_host },
+      { label: "Member id", cell: (it) => code(it.member_id) },
+      { label: "Partitions", kind: "wide", cell: (it) => assignment(it) || "None" },
+    ],
+  });
+}
+
+/** @param {Api.DescribeConsumerGroupResponse} described */
+function partitions({ group, members, topics }) {
+  const clients = new Map(members.map((it) => [it.member_id, it.instance_id || it.client_id]));
+  /** @param {string} label
+   * @param {(it: Place) => number} read */
+  const known = (label, read) =>
+    numeric(label, (/** @type {Place} */ it) => (it.error ? undefined : read(it)), countOrUnknown);
+  /** @param {Place} it */
+  const recordsHref = ({ topic, partition, ack_floor: at }) =>
+    topicHref(topic, "records", { partition, start: "offset", at });
+  return [
+    topics.map(
+      (it) => it.error && notice("warning", `${shortName(it.topic)}: ${it.error.message}`),
+    ),
+    table({
+      label: "Partitions",
+      rows: topics.flatMap(({ topic, partitions }) => partitions.map((it) => ({ ...it, topic }))),
+      id: (it) => `${it.topic} ${it.partition}`,
+      empty: empty("topics", "No offsets", "The group has not read a topic yet."),
+      columns: [
+        {
+          label: "Topic",
+          kind: "wide",
+          cell: (it) => link(subscriptionHref(it.topic, group.subscription), shortName(it.topic)),
+          sort: (it) => it.topic,
+        },
+        numeric("Partition", (it) => it.partition),
+        known("Lag", (it) => it.backlog_records),
+        known("Position", (it) => it.ack_floor),
+        known("End", (it) => it.next_offset),
+        numeric("Oldest unread", (it) => it.oldest_unsettled_ms || undefined, duration),
+        { label: "Client", cell: (it) => clients.get(it.session_id) || it.session_id || NONE },
+        {
+          label: "Actions",
+          kind: "actions",
+          cell: (it) =>
+            it.backlog_records > 0 &&
+            html`<a class="button small" href=${recordsHref(it)}>Unread records</a>`,
+        },
+      ],
+    }),
+  ];
+}

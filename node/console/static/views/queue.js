@@ -1,0 +1,193 @@
+// Shows one named queue. A replicated one has the tabs of its subscription.
+
+import { createBinding } from "../actions/exchanges.js";
+import { publishRecord } from "../actions/publish.js";
+import { deleteQueue, purgeQueue, QUEUE_FIELDS } from "../actions/queues.js";
+import { seekSubscription } from "../actions/seek.js";
+import { editSubscription, SUBSCRIPTION_FIELDS } from "../actions/subscriptions.js";
+import { countOrUnknown, figure } from "../components/figures.js";
+import {
+  badge,
+  button,
+  card,
+  facts,
+  knownTab,
+  link,
+  Page,
+  tabs,
+  tiles,
+} from "../components/page.js";
+import { settingsTable } from "../components/settings.js";
+import { loaded, notice } from "../components/states.js";
+import { subscriptionStatus } from "../components/status.js";
+import { ApiError, routing } from "../lib/api.js";
+import { duration, exactQuantity, plural, qualifiedName, relative } from "../lib/format.js";
+import { readable } from "../lib/names.js";
+import { NORMAL_MS, useQuery } from "../lib/query.js";
+import { href, queueHref, topicHref } from "../lib/router.js";
+import { can } from "../lib/session.js";
+import { latest, subscriptionIn, useSamples } from "../lib/statistics.js";
+import { html } from "../lib/ui.js";
+import { Bindings } from "./routing.js";
+import {
+  deadLetterNote,
+  subscriptionCharts,
+  subscriptionProblemList,
+  subscriptionTab,
+  useSubscription,
+} from "./subscription.js";
+
+const EXCLUSIVE_TABS = { summary: "Summary", bindings: "Bindings", settings: "Settings" };
+const REPLICATED_TABS = {
+  summary: "Summary",
+  records: "Messages",
+  consumers: "Consumers",
+  leases: "Leases",
+  bindings: "Bindings",
+  partitions: "Partitions",
+  settings: "Settings",
+};
+const PARENTS = [["Queues", href(["queues"])]];
+
+/** @param {{namespace: string, name: string, tab?: string}} props */
+export function Queue({ namespace, name, tab }) {
+  /** Unlike GetQueue, the list answers without a partition leader.
+   * @param {AbortSignal} signal */
+  async function load(signal) {
+    const request = { namespace, prefix: name, page_size: 1, with_counts: true };
+    const [first] = (await routing("ListQueues", request, signal)).queues;
+    if (first?.name === name) return first;
+    // This call tells a missing queue from a forbidden one.
+    const { queue } = await routing("GetQueue", { namespace, name }, signal);
+    if (queue) return queue;
+    throw new ApiError({ reason: "SUBSCRIPTION_NOT_FOUND", message: `There is no queue ${name}.` });
+  }
+  const query = useQuery([namespace, name], load, NORMAL_MS);
+  if (!query.data) {
+    return html`<${Page} title=${qualifiedName({ namespace, name })} parents=${PARENTS}>${loaded(query, () => null)}<//>`;
+  }
+  return html`<${query.data.topic ? Replicated : Exclusive} queue=${query.data} query=${query} tab=${tab} />`;
+}
+
+/** @typedef {{queue: Api.QueueInfo, query: import("../lib/query.js").Query<Api.QueueInfo>, tab?: string}} Props */
+
+/** @param {Props} props */
+function Replicated({ queue, query, tab: wanted }) {
+  const { topic, subscription: name } = queue;
+  const tab = knownTab(REPLICATED_TABS, wanted);
+  const subscription = useSubscription(topic, name);
+  const samples = useSamples(topic);
+  const sums = samples.data && subscriptionIn(latest(samples.data), topic, name);
+  const [info, allowed] = [subscription.data, can("ADMIN", topic, name)];
+  const actions = [
+    info && button("Edit", () => editSubscription(info), { allowed }),
+    info && button("Seek", () => seekSubscription(info), { allowed }),
+    removals(queue, can("CONSUME", topic, name), allowed),
+    button("Publish", () => publishRecord(topic), {
+      kind: "primary",
+      allowed: can("PRODUCE", topic),
+    }),
+  ];
+  const summary = html`A replicated queue, stored in ${link(topicHref(topic), "its topic")}. ${info && deadLetterNote(info)}`;
+  const oldest = figure(sums, sums?.oldest_unsettled_ms || undefined, duration);
+  /** @type {Record<string, (it: Api.SubscriptionInfo) => import("../lib/ui.js").Content>} */
+  const contents = {
+    summary: (it) => [
+      samples.data && subscriptionProblemList(samples.data, it),
+      counts(queue, [
+        { label: "Delayed", value: countOrUnknown(queue.delayed_messages) },
+        { label: "Oldest message", value: oldest },
+      ]),
+      loaded(samples, (all) => subscriptionCharts(all, it)),
+    ],
+    bindings: () => bindings(queue),
+    settings: (it) => [
+      settings(queue),
+      card("Delivery", settingsTable(SUBSCRIPTION_FIELDS, it.config)),
+    ],
+  };
+  return html`<${Page} title=${qualifiedName(queue)} parents=${PARENTS} summary=${summary} actions=${actions}
+    badges=${sums && subscriptionStatus(sums)}>
+    ${tabs(REPLICATED_TABS, tab, (id) => queueHref(queue, id))}
+    ${loaded({ data: info, error: subscription.error ?? query.error }, (it) => contents[tab]?.(it) ?? subscriptionTab(tab, it))}
+  <//>`;
+}
+
+/** @param {Props} props */
+function Exclusive({ queue, query, tab: wanted }) {
+  const { exclusive_node_id: nodeId = 0 } = queue;
+  const tab = knownTab(EXCLUSIVE_TABS, wanted);
+  // The node decides about names that ACL entries have in their escaped form.
+  const allowed = can("ADMIN", "*");
+  const summary = html`It belongs to one connection to ${link(href(["nodes", nodeId]), `node ${nodeId}`)}, and ends with it.`;
+  const content = { bindings, settings }[tab] ?? exclusiveSummary;
+  return html`<${Page} title=${qualifiedName(queue)} parents=${PARENTS} summary=${summary}
+    badges=${badge("neutral", "Exclusive")} actions=${removals(queue, allowed, allowed)}>
+    ${tabs(EXCLUSIVE_TABS, tab, (id) => queueHref(queue, id))}${loaded(query, content)}
+  <//>`;
+}
+
+/** @param {Api.QueueInfo} queue */
+function exclusiveSummary(queue) {
+  return counts(queue, []);
+}
+
+/** @param {Api.QueueInfo} queue
+ * @param {boolean} mayPurge
+ * @param {boolean} mayDelete */
+function removals(queue, mayPurge, mayDelete) {
+  return [
+    button("Purge", () => purgeQueue(queue), { kind: "destructive", allowed: mayPurge }),
+    button("Delete", () => deleteQueue(queue), { kind: "destructive", allowed: mayDelete }),
+  ];
+}
+
+/** @param {Api.QueueInfo} queue
+ * @param {Parameters<typeof tiles>[0]} more */
+function counts(queue, more) {
+  const { refused_messages: refused, last_refusal: reason = "", last_refused_at_ms: at } = queue;
+  return [
+    refused
+      ? notice(
+          "warning",
+          `It has refused ${plural(refused, "message")}, the last ${relative(at)}: ${readable(reason)}`,
+        )
+      : undefined,
+    tiles([
+      { label: "Ready", value: countOrUnknown(queue.ready_messages) },
+      { label: "Unacknowledged", value: countOrUnknown(queue.unacknowledged_messages) },
+      { label: "Consumers", value: countOrUnknown(queue.consumers) },
+      ...more,
+    ]),
+  ];
+}
+
+/** @param {Api.QueueInfo} queue */
+function bindings({ namespace, name, topic }) {
+  const create = button("Create binding", () => createBinding({ namespace, destination: name }), {
+    kind: "small",
+    allowed: can("CONSUME", "*"),
+  });
+  const list = html`<${Bindings} namespace=${namespace} queue=${name} />`;
+  return card("Bindings", list, topic && create);
+}
+
+/** Lists the settings in effect that differ from the defaults.
+ * @param {Api.QueueInfo} queue */
+function settings({ config, policy }) {
+  if (!config) return notice("warning", "The settings are unknown: the node does not answer.");
+  /** @param {any} value */
+  const isSet = (value) => ![undefined, false, "QUEUE_OVERFLOW_UNSPECIFIED"].includes(value);
+  const entries = QUEUE_FIELDS.map(({ name, label, type, options }) => {
+    const key = /** @type {keyof Api.QueueConfig} */ (name);
+    const origin = isSet(policy?.[key]) ? " (policy)" : "";
+    /** @type {any} */
+    const value = (origin ? policy : config)?.[key];
+    if (type === "switch") return [label, value ? "Yes" : "No"];
+    if (!isSet(value)) return [label, ""];
+    const isQuantity = type === "size" || type === "duration";
+    const text = isQuantity ? exactQuantity(value, type) : (options?.[value] ?? value);
+    return [label, `${text === "" ? "The default exchange" : text}${origin}`];
+  });
+  return card("Queue settings", facts(Object.fromEntries(entries)));
+}

@@ -1,0 +1,101 @@
+// Lists the named queues of all namespaces.
+
+import { createQueue } from "../actions/queues.js";
+import { countOrUnknown, figureColumn } from "../components/figures.js";
+import { badge, button, card, link, Page } from "../components/page.js";
+import { empty, loaded } from "../components/states.js";
+import { subscriptionStatus } from "../components/status.js";
+import { numeric, pageOf, table, unsortable } from "../components/table.js";
+import { listQueues } from "../lib/api.js";
+import { duration, plural, qualifiedName } from "../lib/format.js";
+import { STATISTICS_MAX, useListStatistics } from "../lib/listing.js";
+import { SLOW_MS, useQuery } from "../lib/query.js";
+import { queueHref, useRoute } from "../lib/router.js";
+import { can } from "../lib/session.js";
+import { html } from "../lib/ui.js";
+
+/** @import { Column } from "../components/table.js" */
+
+export function Queues() {
+  const { params } = useRoute();
+  const query = useQuery([], listQueues, SLOW_MS);
+  const rows = query.data ?? [];
+  const statistics = useListStatistics(rows.length, () =>
+    pageOf({ rows, columns: [], search: qualifiedName }, params).shown.flatMap(
+      (it) => it.topic || [],
+    ),
+  );
+  const columns = columnsOf(statistics.data?.subscriptions ?? []);
+  const create = button("Create queue", createQueue, {
+    kind: "primary",
+    allowed: can("ADMIN", "*"),
+  });
+  return html`<${Page} title="Queues" summary=${query.data && plural(rows.length, "queue")} actions=${create}>
+    ${card(
+      "",
+      loaded({ data: query.data, error: query.error ?? statistics.error }, () =>
+        table({
+          label: "Queues",
+          rows,
+          id: (it) => `${it.namespace}/${it.name}`,
+          search: qualifiedName,
+          columns: rows.length > STATISTICS_MAX ? unsortable(columns) : columns,
+          empty: empty(
+            "queues",
+            "No queues to show",
+            "The queues of AMQP and SQS clients appear here, and those that you create.",
+          ),
+        }),
+      ),
+    )}
+  <//>`;
+}
+
+/** @param {Api.SubscriptionStatistics[]} statistics
+ * @returns {Column<Api.QueueInfo>[]} */
+function columnsOf(statistics) {
+  const byName = new Map(statistics.map((it) => [`${it.topic} ${it.name}`, it]));
+  /** @param {Api.QueueInfo} it */
+  const sums = (it) => byName.get(`${it.topic} ${it.subscription}`);
+  /** An exclusive queue has no statistics, and is always listed with its counts.
+   * @param {string} label
+   * @param {(it: Api.SubscriptionStatistics) => number} replicated
+   * @param {(it: Api.QueueInfo) => number | undefined} exclusive
+   * @returns {Column<Api.QueueInfo>} */
+  function counted(label, replicated, exclusive) {
+    const own = numeric(label, exclusive, countOrUnknown);
+    const summed = figureColumn(label, sums, replicated);
+    return {
+      ...own,
+      cell: (it) => (it.topic ? summed : own).cell(it),
+      sort: (it) => (it.topic ? summed : own).sort?.(it) ?? -1,
+    };
+  }
+  return [
+    {
+      label: "Queue",
+      kind: "wide",
+      cell: (it) => link(queueHref(it), qualifiedName(it)),
+      sort: qualifiedName,
+    },
+    counted(
+      "Waiting",
+      (it) => it.backlog_records,
+      (it) => it.ready_messages,
+    ),
+    {
+      label: "Status",
+      cell: (it) =>
+        it.topic
+          ? subscriptionStatus(sums(it))
+          : badge("neutral", `Exclusive, node ${it.exclusive_node_id}`),
+    },
+    counted(
+      "Unacknowledged",
+      (it) => it.leased_records,
+      (it) => it.unacknowledged_messages,
+    ),
+    numeric("Refused", (it) => it.refused_messages ?? 0),
+    figureColumn("Oldest", sums, (it) => it.oldest_unsettled_ms || undefined, duration),
+  ];
+}
