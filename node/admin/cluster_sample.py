@@ -133,7 +133,7 @@ def _subscription(
     settings = queue_settings(row.settings)
     if settings.dead_letter_topic:
         merged.dead_letter_topic = full_name(settings.dead_letter_topic)
-    if settings.delay_ms is not None and not merged.consumers:
+    if settings.delay_ms is not None and not (merged.consumers or merged.polled_partitions):
         merged.delayed_records = merged.backlog_records  # They wait for their time to expire.
     return merged
 

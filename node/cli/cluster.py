@@ -16,6 +16,7 @@ from node.cli.completion import complete_topic
 from node.cli.groups import CommandGroup
 from node.cli.operations import operate, show_operation, wait_option
 from node.cli.output import Output, as_dict, enum_name, shown, shown_bytes, table
+from node.cli.quantities import shown_duration
 from node.cli.session import confirm, options, run, settings_of, target_of, yes_option
 from node.cli.target import ClusterTarget
 from node.config_values import ValueRefused, parse_endpoint
@@ -34,7 +35,7 @@ _NODE_COLUMNS = (
     "replicas",
     "leaders",
     "disk free",
-    "clock skew ms",
+    "clock skew",
 )
 _OPERATION_COLUMNS = (
     ("operation", "operation_id"),
@@ -198,7 +199,8 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
             room = shown_bytes(node.disk_free_bytes)
             problems.append(f"node {node.node_id} refuses records: its disk has {room} free")
         if node.state == pb.NODE_STATE_ACTIVE and abs(node.clock_skew_ms) > _CLOCK_SKEW_MS_MAX:
-            problems.append(f"the clock of node {node.node_id} is {node.clock_skew_ms} ms off")
+            skew = shown_duration(node.clock_skew_ms)
+            problems.append(f"the clock of node {node.node_id} is {skew} off")
     if cluster.counts.leaderless_partitions:
         problems.append(f"{cluster.counts.leaderless_partitions} partitions have no leader")
     if cluster.counts.under_replicated_partitions:
@@ -274,7 +276,7 @@ def _node_row(node: pb.NodeInfo) -> list[str]:
         f"{node.replica_count:,}",
         f"{node.leader_count:,}",
         room,
-        "-" if node.state == pb.NODE_STATE_DEAD else str(node.clock_skew_ms),
+        "-" if node.state == pb.NODE_STATE_DEAD else shown_duration(node.clock_skew_ms),
     ]
 
 

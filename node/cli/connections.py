@@ -10,7 +10,7 @@ from node.cli import failures
 from node.cli.completion import complete_queue
 from node.cli.groups import CommandGroup
 from node.cli.namespaces import listed_namespace_option
-from node.cli.output import Output, as_dict, shown_bytes
+from node.cli.output import Output, as_dict, shown_bytes, shown_name
 from node.cli.session import confirm, options, run, settings_of, yes_option
 from quorumq import Client
 from quorumq.errors import FeatureNotEnabled, NotFound, QuorumqError
@@ -223,8 +223,8 @@ def _row(info: pb.ConnectionInfo) -> dict[str, Any]:
 
 def _consumer_row(one: pb.ConsumerInfo) -> dict[str, Any]:
     row = _row(one.connection) | {"held_messages": None} | as_dict(one)
-    native = ": ".join(filter(None, (one.topic, one.subscription)))
-    queue = one.queue if one.namespace == "default" else f"{one.namespace}/{one.queue}"
+    native = shown_name(": ".join(filter(None, (one.topic, one.subscription))))
+    queue = one.queue if one.namespace == "default" else f"{shown_name(one.namespace)}/{one.queue}"
     source = queue if one.queue else one.group or native
     return row | {"kind": row["kind"].lower().replace("_", " "), "source": source}
 

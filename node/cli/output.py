@@ -34,7 +34,7 @@ FIND_HASHED_NAME = "quorumq.find_hashed_name"
 
 # These fields hold topics, subscriptions or namespaces, or text of the broker that names them.
 _NAME_ENDINGS = ("topic", "topics", "subscription", "subscriptions", "namespace", "resource")
-_TEXT_FIELDS = ("error", "progress", "last_refusal")
+_TEXT_FIELDS = ("error", "progress", "last_refusal", "sources")
 # The `name` of an item with one of these fields is that of a topic or subscription.
 _STORED_NAME_MARKS = ("topic_id", "subscription_id", "partitions")
 _FIGURE_WIDTH_MAX = 15

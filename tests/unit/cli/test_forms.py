@@ -313,7 +313,7 @@ def test_what_is_not_healthy() -> None:
         "node 2 refuses records: its disk has 1.0 MiB free",
         "node 3 gets nothing: it cannot be reached at c:9500 (UNREACHABLE: refused). Check its"
         " peer_advertise",
-        "the clock of node 3 is -501 ms off",
+        "the clock of node 3 is -501ms off",
         "2 partitions have no leader",
         "3 partitions lack a replica that is in sync, on node 1, node 3",
     ]

@@ -115,6 +115,14 @@ export function subscriptionLabel(topic, name) {
     : `${readable(name)} on ${shortName(topic)}`;
 }
 
+/** Returns the name of a topic or subscription as one word for a shell.
+ * @param {string} stored */
+export function commandWord(stored) {
+  const given = readable(stored);
+  // The command line also accepts the stored name, which is safe to paste.
+  return given === stored || /[\p{C}…'\\]/u.test(given) ? stored : `'${given}'`;
+}
+
 /** @typedef {"size" | "duration"} Quantity */
 
 /** Formats a quantity without rounding, so that `parseQuantity` returns the same number.

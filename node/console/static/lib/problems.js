@@ -1,7 +1,15 @@
 // Decides what is wrong and what to do about it. The rules follow `quorumq cluster health` and
 // deploy/alerts.yml.
 
-import { count, duration, enumLabel, plural, shortName, size } from "./format.js";
+import {
+  count,
+  duration,
+  enumLabel,
+  plural,
+  shortName,
+  size,
+  subscriptionLabel,
+} from "./format.js";
 import { href, subscriptionHref, topicHref } from "./router.js";
 import { latest, subscriptionIn } from "./statistics.js";
 
@@ -175,7 +183,7 @@ function* deadLetterProblems({ name, is_dead_letter_topic, dead_letter_records }
 /** @param {Api.SubscriptionStatistics} it
  * @param {Sample[]} samples */
 export function* subscriptionProblems(it, samples) {
-  const name = `${it.name} on ${shortName(it.topic)}`;
+  const name = subscriptionLabel(it.topic, it.name);
   /** @param {string} action
    * @param {string} tab
    * @param {Record<string, string>} [params] */
@@ -203,7 +211,8 @@ export function* subscriptionProblems(it, samples) {
   }
   const backlog = history((old) => old.backlog_records - old.delayed_records);
   const middle = backlog[backlog.length >> 1];
-  if (due > 0 && !it.consumers && !it.leased_records && !it.is_partial) {
+  const isConsumed = it.consumers || it.leased_records || it.polled_partitions;
+  if (due > 0 && !isConsumed && !it.is_partial) {
     yield to("View subscription", "")(
       "warning",
       `${name} has no consumers`,

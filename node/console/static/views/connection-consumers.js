@@ -7,6 +7,7 @@ import { numeric, pager, table, unsortable } from "../components/table.js";
 import { admin } from "../lib/api.js";
 import { addressOf, connectionHref, PROTOCOLS } from "../lib/connections.js";
 import { count, NONE, plural, shortName } from "../lib/format.js";
+import { readable } from "../lib/names.js";
 import { NORMAL_MS, useQuery } from "../lib/query.js";
 import { setParams, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
 import { html } from "../lib/ui.js";
@@ -68,7 +69,9 @@ function sourceCell({ queue, group, topic, subscription }) {
   if (!topic) return twoLines(queue || group, [queue ? "Exclusive queue" : "Consumer group"]);
   if (!subscription) return twoLines(link(topicHref(topic), shortName(topic)), ["Topic"]);
   const target = subscriptionHref(topic, subscription, "consumers");
-  return twoLines(link(target, queue || subscription), [queue ? "Queue" : shortName(topic)]);
+  return twoLines(link(target, queue || readable(subscription)), [
+    queue ? "Queue" : shortName(topic),
+  ]);
 }
 
 /** @type {Column} */

@@ -7,6 +7,7 @@ import { numeric, table } from "../components/table.js";
 import { admin } from "../lib/api.js";
 import { addressOf, PROTOCOLS } from "../lib/connections.js";
 import { count, duration, NONE, rate, size } from "../lib/format.js";
+import { readable } from "../lib/names.js";
 import { NORMAL_MS, useQuery } from "../lib/query.js";
 import { href, navigate } from "../lib/router.js";
 import { html } from "../lib/ui.js";
@@ -60,7 +61,7 @@ function details(it) {
     User: it.user,
     "Client name": it.client_name,
     Library: it.client_library,
-    Namespace: it.namespace,
+    Namespace: readable(it.namespace),
     Connected: when(it.connected_at_ms),
     Heartbeat: it.protocol === "amqp" ? (it.heartbeat_ms ? duration(it.heartbeat_ms) : "Off") : "",
   });

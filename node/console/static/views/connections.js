@@ -9,6 +9,7 @@ import { useTokenPage } from "../components/token-pages.js";
 import { admin } from "../lib/api.js";
 import { isAddress, PROTOCOLS } from "../lib/connections.js";
 import { compact, count, NONE, plural } from "../lib/format.js";
+import { readable } from "../lib/names.js";
 import { NORMAL_MS, useQuery } from "../lib/query.js";
 import { useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
@@ -64,7 +65,7 @@ const COLUMNS = unsortable([
   { label: "State", cell: stateBadge },
   {
     label: "Consumes",
-    cell: (it) => html`<span class="wrapped">${it.sources.join(", ") || NONE}</span>`,
+    cell: (it) => html`<span class="wrapped">${it.sources.map(readable).join(", ") || NONE}</span>`,
   },
   numeric("Held", (/** @type {Api.ConnectionInfo} */ it) => it.held_messages),
   numeric("In/s", (/** @type {Api.ConnectionInfo} */ it) => it.rates.published_messages, compact),

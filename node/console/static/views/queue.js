@@ -18,7 +18,7 @@ import {
   tiles,
 } from "../components/page.js";
 import { settingsTable } from "../components/settings.js";
-import { loaded, notice } from "../components/states.js";
+import { empty, loaded, notice } from "../components/states.js";
 import { subscriptionStatus } from "../components/status.js";
 import { ApiError, routing } from "../lib/api.js";
 import { duration, exactQuantity, plural, qualifiedName, relative } from "../lib/format.js";
@@ -28,6 +28,7 @@ import { href, queueHref, topicHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
 import { latest, subscriptionIn, useSamples } from "../lib/statistics.js";
 import { html } from "../lib/ui.js";
+import { ConsumerTable } from "./connection-consumers.js";
 import { Bindings } from "./routing.js";
 import {
   deadLetterNote,
@@ -129,7 +130,12 @@ function Exclusive({ queue, query, tab: wanted }) {
 
 /** @param {Api.QueueInfo} queue */
 function exclusiveSummary(queue) {
-  return counts(queue, []);
+  const filter = { namespace: queue.namespace, queue: queue.name };
+  const none = empty("queues", "Its connection does not consume it");
+  return [
+    counts(queue, []),
+    card("Consumers", html`<${ConsumerTable} filter=${filter} empty=${none} />`),
+  ];
 }
 
 /** @param {Api.QueueInfo} queue

@@ -7,7 +7,7 @@ import { empty, loaded } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
 import { useTokenPage } from "../components/token-pages.js";
 import { admin } from "../lib/api.js";
-import { count, duration, NONE, plural } from "../lib/format.js";
+import { commandWord, count, duration, NONE, plural } from "../lib/format.js";
 import { NORMAL_MS, useQuery } from "../lib/query.js";
 import { subscriptionHref, traceHref, useRoute } from "../lib/router.js";
 import { can } from "../lib/session.js";
@@ -23,7 +23,7 @@ export function Consumers({ subscription }) {
   const none = empty(
     "subscriptions",
     "No consumers are connected",
-    html`To try the subscription, run ${code(`quorumq consume ${topic} ${name}`)}.`,
+    html`To try the subscription, run ${code(`quorumq consume ${commandWord(topic)} ${commandWord(name)}`)}.`,
   );
   return [
     card("", html`<${ConsumerTable} filter=${{ topic, subscription: name }} empty=${none} />`),
