@@ -27,6 +27,7 @@ import uvloop
 from bench.client_libraries import compare_clients
 from bench.cluster import ClusterFailed
 from bench.compare.command import compare
+from bench.counts.command import counts
 from bench.lines import short, table
 from bench.machine import NoYardstick
 from bench.profiler import NoProfiler, Profiler
@@ -175,6 +176,7 @@ def _scenario(name: str) -> click.Command:
 
 
 main.add_command(compare)
+main.add_command(counts)
 for _name in SCENARIOS:
     main.add_command(_scenario(_name))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -91,6 +92,7 @@ class LaunchedCluster:
         sqs: bool = False,
         kafka: bool = False,
         amqp: bool = False,
+        environment: Mapping[str, str] | None = None,
     ) -> None:
         self.access = self.root_access = BenchAccess()
         self._secure = secure
@@ -99,6 +101,7 @@ class LaunchedCluster:
         self._kafka = kafka
         self._amqp = amqp
         self._nodes = nodes
+        self._environment = dict(environment or {})
         self._settings = dict(settings or {})
         self._process: asyncio.subprocess.Process | None = None
         self._status: dict[str, Any] = {}
@@ -170,6 +173,7 @@ class LaunchedCluster:
             *arguments,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
+            env=os.environ | self._environment,
             limit=_LINE_BYTES_MAX,
             start_new_session=True,  # Ctrl-C is for us: we then close its standard input
         )

@@ -1,0 +1,1 @@
+"""Counts the work that one produce and one job cost in each process."""
