@@ -480,7 +480,8 @@ class PartitionRouter:
             )
         except ControllerUnavailable as error:
             raise RequestRefused("NO_LEADER", str(error)) from error
-        if isinstance(reply, c.CatalogRefused):
+        # The controller may have activated a higher version meanwhile, and then refuses this one.
+        if isinstance(reply, c.CatalogRefused) and self.catalog.counters.machine_version < version:
             if reply.reason == c.CatalogReason.NOT_FOUNDED:
                 raise RequestRefused("NO_LEADER", reply.message)
             raise RequestRefused(

@@ -1,0 +1,14 @@
+"""Tests a request for a machine version that races with the controller's own activation."""
+
+from cluster import features
+from tests.simulation.api.adapters import simulated
+
+
+@simulated(nodes=1)
+async def test_a_request_for_a_version_succeeds_if_a_higher_one_came_first(cluster):
+    (broker,) = cluster.brokers()
+    await cluster.until(
+        lambda: broker.catalog.counters.machine_version == features.MACHINE_VERSION, "version"
+    )
+    await broker.router._raise_cluster_version(features.ROUTING)
+    assert broker.catalog.counters.machine_version == features.MACHINE_VERSION
