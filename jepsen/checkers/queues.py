@@ -122,7 +122,7 @@ class QueueChecker:
             if self._in_order:
                 self._arrivals.setdefault(process, {}).setdefault(row, index)
             is_early = event["time"] < self._due.get(row, 0)
-            # Log time never goes back, so a clock fault has effects after it is healed.
+            # Nodes that restart during a clock fault follow it, which can end delays early.
             if is_early and "clock" in self._faults.attempted:
                 self._is_early_by_clock = True
             elif is_early:
