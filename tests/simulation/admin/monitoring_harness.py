@@ -83,6 +83,9 @@ def shop(
                 await scenario(Shop(cluster, client))
             await cluster.close()
 
-        return lambda: run_simulation(main, seed=1, until_s=3_600)
+        def test() -> None:
+            run_simulation(main, seed=1, until_s=3_600)
+
+        return test
 
     return decorate
