@@ -50,6 +50,8 @@ export function can(action, topic, subscription) {
   if (!identity || identity.unrestricted) return Boolean(identity);
   return identity.acls.some((entry) => {
     const granted = entry.action.replace("ACL_ACTION_", "");
+    // These two do not include DESCRIBE.
+    if (granted === "CREATE" || granted === "IDEMPOTENT_WRITE") return false;
     if (granted !== action && granted !== "ADMIN" && action !== "DESCRIBE") return false;
     if (entry.cluster || topic === undefined) return entry.cluster;
     if (topic === "*") return true;
