@@ -20,6 +20,7 @@ from cluster.controller.model import (
     OperationState,
 )
 from node.admin.moves import MoveChecks
+from node.admin.pending_replication import PendingReplication
 from node.admin.rows import operation_message
 from node.admin.scans import OFFSET_MAX
 from node.consume.dead_letters.selection import SELECTED_RECORDS_MAX, encode_arguments
@@ -52,7 +53,9 @@ class AdminOperations:
         *,
         seen: Callable[[Deadline], Awaitable[pb.GetClusterResponse]],
         moves: MoveChecks,
+        replication: PendingReplication,
     ) -> None:
+        self._replication = replication
         self._moves = moves
         self._cluster = cluster
         self._router = router
@@ -74,6 +77,8 @@ class AdminOperations:
                 self._refuse_another(member)
             register = c.RegisterMember(member=announced)
             await self._access.command(lambda: register, c.MemberRegistered, deadline)
+        # The operation waits only for the replicas that topics are known to lack.
+        await self._replication.raise_due(deadline)
         start = c.StartOperation(kind=OperationKind.ADD_NODE, node_id=request.node_id)
         return pb.AddNodeResponse(operation=await self._start(lambda: start, deadline))
 

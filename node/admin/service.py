@@ -63,14 +63,14 @@ class AdminService:
         subscription_views = SubscriptionViews(router, find_queue)
         added = AddedSubscriptions(router, subscription_views.begin, tasks)
         growth = GrowthDriver(cluster, router, access, added, tasks)
-        self._replication = PendingReplication(cluster, access.catalog, tasks)
+        replication = PendingReplication(cluster, access, tasks)
         self.topics = AdminTopics(cluster, router, access, growth)
         self.metadata = MetadataService(cluster, router, access)
         self.topology = Topology(cluster, access)
         self.cluster = AdminCluster(cluster, router, access, disk=disk, limits=limits)
         moves = MoveChecks(router, access, subscription_views)
         self.operations = AdminOperations(
-            cluster, router, access, seen=self.cluster.seen, moves=moves
+            cluster, router, access, seen=self.cluster.seen, moves=moves, replication=replication
         )
         self.partitions = AdminPartitions(cluster, router, access, offsets=offsets, views=views)
         self.placement = AdminPlacement(cluster, router, access, topics=self.topics, disk=disk)

@@ -13,7 +13,7 @@ from node.cli.cluster import problems_of, warnings_of
 from node.metadata.topics.replication import pending_factor
 from quorumq import Client
 from tests.conformance.delivery_backends import ClusterBackend
-from tests.simulation.admin_harness import play
+from tests.simulation.admin_harness import create, play
 from tests.simulation.backup.harness import BackupScene
 from tests.simulation.cluster import SimCluster
 from tests.simulation.kafka.admin import SET, alter
@@ -23,6 +23,7 @@ from tests.simulation.loop import run_simulation
 from tests.simulation.replication.test_claims import grow
 from tests.simulation.sqs.harness import Sqs
 from tests.simulation.whole.environment import repeatable_process
+from tests.tiers import tiered
 
 
 async def factors(client: Client) -> dict[str, tuple[int, int]]:
@@ -77,6 +78,18 @@ def test_defaults_follow_the_cluster_and_chosen_factors_are_reported() -> None:
             assert (await factors(client))["reset"] == (1, 0)
 
     play(scenario, nodes=1)
+
+
+@pytest.mark.parametrize("seed", tiered(range(12), longer=3))
+def test_adding_the_third_node_ends_only_when_the_topic_has_three_voters(seed: int) -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        await create(cluster, 1, "t")
+        await grow(cluster, 2, 3)
+        catalog = cluster.brokers()[0].catalog
+        (group_id,) = catalog.topic_by_name("default/t").group_ids
+        assert len(catalog.group(group_id).observed.voters) == 3
+
+    play(scenario, nodes=1, seed=seed)
 
 
 @pytest.mark.longer
