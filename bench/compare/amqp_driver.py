@@ -123,10 +123,12 @@ class AmqpDriver:
         return max(map(peak_rss_mb, self.nodes.pids.values()))
 
     @asynccontextmanager
-    async def queue(self) -> AsyncIterator[DrivenQueue]:
-        """Declares a quorum queue with three replicas, and deletes it on exit."""
+    async def queue(self, *, limited: bool = False) -> AsyncIterator[DrivenQueue]:
+        """Declares a quorum queue with three replicas, and deletes it on exit. A `limited` queue
+        has a delivery limit and a message TTL."""
         name = uuid4().hex
-        await DrivenQueue(self._program, self.name, self.nodes.first_url, name).run("declare")
+        anywhere = DrivenQueue(self._program, self.name, self.nodes.first_url, name)
+        await anywhere.run("declare", limited=limited)
         queue = DrivenQueue(self._program, self.name, await self.nodes.leader_url(name), name)
         yield queue
         await queue.run("delete")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 
 from bench.compare.amqp_driver import AmqpDriver, ClientReport, DrivenQueue
 from bench.compare.driver import NamedDriver
@@ -16,6 +17,7 @@ UNCONFIRMED_MAX = 1_000
 
 
 class SinglePublish:
+    name = "single"
     title = "One confirmed publish at a time, p50"
     unit = "ms"
 
@@ -26,6 +28,7 @@ class SinglePublish:
 
 
 class BulkPublish:
+    name = "bulk"
     title = "Confirmed publishing"
     unit = "messages/s"
 
@@ -35,10 +38,14 @@ class BulkPublish:
             return (await queue.run("publish", seconds=seconds, window=UNCONFIRMED_MAX)).rate
 
 
+@dataclass
 class AmqpDrain(WorkerDrain):
+    unit: str = "messages/s"
+    limited: bool = False
+
     async def timed_drain(self, driver: NamedDriver, jobs: int) -> tuple[int, float]:
         assert isinstance(driver, AmqpDriver)
-        async with filled_queue(driver, jobs) as queue:
+        async with filled_queue(driver, jobs, limited=self.limited) as queue:
             report = await self.consume(queue, jobs)
         return report.messages, report.seconds
 
@@ -49,21 +56,36 @@ class AmqpDrain(WorkerDrain):
         )
 
 
+class PollingDrain(AmqpDrain):
+    async def consume(self, queue: DrivenQueue, jobs: int) -> ClientReport:
+        return await queue.run("get", messages=jobs)
+
+
 def one_consumer() -> AmqpDrain:
-    return AmqpDrain("Consume and ack, prefetch 100", 1, 100, "messages/s")
+    return AmqpDrain("large-window", "Consume and ack, prefetch 100", 1, 100)
 
 
 def sixteen_workers() -> AmqpDrain:
-    return AmqpDrain("Consume and ack, 16 workers, prefetch 1", 16, 1, "messages/s")
+    return AmqpDrain("16-workers", "Consume and ack, 16 workers, prefetch 1", 16, 1)
 
 
 def amqp_workloads() -> list[ComparedWorkload]:
-    return [SinglePublish(), BulkPublish(), one_consumer(), sixteen_workers()]
+    limits = "Consume and ack, 16 workers, prefetch 1, delivery limit and TTL"
+    return [
+        SinglePublish(),
+        BulkPublish(),
+        one_consumer(),
+        sixteen_workers(),
+        AmqpDrain("16-workers-limits", limits, 16, 1, limited=True),
+        PollingDrain("get", "basic.get and ack", 1, None),
+    ]
 
 
 @asynccontextmanager
-async def filled_queue(driver: AmqpDriver, messages: int) -> AsyncIterator[DrivenQueue]:
-    async with driver.queue() as queue:
+async def filled_queue(
+    driver: AmqpDriver, messages: int, *, limited: bool = False
+) -> AsyncIterator[DrivenQueue]:
+    async with driver.queue(limited=limited) as queue:
         await queue.run("publish", messages=messages, window=UNCONFIRMED_MAX)
         yield queue
 

@@ -15,20 +15,28 @@ import uvloop
 
 from bench.cluster import ClusterFailed
 from bench.compare.amqp_workloads import CONNECTIONS
-from bench.compare.install import AMQP_PROTOCOL, PEERS, SAME_CLIENT, install, require
+from bench.compare.install import AMQP_PROTOCOL, COMPARISONS, PEERS, SAME_CLIENT, install, require
 from bench.compare.plot import svg
 from bench.compare.report import PLOT_FILE, ComparisonRow, markdown, with_results
-from bench.compare.rounds import compare_with
+from bench.compare.rounds import compare_with, selected_workloads
 from bench.run import measured_commit
 from quorumq import QuorumqError
 
 _FOLDER = click.Path(file_okay=False, resolve_path=True, path_type=Path)
 _PAGE = click.Path(exists=True, dir_okay=False, writable=True, path_type=Path)
 _ISOLATED_VARIABLE = "BENCH_COMPARE_ISOLATED"
+_WORKLOADS = sorted({w.name for peer in COMPARISONS for w in selected_workloads(peer, ())})
 
 
 @click.command(context_settings={"show_default": True})
-@click.argument("peers", nargs=-1, type=click.Choice(list(PEERS)))
+@click.argument("peers", nargs=-1, type=click.Choice(COMPARISONS))
+@click.option(
+    "--workload",
+    "names",
+    multiple=True,
+    type=click.Choice(_WORKLOADS),
+    help="Measure only this workload. Repeat the option for several.",
+)
 @click.option("--rounds", type=click.IntRange(1), default=5, help="Measurements per workload.")
 @click.option("--seconds", type=click.FloatRange(0.1), default=10, help="Length of a measurement.")
 @click.option("--warmup", type=click.FloatRange(0), default=20, help="Length of a warm-up run.")
@@ -38,6 +46,7 @@ _ISOLATED_VARIABLE = "BENCH_COMPARE_ISOLATED"
 @click.option("--report-only", is_flag=True, help="Report the saved results without measuring.")
 def compare(
     peers: tuple[str, ...],
+    names: tuple[str, ...],
     rounds: int,
     seconds: float,
     warmup: float,
@@ -50,9 +59,13 @@ def compare(
 
     `rabbitmq` and `kafka` drive each broker with its own client. `kafka-protocol` drives quorumq
     and Kafka with the same Kafka client, and `amqp-protocol` drives quorumq and RabbitMQ with the
-    same AMQP client.
+    same AMQP client. `floor` is a replicated, flushed write in Python without Raft or a broker.
     """
-    peers = peers or tuple(PEERS)
+    for peer in peers:
+        if not selected_workloads(peer, names):
+            known = ", ".join(workload.name for workload in selected_workloads(peer, ()))
+            raise click.BadParameter(f"{peer} has only {known}", param_hint="--workload")
+    peers = peers or tuple(peer for peer in COMPARISONS if selected_workloads(peer, names))
     if page:
         try:
             with_results(page.read_text("utf-8"), "")
@@ -63,11 +76,11 @@ def compare(
             output.mkdir(parents=True, exist_ok=True)
             if _ISOLATED_VARIABLE not in os.environ:
                 require("unshare", "ip")
-                for peer in peers:
+                for peer in filter(PEERS.__contains__, peers):
                     install(peer, cache)
                 _restart_isolated()
             for peer in peers:
-                _measure(peer, cache, output, rounds, seconds, warmup)
+                _measure(peer, names, cache, output, rounds, seconds, warmup)
         _publish(output, page)
     except (ClusterFailed, QuorumqError, OSError) as error:
         raise click.ClickException(str(error)) from error
@@ -84,27 +97,47 @@ def _restart_isolated() -> NoReturn:
 
 
 def _measure(
-    peer: str, cache: Path, output: Path, rounds: int, seconds: float, warmup_s: float
+    peer: str,
+    names: tuple[str, ...],
+    cache: Path,
+    output: Path,
+    rounds: int,
+    seconds: float,
+    warmup_s: float,
 ) -> None:
     client = " with the same client" if peer in SAME_CLIENT else ""
-    conditions = (
-        f"{PEERS[peer]} against quorumq {measured_commit()}{client} on {os.cpu_count()} cores:"
-        f" `--rounds {rounds} --seconds {seconds:g} --warmup {warmup_s:g}`."
+    title = PEERS.get(peer, "The gRPC floor")
+    selection = "".join(
+        f"--workload {one.name} " for one in selected_workloads(peer, names) if names
     )
-    click.echo(f"Starting {PEERS[peer]}", err=True)
-    comparison = compare_with(peer, cache, rounds=rounds, seconds=seconds, warmup_s=warmup_s)
+    conditions = (
+        f"{title} against quorumq {measured_commit()}{client} on {os.cpu_count()} cores:"
+        f" `{selection}--rounds {rounds} --seconds {seconds:g} --warmup {warmup_s:g}`."
+    )
+    click.echo(f"{title}: starting", err=True)
+    comparison = compare_with(peer, cache, names, rounds=rounds, seconds=seconds, warmup_s=warmup_s)
     rows, memory_mb = uvloop.run(comparison)
     if memory_mb:
         peaks = " and ".join(f"{mb:,.0f} MB ({name})" for name, mb in memory_mb.items())
         load = f" with {CONNECTIONS:,} connections" if peer == AMQP_PROTOCOL else ""
         conditions += f" The peak memory of a node{load} was {peaks}."
-    saved = {"conditions": conditions, "rows": [asdict(row) for row in rows]}
-    (output / f"{peer}.json").write_text(json.dumps(saved, indent=2) + "\n")
+    save_run(output / f"{peer}.json", conditions, rows)
+
+
+def save_run(path: Path, conditions: str, rows: list[ComparisonRow]) -> None:
+    """Replaces the saved rows of the workloads that were measured, and keeps the others."""
+    saved = json.loads(path.read_text()) if path.exists() else {"rows": []}
+    merged = {(row["workload"], row["peer"]): row for row in saved["rows"]}
+    merged |= {(row.workload, row.peer): asdict(row) for row in rows}
+    if len(merged) > len(rows):
+        conditions = f"{saved['conditions']} Later: {conditions}"
+    run = {"conditions": conditions, "rows": list(merged.values())}
+    path.write_text(json.dumps(run, indent=2) + "\n")
 
 
 def _publish(output: Path, page: Path | None) -> None:
     """Reports the latest saved run of every peer, so that peers can be measured separately."""
-    paths = [output / f"{peer}.json" for peer in PEERS]
+    paths = [output / f"{peer}.json" for peer in COMPARISONS]
     runs = [json.loads(path.read_text()) for path in paths if path.exists()]
     if not runs:
         raise click.ClickException(f"{output} contains no results")

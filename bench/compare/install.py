@@ -30,6 +30,8 @@ PEERS = {
 KAFKA_PROTOCOL, AMQP_PROTOCOL = SAME_CLIENT = ("kafka-protocol", "amqp-protocol")
 PEERS[KAFKA_PROTOCOL] = PEERS["kafka"]
 PEERS[AMQP_PROTOCOL] = replace(PEERS["rabbitmq"], client="amqp091-go", client_version="1.17.0")
+FLOOR = "floor"  # This peer is part of the benchmark, so it needs no installation.
+COMPARISONS = (*PEERS, FLOOR)
 AMQP_CLIENT_SOURCES = Path(__file__).with_name("amqp_client")
 
 

@@ -17,17 +17,19 @@ from quorumq import Consumer, Producer, RecordFuture, connect
 class QuorumqDriver:
     name = "quorumq"
 
-    def __init__(self, servers: str) -> None:
+    def __init__(self, servers: str, *, subscribed: bool = True) -> None:
         self._servers = servers
+        self._subscribed = subscribed
 
     @asynccontextmanager
     async def publisher(self, queue: str, *, linger_ms: int) -> AsyncIterator[ConfirmedPublisher]:
         async with await connect(self._servers) as client:
             await client.admin.create_topic(queue, partitions=1, replication_factor=NODES)
             # A RabbitMQ queue is always ready to deliver, so producing pays for a queue here too.
-            await client.admin.create_subscription(
-                queue, SUBSCRIPTION, kind="queue", start="earliest"
-            )
+            if self._subscribed:
+                await client.admin.create_subscription(
+                    queue, SUBSCRIPTION, kind="queue", start="earliest"
+                )
             await whole(client, queue)
             async with client.producer(queue, linger_ms=linger_ms) as producer:
                 yield _Publisher(producer)

@@ -20,6 +20,7 @@ class ComparisonRow:
     peer: str
     ours: list[float]
     theirs: list[float]
+    target: float | None = None  # the lowest relative speed
 
     @property
     def speedups(self) -> list[float]:
@@ -30,13 +31,13 @@ class ComparisonRow:
 
 def markdown(rows: Sequence[ComparisonRow], conditions: Sequence[str]) -> str:
     lines = [
-        "| Workload | Peer | Unit | quorumq | Peer's result | Relative speed |",
-        "|---|---|---|---|---|---|",
+        "| Workload | Peer | Unit | quorumq | Peer's result | Relative speed | Target |",
+        "|---|---|---|---|---|---|---|",
     ]
     for row in rows:
         digits = 2 if row.unit == "ms" else 0
         speed = _spread(row.speedups, 2) + (", **slower**" if median(row.speedups) < 1 else "")
-        figures = (_spread(row.ours, digits), _spread(row.theirs, digits), speed)
+        figures = (_spread(row.ours, digits), _spread(row.theirs, digits), speed, _verdict(row))
         lines.append(f"| {' | '.join((row.workload, row.peer, row.unit, *figures))} |")
     lines += ["", f"![Speed of quorumq relative to each peer]({PLOT_FILE})", ""]
     return "\n".join([*lines, *(f"- {line}" for line in conditions), ""])
@@ -49,6 +50,12 @@ def with_results(page: str, results: str) -> str:
     if not end:
         raise ValueError(f"the page must contain {_BEGIN} followed by {_END}")
     return f"{before}{_BEGIN}\n\n{results}\n{_END}{after}"
+
+
+def _verdict(row: ComparisonRow) -> str:
+    if row.target is None:
+        return ""
+    return f"≥ {row.target:.3g}" + (": **missed**" if median(row.speedups) < row.target else "")
 
 
 def _spread(values: Sequence[float], digits: int) -> str:

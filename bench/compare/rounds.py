@@ -14,8 +14,10 @@ from bench.cluster import ClusterFailed, LaunchedCluster
 from bench.compare.amqp_driver import AmqpDriver, QuorumqAmqpNodes, RabbitmqAmqpNodes
 from bench.compare.amqp_workloads import amqp_workloads, hold_connections
 from bench.compare.driver import NODES, KafkaProtocolDriver, NamedDriver
+from bench.compare.floor_driver import floor_cluster
 from bench.compare.install import (
     AMQP_PROTOCOL,
+    FLOOR,
     KAFKA_PROTOCOL,
     SAME_CLIENT,
     amqp_client_program,
@@ -27,14 +29,21 @@ from bench.compare.listener_nodes import ListenerNodes
 from bench.compare.native_driver import QuorumqDriver
 from bench.compare.rabbitmq_cluster import rabbitmq_cluster, rabbitmq_pids
 from bench.compare.report import ComparisonRow
+from bench.compare.targets import RELATIVE_SPEEDS_MIN
 from bench.compare.workloads import ComparedWorkload, LeaderKill, workloads_for
 
 
+def selected_workloads(peer: str, names: Sequence[str]) -> list[ComparedWorkload]:
+    """Returns the peer's workloads that have these names, or all of them without names."""
+    workloads = amqp_workloads() if peer == AMQP_PROTOCOL else workloads_for(peer)
+    return [workload for workload in workloads if not names or workload.name in names]
+
+
 async def compare_with(
-    peer: str, cache: Path, *, rounds: int, seconds: float, warmup_s: float
+    peer: str, cache: Path, names: Sequence[str], *, rounds: int, seconds: float, warmup_s: float
 ) -> tuple[list[ComparisonRow], dict[str, float]]:
-    """Measures every workload that an installed peer supports. Also returns the peak memory of a
-    node in MB by driver name, for the drivers that know it."""
+    """Measures the named workloads of an installed peer, or all of them. A run of all also returns
+    the peak memory of a node in MB by driver name, for the drivers that know it."""
     task = asyncio.current_task()
     assert task is not None
     for number in (signal.SIGTERM, signal.SIGHUP):  # Cancellation stops the nodes.
@@ -42,16 +51,19 @@ async def compare_with(
     rows = []
     remark = ", same client" if peer in SAME_CLIENT else ""
     async with _drivers(peer, cache) as drivers:
-        for workload in amqp_workloads() if peer == AMQP_PROTOCOL else workloads_for(drivers):
+        for workload in selected_workloads(peer, names):
             if warmup_s and not isinstance(workload, LeaderKill):
                 for driver in drivers:
                     await _measure(workload, driver, warmup_s, "warm-up")
             ours, *others = await alternate(workload, drivers, rounds, seconds)
+            target = RELATIVE_SPEEDS_MIN.get(peer, {}).get(workload.name)
             rows += [
-                ComparisonRow(workload.title, workload.unit, driver.name + remark, ours, theirs)
+                ComparisonRow(
+                    workload.title, workload.unit, driver.name + remark, ours, theirs, target
+                )
                 for driver, theirs in zip(drivers[1:], others, strict=True)
             ]
-        if peer not in SAME_CLIENT:
+        if names or peer not in SAME_CLIENT:
             return rows, {}
         return rows, {driver.name: await _peak_memory_mb(driver) for driver in drivers}
 
@@ -94,13 +106,17 @@ async def _measure(
 @asynccontextmanager
 async def _drivers(peer: str, cache: Path) -> AsyncIterator[list[NamedDriver]]:
     """Starts both clusters and yields their drivers, quorumq's first."""
-    # The drivers are imported late, so that they use the client libraries in the cache.
-    sys.path.insert(0, str(client_folder(peer, cache)))
-    installation = broker_folder(peer, cache)
     is_amqp = peer == AMQP_PROTOCOL
     async with LaunchedCluster(nodes=NODES, kafka=peer == KAFKA_PROTOCOL, amqp=is_amqp) as cluster:
         native = QuorumqDriver(cluster.servers)
         with TemporaryDirectory(prefix=f"bench-{peer}-") as folder:
+            if peer == FLOOR:
+                async with floor_cluster(Path(folder)) as floor:
+                    yield [QuorumqDriver(cluster.servers, subscribed=False), floor]
+                return
+            # The drivers are imported late, so that they use the client libraries in the cache.
+            sys.path.insert(0, str(client_folder(peer, cache)))
+            installation = broker_folder(peer, cache)
             if is_amqp:
                 async with rabbitmq_cluster(installation, Path(folder)) as port:
                     theirs = RabbitmqAmqpNodes(port, rabbitmq_pids(Path(folder)))

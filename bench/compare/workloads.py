@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from time import perf_counter
@@ -18,6 +18,7 @@ from bench.compare.driver import (
     NamedDriver,
     WorkQueueDriver,
 )
+from bench.compare.install import FLOOR, KAFKA_PROTOCOL
 from bench.latencies import back_to_back
 
 _BODY = os.urandom(100)
@@ -30,6 +31,7 @@ _BEFORE_KILL_RECORDS = 20
 
 
 class ComparedWorkload(Protocol):
+    name: str  # for --workload and the targets
     title: str
     unit: str
 
@@ -38,6 +40,7 @@ class ComparedWorkload(Protocol):
 
 
 class BulkProduce:
+    name = "bulk"
     title = "Bulk produce"
     unit = "records/s"
 
@@ -62,6 +65,7 @@ class BulkProduce:
 
 
 class SingleProduce:
+    name = "single"
     title = "One produce at a time, p50"
     unit = "ms"
 
@@ -76,6 +80,7 @@ class SingleProduce:
 class BacklogFetch:
     """Reads each record once, from a backlog that has the same size for every broker."""
 
+    name = "fetch"
     title = "Fetch"
     unit = "records/s"
 
@@ -89,6 +94,7 @@ class BacklogFetch:
 class LeaderKill:
     """Times one record that an open producer sends right after its leader is killed."""
 
+    name = "leader-kill"
     title = "Writes resume after a leader kill"
     unit = "ms"
 
@@ -134,6 +140,7 @@ class DrainTimer:
 class WorkerDrain:
     """Drains a backlog whose size is derived from the broker's previous rate."""
 
+    name: str
     title: str
     workers: int
     prefetch: int | None
@@ -176,18 +183,20 @@ async def backlog(driver: BrokerDriver, records: int) -> AsyncIterator[str]:
         yield queue
 
 
-def workloads_for(drivers: Sequence[NamedDriver]) -> list[ComparedWorkload]:
-    """Returns the workloads that all of the drivers support."""
+def workloads_for(peer: str) -> list[ComparedWorkload]:
+    """Returns the workloads of a comparison that uses Python clients."""
+    if peer == FLOOR:
+        return [SingleProduce()]
     # Latency goes first because its many requests also warm up a JVM for the bulk workload.
     workloads: list[ComparedWorkload] = [SingleProduce(), BulkProduce()]
-    if all(isinstance(driver, KafkaProtocolDriver) for driver in drivers):
+    if peer == KAFKA_PROTOCOL:
         # The kills come last, because a restarted JVM is cold.
         workloads += [BacklogFetch(), LeaderKill()]
-    if all(isinstance(driver, WorkQueueDriver) for driver in drivers):
+    if peer == "rabbitmq":
         workloads += [
-            WorkerDrain("1 worker, prefetch 1", 1, 1),
-            WorkerDrain("16 workers, prefetch 1", 16, 1),
-            WorkerDrain("16 workers, default window or prefetch 100", 16, None),
+            WorkerDrain("1-worker", "1 worker, prefetch 1", 1, 1),
+            WorkerDrain("16-workers", "16 workers, prefetch 1", 16, 1),
+            WorkerDrain("large-window", "16 workers, default window or prefetch 100", 16, None),
         ]
     return workloads
 

@@ -144,6 +144,14 @@ async def _client(
 
 def _build_counters(folder: Path) -> None:
     require("cc")
-    command = ["cc", "-O2", "-shared", "-fPIC", "-o", folder / "counters.so", _HERE / "counters.c"]
+    command = [
+        "cc",
+        "-O2",
+        "-shared",
+        "-fPIC",
+        "-o",
+        f"{folder}/counters.so",
+        f"{_HERE}/counters.c",
+    ]
     if code := subprocess.run(command, check=False).returncode:
         raise ClusterFailed(f"cannot build the counters: cc exited with code {code}")

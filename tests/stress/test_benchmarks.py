@@ -8,6 +8,7 @@ import sys
 
 import pytest
 
+from bench.counts.command import OPERATIONS
 from bench.targets import SCENARIOS
 
 
@@ -16,18 +17,7 @@ from bench.targets import SCENARIOS
 @pytest.mark.parametrize("scenario", SCENARIOS)
 async def test_a_scenario_measures_what_is_asked_and_nothing_fails(scenario: str) -> None:
     small = ["--seconds", "2", "--warmup", "0.5", "--kills", "1", "--scale", "0.02"]
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "bench", scenario, "--json", *small),
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    try:
-        told, errors = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()  # its nodes end with it
-            await process.wait()
-    assert process.returncode == 0, errors.decode()
+    told = await _bench(scenario, "--json", *small)
     lines = [json.loads(line) for line in told.splitlines()]
     assert len(lines) == len(SCENARIOS[scenario].sizes)
     for line in lines:
@@ -38,3 +28,30 @@ async def test_a_scenario_measures_what_is_asked_and_nothing_fails(scenario: str
         assert line["loop_gap_max_ms"] > 0
         machine = line["machine"]
         assert all(machine[figure] > 0 for figure in ("echo_p50_ms", "echo_per_s", "flush_p50_ms"))
+
+
+async def _bench(*arguments: str) -> str:
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "bench", *arguments),
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+    )
+    try:
+        output, errors = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()  # Its nodes end with it.
+            await process.wait()
+    assert process.returncode == 0, errors.decode()
+    return output.decode()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(300)
+async def test_every_operation_is_counted() -> None:
+    output = await _bench("counts", "--operations", "50", "--json")
+    lines = [json.loads(line) for line in output.splitlines()]
+    assert [line.pop("operation") for line in lines] == list(OPERATIONS)
+    for roles in lines:
+        assert roles["leader"]["python_calls"] > roles["follower"]["python_calls"] > 0
+        assert all(counts["allocations"] > 0 for counts in roles.values())

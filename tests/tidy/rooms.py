@@ -317,8 +317,9 @@ ROOMS = (
         "compare",
         ("bench.compare",),
         ("bench", "quorumq"),
-        ("click", "confluent_kafka", "pika", "uvloop"),
+        (*GRPC, "click", "confluent_kafka", "pika", "rocksdict", "uvloop"),
     ),
+    Room("counts", ("bench.counts",), ("bench", "quorumq"), (*GRPC, "aio_pika", "click", "uvloop")),
     Room("checkers", ("jepsen.checkers",), ("jepsen.checkers", "jepsen.history"), pure=True),
     Room(
         "jepsen",

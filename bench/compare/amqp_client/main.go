@@ -21,10 +21,11 @@ var (
 	url      = flag.String("url", "", "URL of the node")
 	queue    = flag.String("queue", "", "name of the queue")
 	seconds  = flag.Float64("seconds", 0, "publish: duration, instead of -messages")
-	messages = flag.Int("messages", 0, "publish, consume: number of messages")
+	messages = flag.Int("messages", 0, "publish, consume, get: number of messages")
 	window   = flag.Int("window", 1, "publish: maximum number of unconfirmed messages")
 	workers  = flag.Int("workers", 1, "consume, hold: number of connections")
 	prefetch = flag.Int("prefetch", 1, "consume, hold: prefetch count of each consumer")
+	limited  = flag.Bool("limited", false, "declare: set a delivery limit and a message TTL")
 )
 
 // result describes the timed part of a command. CPUSeconds covers the whole process.
@@ -39,6 +40,7 @@ var commands = map[string]func(*amqp.Channel) result{
 	"declare": declare,
 	"publish": publish,
 	"consume": consume,
+	"get":     get,
 	"hold":    hold,
 	"delete":  remove,
 }
@@ -47,7 +49,7 @@ func main() {
 	flag.Parse()
 	command := commands[flag.Arg(0)]
 	if command == nil || *url == "" || *queue == "" {
-		fail("usage: amqp-client -url URL -queue NAME [FLAG...] declare|publish|consume|hold|delete")
+		fail("usage: amqp-client -url URL -queue NAME [FLAG...] declare|publish|consume|get|hold|delete")
 	}
 	connection, channel := connect()
 	outcome := command(channel)
@@ -74,11 +76,16 @@ func connect() (*amqp.Connection, *amqp.Channel) {
 }
 
 func declare(channel *amqp.Channel) result {
-	_, err := channel.QueueDeclare(*queue, true, false, false, false, amqp.Table{
+	arguments := amqp.Table{
 		"x-queue-type":                "quorum",
 		"x-quorum-initial-group-size": 3,
 		"x-queue-leader-locator":      "client-local",
-	})
+	}
+	if *limited {
+		arguments["x-delivery-limit"] = 5
+		arguments["x-message-ttl"] = time.Hour.Milliseconds()
+	}
+	_, err := channel.QueueDeclare(*queue, true, false, false, false, arguments)
 	check(err)
 	return result{}
 }

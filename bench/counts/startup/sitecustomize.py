@@ -75,10 +75,11 @@ class Probe:
             name: int.from_bytes(os.read(descriptor, 8), sys.byteorder)
             for name, descriptor in self._tracepoints.items()
         }
+        # asyncio numbers every task that it creates.
+        self._newest_task = loop.create_task(asyncio.sleep(0))
         return counts | {
             "allocations": ctypes.c_ulonglong.in_dll(self._library, "allocations").value,
-            # asyncio numbers every task that it creates.
-            "tasks": int(loop.create_task(asyncio.sleep(0)).get_name().removeprefix("Task-")),
+            "tasks": int(self._newest_task.get_name().removeprefix("Task-")),
             "loop_iterations": _iterations(loop),
             "thread_switches": resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw,
             "cpu_us": 1e6 * time.process_time(),

@@ -1,6 +1,8 @@
 """Tests the parts of `bench compare` that need no peer."""
 
+import json
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from xml.etree import ElementTree
@@ -9,12 +11,13 @@ import pytest
 from click.testing import CliRunner
 
 from bench.cluster import ClusterFailed
-from bench.compare.command import compare
+from bench.compare.command import compare, save_run
 from bench.compare.install import AMQP_CLIENT_SOURCES, AMQP_PROTOCOL, PEERS, install_once
 from bench.compare.plot import svg
 from bench.compare.processes import spawned
 from bench.compare.report import ComparisonRow, markdown, with_results
-from bench.compare.rounds import alternate
+from bench.compare.rounds import alternate, selected_workloads
+from bench.compare.targets import RELATIVE_SPEEDS_MIN
 from bench.compare.workloads import DrainTimer
 from tests.tidy.source import ROOT
 
@@ -24,8 +27,37 @@ LOSS = ComparisonRow("Single", "ms", "C", [3.0], [1.5])
 
 def test_the_table_pairs_rounds_and_marks_higher_latency_as_a_loss() -> None:
     win, loss = markdown([WIN, LOSS], []).splitlines()[2:4]
-    assert win.endswith("| 3,000 (2,000 to 8,000) | 1,000 (1,000 to 3,000) | 2.00 (1.00 to 8.00) |")
-    assert loss == "| Single | C | ms | 3.00 | 1.50 | 0.50, **slower** |"
+    assert win.endswith(
+        "| 3,000 (2,000 to 8,000) | 1,000 (1,000 to 3,000) | 2.00 (1.00 to 8.00) |  |"
+    )
+    assert loss == "| Single | C | ms | 3.00 | 1.50 | 0.50, **slower** |  |"
+
+
+@pytest.mark.parametrize(("target", "shown"), [(0.5, "≥ 0.5"), (1 / 1.6, "≥ 0.625: **missed**")])
+def test_the_table_marks_a_missed_target(target: float, shown: str) -> None:
+    assert markdown([replace(LOSS, target=target)], []).splitlines()[2].endswith(f"| {shown} |")
+
+
+def test_every_target_belongs_to_a_workload() -> None:
+    for peer, targets in RELATIVE_SPEEDS_MIN.items():
+        assert {workload.name for workload in selected_workloads(peer, [*targets])} == {*targets}
+
+
+def test_a_workload_that_the_peer_lacks_is_rejected() -> None:
+    result = CliRunner().invoke(compare, ["floor", "--workload", "get"])
+    assert result.exit_code == 2
+    assert "floor has only single" in result.output
+
+
+def test_a_partial_run_keeps_the_other_saved_rows(tmp_path: Path) -> None:
+    path = tmp_path / "peer.json"
+    save_run(path, "All.", [WIN, LOSS])
+    save_run(path, "One.", [replace(WIN, ours=[1, 2, 3])])
+    saved = json.loads(path.read_text())
+    assert [row["ours"] for row in saved["rows"]] == [[1, 2, 3], LOSS.ours]
+    assert saved["conditions"] == "All. Later: One."
+    save_run(path, "Again.", [WIN, LOSS])
+    assert json.loads(path.read_text())["conditions"] == "Again."
 
 
 def test_the_plot_mirrors_a_win_and_an_equal_loss() -> None:

@@ -1,0 +1,23 @@
+package main
+
+import amqp "github.com/rabbitmq/amqp091-go"
+
+// get drains a backlog with basic.get, and acknowledges each message before it asks for the next.
+func get(channel *amqp.Channel) result {
+	received := newTally(*messages)
+	connection, worker := connect()
+	for count := range *messages + 1 {
+		delivery, found, err := worker.Get(*queue, false)
+		check(err)
+		if found != (count < *messages) {
+			fail("basic.get number %d of a backlog of %d: found is %t", count+1, *messages, found)
+		}
+		if found {
+			check(delivery.Ack(false))
+			received.add(delivery.Body)
+		}
+	}
+	check(connection.Close())
+	expect(channel, 0, 0)
+	return received.wait()
+}
