@@ -19,6 +19,7 @@ from cluster.claims import Claims, MistakenFounding
 from cluster.cluster_time import ClusterTime, SavedTime
 from cluster.controller import commands as c
 from cluster.controller.access import ControllerAccess, ControllerUnavailable
+from cluster.controller.apply_members import refuse_worker
 from cluster.controller.catalog import Catalog
 from cluster.controller.codec import Codec
 from cluster.controller.leader_balance import BalanceOptions, LeaderBalance
@@ -374,7 +375,7 @@ class Cluster:
     def lists_no_peers(self) -> bool:
         """Whether the settings name no other node although the cluster has some. With an empty
         disk, this node would then find its cluster only if a member claims it in time."""
-        return len(self._bootstrap.initial_peers) == 1 < len(self.catalog.members())
+        return len(self._bootstrap.initial_peers) == 1 < len(self.catalog.machines())
 
     def replicas_at_work(self, group: Group) -> int:
         """Counts the voters that are in sync in a group that this node leads."""
@@ -463,6 +464,8 @@ class Cluster:
         """Forwards the registration of a joining node to the controller."""
         if not isinstance(command, c.RegisterMember):
             raise PeerError("BAD_REQUEST", f"{type(command).__name__} is not for unknown peers")
+        if refused := refuse_worker(self.catalog, command.member):
+            return refused
         try:
             return await self.controller.propose(command)
         except ControllerUnavailable as error:

@@ -194,7 +194,7 @@ class Claims:
         except ControllerUnavailable:
             return  # the claim will be repeated
         catalog = self._controller.catalog
-        if len(catalog.members()) > 1:
+        if len(catalog.machines()) > 1:
             return
         is_unused = catalog.is_unused
         if not is_unused:

@@ -63,3 +63,4 @@ KAFKA_CONFIGS: Final = 11  # A topic's settings include its configs as Kafka cli
 PENDING_REPLICATION: Final = 11  # Topics get their replicas when the cluster has grown.
 TIME_CORRECTION: Final = 11  # The wall time of a partition or the catalog can be set back.
 QUEUE_IDLE_MARKS: Final = 11  # A partition knows since when its queues have been unused.
+WORKERS: Final = 11  # A node can consist of several members.

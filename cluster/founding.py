@@ -140,7 +140,7 @@ class Founding:
         """
         assert me.node_id in peers, f"node {me.node_id} is not among its peers {sorted(peers)}"
         self._me = me
-        self._may_found = may_found
+        self._may_found = may_found and not me.parent_id
         self._peers = dict(sorted(peers.items()))
         # Counting pauses instead of time makes a stall of this process count only once.
         self._rounds_min = math.ceil(wait_ms / (1000 * _PAUSE_S)) if len(peers) == 1 else 0
@@ -216,7 +216,9 @@ class Founding:
                 problems.append(f"node {node_id} at {endpoint}: {error}")
         if joined := await self._poll_claimants(problems):
             return joined
-        if not self._may_found:
+        if self._me.parent_id:
+            problems.append("a worker joins through worker 0 of its node")
+        elif not self._may_found:
             problems.append("this node lost its data and belongs to a cluster that it does not see")
         is_founder = self._me.node_id == min(self._peers) and has_waited
         if is_founder and not problems and not self._claimants:

@@ -55,10 +55,10 @@ def refuse_groups(
         return _refused(CatalogReason.BAD_REQUEST, f"{len(assignment)} replicas assigned")
     for node_id in sorted(set(assignment)):
         member = tables.member(node_id)
-        if member is None or member.state != MemberState.ACTIVE:
+        if member is None or not member.takes_replicas:
             return _refused(CatalogReason.STALE, f"node {node_id} is not active")
     for at in range(0, len(assignment), replication_factor):
-        if len(set(assignment[at : at + replication_factor])) != replication_factor:
+        if _shares_a_machine(tables, assignment[at : at + replication_factor]):
             return _refused(CatalogReason.BAD_REQUEST, "two replicas of a partition on one node")
     return None
 
@@ -74,7 +74,7 @@ def refuse_replication(tables: Tables, factor: int, *, added: int) -> CatalogRef
         return _refused(
             CatalogReason.QUOTA, f"the cluster can have {REPLICAS_MAX} replicas at most"
         )
-    if factor > sum(member.state == MemberState.ACTIVE for member in tables.members()):
+    if factor > tables.active_machine_count():
         return _refused(CatalogReason.NOT_ENOUGH_NODES, f"{factor} active nodes are needed")
     return None
 
@@ -197,6 +197,12 @@ def desired_replicas(group: CatalogGroup) -> DesiredReplicas:
     )
 
 
+def least_loaded_worker(tables: Tables, machine_id: int) -> int:
+    """Returns the worker of a member machine that should receive its next replica."""
+    staying = [worker.node_id for worker in tables.workers_of(machine_id) if not worker.is_retiring]
+    return min(staying, key=tables.replica_count_on)
+
+
 def new_replica(tables: Tables, node_id: int) -> Replica:
     return Replica(
         replica_id=tables.take_number("next_replica_id"),
@@ -295,6 +301,8 @@ def _refuse_desired_state(
     everyone = (*voters, *learners)
     if not voters or len(voters) > REPLICATION_FACTOR_MAX or len(set(everyone)) != len(everyone):
         return _refused(CatalogReason.BAD_REQUEST, f"bad replica set {voters}, learners {learners}")
+    if _shares_a_machine(tables, voters):
+        return _refused(CatalogReason.BAD_REQUEST, f"two of the replicas {voters} are on one node")
     if group.group_id != CONTROLLER_GROUP_ID and learners:
         return _refused(CatalogReason.BAD_REQUEST, "only the controller has desired learners")
     if group.group_id == CONTROLLER_GROUP_ID:
@@ -303,6 +311,8 @@ def _refuse_desired_state(
             return _refused(
                 CatalogReason.STALE, f"every member takes part in the controller: {members}"
             )
+        if any(tables.machine_of(node_id) != node_id for node_id in voters):
+            return _refused(CatalogReason.BAD_REQUEST, "only worker 0 votes in the controller")
     before = (*group.desired_nodes(), *(group.node_of(r) for r in group.desired_learners))
     added = [node_id for node_id in everyone if node_id not in before]
     for node_id in added:
@@ -311,11 +321,17 @@ def _refuse_desired_state(
             return _refused(CatalogReason.STALE, f"node {node_id} is no member")
         if group.group_id != CONTROLLER_GROUP_ID and member.state != MemberState.ACTIVE:
             return _refused(CatalogReason.STALE, f"node {node_id} is {member.state.name}")
+        if group.group_id != CONTROLLER_GROUP_ID and member.is_retiring:
+            return _refused(CatalogReason.STALE, f"worker {node_id} is retiring")
     if tables.replica_count + len(added) > REPLICAS_MAX:
         return _refused(
             CatalogReason.QUOTA, f"the cluster has {REPLICAS_MAX} replicas, the maximum"
         )
     return None
+
+
+def _shares_a_machine(tables: Tables, node_ids: tuple[int, ...]) -> bool:
+    return len(set(map(tables.machine_of, node_ids))) != len(node_ids)
 
 
 def _nodes_of(group: CatalogGroup) -> tuple[tuple[int, ...], tuple[int, ...]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster import features
 from cluster.controller.apply_groups import replace_gone_replicas
 from cluster.controller.commands import (
     Announcement,
@@ -21,6 +22,7 @@ from cluster.controller.commands import (
     SetMemberState,
 )
 from cluster.controller.model import (
+    ALL_WORKERS_MAX,
     CONTROLLER_GROUP_ID,
     ENDPOINT_CHARS_MAX,
     MEMBERS_MAX,
@@ -55,8 +57,8 @@ def found(tables: Tables, command: Found) -> CatalogReply:
         return _refused(CatalogReason.BAD_REQUEST, f"node ids not rising: {node_ids}")
     for announcement in command.members:
         problem = _validation_error(announcement)
-        if problem:
-            return _refused(CatalogReason.BAD_REQUEST, problem)
+        if problem or announcement.parent_id:
+            return _refused(CatalogReason.BAD_REQUEST, problem or "only worker 0 can be a founder")
     common = min(member.machine_version_max for member in command.members)
     tables.put(
         replace(
@@ -114,11 +116,18 @@ def register_member(tables: Tables, command: RegisterMember) -> CatalogReply:
             f"features of level {level} are in use, node {announced.node_id} knows those up to"
             f" {announced.feature_level_max}",
         )
+    refused = refuse_worker(tables, announced) or _refuse_taken_id(tables, announced)
+    if refused is not None:
+        return refused
     old = tables.member(announced.node_id)
     if old is None:
-        if len(tables.members()) >= MEMBERS_MAX:
+        if not announced.parent_id and len(tables.machines()) >= MEMBERS_MAX:
             return _refused(
                 CatalogReason.QUOTA, f"the cluster has {MEMBERS_MAX} members, the maximum"
+            )
+        if len(tables.members()) >= ALL_WORKERS_MAX:
+            return _refused(
+                CatalogReason.QUOTA, f"the cluster has {ALL_WORKERS_MAX} workers, the maximum"
             )
         return _join(tables, announced)
     if old.incarnation != announced.incarnation:
@@ -130,9 +139,41 @@ def register_member(tables: Tables, command: RegisterMember) -> CatalogReply:
     return _registered(tables, member, joined=False)
 
 
+def refuse_worker(tables: Tables, announced: Announcement) -> CatalogRefused | None:
+    """Returns why a worker other than worker 0 cannot register yet, or None.
+
+    The member that forwards a registration must check this too, because an older release would
+    apply the command without `parent_id`.
+    """
+    if not announced.parent_id:
+        return None
+    if tables.counters.machine_version < features.WORKERS:
+        return _refused(
+            CatalogReason.OPERATION_CONFLICT,
+            f"several workers need machine version {features.WORKERS}: upgrade all nodes",
+        )
+    parent = tables.member(announced.parent_id)
+    is_gone = tables.is_gone(announced.node_id, announced.incarnation)
+    if (parent is None or parent.parent_id) and not is_gone:
+        return _refused(
+            CatalogReason.NODE_NOT_FOUND, f"the cluster has no node {announced.parent_id}"
+        )
+    return None
+
+
+def _refuse_taken_id(tables: Tables, announced: Announcement) -> CatalogRefused | None:
+    """Keeps an id on one machine for as long as it has replicas, which a new holder inherits."""
+    node_id = announced.node_id
+    machine_id = tables.machine_of(node_id)
+    if machine_id == (announced.parent_id or node_id) or not tables.groups_on(node_id):
+        return None
+    holder = "another node" if machine_id == node_id else f"a worker of node {machine_id}"
+    return _refused(CatalogReason.ALREADY_EXISTS, f"the id {node_id} belongs to {holder}")
+
+
 def set_member_state(tables: Tables, command: SetMemberState) -> CatalogReply:
     member = tables.member(command.node_id)
-    if member is None:
+    if member is None or member.parent_id:
         return _refused(CatalogReason.NODE_NOT_FOUND, f"the cluster has no node {command.node_id}")
     if member.state == command.state:
         return Done()
@@ -147,8 +188,13 @@ def set_member_state(tables: Tables, command: SetMemberState) -> CatalogReply:
         return _refused(
             CatalogReason.NOT_ENOUGH_NODES, f"node {member.node_id} is the only active one"
         )
-    tables.put(replace(member, state=command.state))
+    put_machine_state(tables, member.node_id, command.state)
     return Done()
+
+
+def put_machine_state(tables: Tables, machine_id: int, state: MemberState) -> None:
+    for worker in tables.workers_of(machine_id):
+        tables.put(replace(worker, state=state))
 
 
 def remove_member(tables: Tables, command: RemoveMember) -> CatalogReply:
@@ -157,9 +203,14 @@ def remove_member(tables: Tables, command: RemoveMember) -> CatalogReply:
         if command.incarnation and tables.is_gone(command.node_id, command.incarnation):
             return Done()
         return _refused(CatalogReason.NODE_NOT_FOUND, f"the cluster has no node {command.node_id}")
-    if not _others_active(tables, member.node_id):
+    if member.parent_id:
+        if not command.force and (
+            not member.is_retiring or holds_partitions(tables, member.node_id)
+        ):
+            return _refused(CatalogReason.STALE, f"worker {member.node_id} has not retired")
+    elif not _others_active(tables, member.node_id):
         return _refused(CatalogReason.NOT_ENOUGH_NODES, "the last active node cannot be removed")
-    if not command.force:
+    elif not command.force:
         if member.state != MemberState.DRAINED:
             return _refused(
                 CatalogReason.OPERATION_CONFLICT, f"node {member.node_id} is not drained"
@@ -168,15 +219,19 @@ def remove_member(tables: Tables, command: RemoveMember) -> CatalogReply:
             return _refused(
                 CatalogReason.OPERATION_CONFLICT, f"node {member.node_id} holds replicas"
             )
-    tables.drop(member)
-    add_tombstone(tables, member, removed=True)
+    leaving = tables.workers_of(member.node_id)
+    for worker in leaving:
+        tables.drop(worker)
+        add_tombstone(tables, worker, removed=True)
     controller = tables.group(CONTROLLER_GROUP_ID)
     assert controller is not None, "a founded cluster has its controller group"
-    mine = member.controller_replica_id
-    voters = tuple(r for r in controller.desired if r != mine)
-    learners = tuple(r for r in controller.desired_learners if r != mine)
+    theirs = {worker.controller_replica_id for worker in leaving}
+    voters = tuple(r for r in controller.desired if r not in theirs)
+    learners = tuple(r for r in controller.desired_learners if r not in theirs)
     if not voters:
-        voters, learners = learners[:1], learners[1:]
+        may_vote = {machine.controller_replica_id for machine in tables.machines()}
+        voters = tuple(r for r in learners if r in may_vote)[:1]
+        learners = tuple(r for r in learners if r not in voters)
     # Its partition replicas stay desired until the reconciler has placed them elsewhere. Its
     # controller replica needs no replacement, because every node already has one.
     tables.put(
@@ -228,8 +283,9 @@ def set_feature_level(tables: Tables, command: SetFeatureLevel) -> CatalogReply:
 
 
 def holds_partitions(tables: Tables, node_id: int) -> bool:
-    """Returns whether any incarnation of the node has a desired or observed partition replica."""
-    return any(group.group_id != CONTROLLER_GROUP_ID for group in tables.groups_on(node_id))
+    """Returns whether any incarnation of the node, or of its workers, has a desired or observed
+    partition replica."""
+    return any(tables.replica_count_on(worker.node_id) for worker in tables.workers_of(node_id))
 
 
 def add_tombstone(tables: Tables, member: Member, *, removed: bool) -> None:
@@ -241,6 +297,7 @@ def add_tombstone(tables: Tables, member: Member, *, removed: bool) -> None:
             incarnation=member.incarnation,
             gone_at_ms=tables.counters.wall_ms,
             removed=removed,
+            parent_id=member.parent_id,
         )
     )
 
@@ -249,7 +306,8 @@ def _join(tables: Tables, announced: Announcement) -> CatalogReply:
     """Adds a node id that is not a member: a new node, or a removed one with a new incarnation."""
     replace_gone_replicas(tables, announced.node_id, announced.incarnation)
     replica_id = tables.take_number("next_replica_id")
-    member = _member(tables, announced, replica_id, MemberState.ACTIVE)
+    parent = tables.member(announced.parent_id)
+    member = _member(tables, announced, replica_id, parent.state if parent else MemberState.ACTIVE)
     tables.put(member)
     controller = tables.group(CONTROLLER_GROUP_ID)
     assert controller is not None, "a founded cluster has its controller group"
@@ -272,6 +330,11 @@ def _rejoin_empty(tables: Tables, old: Member, announced: Announcement) -> Catal
     member = _member(tables, announced, replica_id, old.state)
     tables.put(member)
     add_tombstone(tables, old, removed=False)
+    # A machine with an empty disk does not know how many workers it had. Those that it still runs
+    # register again, which ends their retirement.
+    for worker in tables.workers_of(member.node_id):
+        if worker.parent_id == member.node_id:
+            tables.put(replace(worker, is_retiring=True))
     return _registered(tables, member, joined=True)
 
 
@@ -301,6 +364,8 @@ def _member(
         format_max=announced.format_max,
         feature_level_max=announced.feature_level_max,
         joined_at_ms=tables.counters.wall_ms,
+        parent_id=announced.parent_id,
+        is_retiring=announced.is_retiring,
     )
 
 
@@ -313,7 +378,7 @@ def _replica(replica_id: int, announced: Announcement) -> Replica:
 def _others_active(tables: Tables, node_id: int) -> bool:
     return any(
         member.state == MemberState.ACTIVE
-        for member in tables.members()
+        for member in tables.machines()
         if member.node_id != node_id
     )
 
@@ -322,6 +387,10 @@ def _validation_error(announced: Announcement) -> str:
     """Returns why the announcement is invalid, or "" if it is valid."""
     if not 1 <= announced.node_id <= NODE_ID_MAX:
         return f"node_id {announced.node_id} is not in 1..{NODE_ID_MAX}"
+    if announced.parent_id >= announced.node_id:
+        return f"worker {announced.node_id} cannot belong to node {announced.parent_id}"
+    if announced.is_retiring and not announced.parent_id:
+        return "worker 0 cannot retire"
     if not 1 <= len(announced.incarnation) <= 64:
         return "incarnation must have 1 to 64 characters"
     for endpoint in (announced.peer_endpoint, announced.advertised):

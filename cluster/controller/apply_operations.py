@@ -8,8 +8,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from cluster.controller.apply_groups import refuse_replication, set_desired_replicas
-from cluster.controller.apply_members import remove_member, set_member_state
+from cluster.controller.apply_groups import (
+    least_loaded_worker,
+    refuse_replication,
+    set_desired_replicas,
+)
+from cluster.controller.apply_members import put_machine_state, remove_member, set_member_state
 from cluster.controller.commands import (
     CatalogReason,
     CatalogRefused,
@@ -96,8 +100,8 @@ def finish_operation(tables: Tables, command: FinishOperation) -> CatalogReply:
     _end(tables, operation, command.state, reason=command.reason, message=command.message)
     if command.state == OperationState.CANCELLED and operation.kind in EMPTYING:
         member = tables.member(operation.node_id)
-        if member is not None and member.state != MemberState.ACTIVE:
-            tables.put(replace(member, state=MemberState.ACTIVE))
+        if member is not None and not member.parent_id and member.state != MemberState.ACTIVE:
+            put_machine_state(tables, member.node_id, MemberState.ACTIVE)
     return Done()
 
 
@@ -125,14 +129,15 @@ def _start_drain_or_removal(tables: Tables, command: StartOperation) -> CatalogR
             if _has_removed(operation, command):  # a retry after a lost reply
                 return _started(operation)
     member = tables.member(command.node_id)
-    if member is None:
+    removes = command.kind == OperationKind.REMOVE_NODE
+    # A single worker can only be given up, after the loss of its directory.
+    if member is None or (member.parent_id and not (removes and command.force)):
         return _refused(CatalogReason.NODE_NOT_FOUND, f"the cluster has no node {command.node_id}")
     if command.incarnation not in ("", member.incarnation):
         return _refused(
             CatalogReason.OPERATION_CONFLICT,
             f"node {member.node_id} came back meanwhile, as a new one: it was left as it is",
         )
-    removes = command.kind == OperationKind.REMOVE_NODE
     superseded = [
         running
         for running in tables.running_operations()
@@ -170,7 +175,7 @@ def _start_move(tables: Tables, command: StartOperation) -> CatalogReply:
         )
     group = tables.group(owner.group_ids[command.partition])
     assert group is not None, f"{owner.name} lacks partition {command.partition}"
-    nodes = group.desired_nodes()
+    nodes = tuple(map(tables.machine_of, group.desired_nodes()))
     if command.node_id not in nodes or command.to_node_id in nodes:
         wrong = (
             f"node {command.to_node_id} has a replica already"
@@ -180,13 +185,16 @@ def _start_move(tables: Tables, command: StartOperation) -> CatalogReply:
         where = ", ".join(map(str, nodes))
         return _refused(CatalogReason.BAD_REQUEST, f"{wrong}: they are on nodes {where}")
     target = tables.member(command.to_node_id)
-    if target is None:
+    if target is None or target.parent_id:
         return _refused(
             CatalogReason.NODE_NOT_FOUND, f"the cluster has no node {command.to_node_id}"
         )
     if target.state != MemberState.ACTIVE:
         return _refused(CatalogReason.OPERATION_CONFLICT, f"node {target.node_id} is not active")
-    moved = tuple(command.to_node_id if n == command.node_id else n for n in nodes)
+    worker = least_loaded_worker(tables, target.node_id)
+    moved = tuple(
+        worker if tables.machine_of(n) == command.node_id else n for n in group.desired_nodes()
+    )
     done = set_desired_replicas(
         tables, SetDesiredReplicas(group_id=group.group_id, generation=0, node_ids=moved)
     )

@@ -58,7 +58,7 @@ class CatalogCommand:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Announcement:
-    """A node's description of itself when it founds or joins a cluster."""
+    """A node's description of itself when it founds or joins a cluster. See model.Member."""
 
     node_id: int
     incarnation: str
@@ -70,6 +70,8 @@ class Announcement:
     machine_version_max: int = features.MACHINE_VERSION
     format_max: int = 0
     feature_level_max: int = 0
+    parent_id: int = 0
+    is_retiring: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,7 +99,7 @@ class RegisterMember(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetMemberState(CatalogCommand):
-    """Changes a member's state, as the transitions in apply_members.py allow. It is idempotent."""
+    """Changes a machine's state, as the transitions in apply_members.py allow. It is idempotent."""
 
     node_id: int
     state: MemberState
@@ -105,7 +107,8 @@ class SetMemberState(CatalogCommand):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveMember(CatalogCommand):
-    """Removes a node, which must be DRAINED and empty unless `force` is set.
+    """Removes a machine with all its workers, or one worker other than worker 0. Unless `force` is
+    set, the machine must be DRAINED, or the worker retiring, and neither may hold replicas.
 
     `incarnation` guards against removing a successor, and "" matches any. A repeat succeeds if that
     incarnation is already gone.

@@ -3,6 +3,10 @@
 Rows are immutable. A change replaces a row, so a checkpoint in progress keeps a consistent view
 while the catalog advances. Group, replica and operation numbers come from counters and are never
 reused.
+
+A `node_id` identifies a member, which is one process. A node with several workers is several
+members. Where the difference matters, the node as a whole is called a machine, and has the id of
+its worker 0.
 """
 
 from __future__ import annotations
@@ -17,7 +21,8 @@ CONTROLLER_GROUP_ID = 1
 
 # These limits decide whether a command is rejected with QUOTA, so all replicas must agree on them.
 # They are constants of the machine version, not node settings.
-MEMBERS_MAX = 64
+MEMBERS_MAX = 64  # machines
+ALL_WORKERS_MAX = 512  # members, over all machines
 PARTITIONS_MAX = 20_000  # groups, excluding the controller
 REPLICATION_FACTOR_MAX = 7
 REPLICAS_MAX = 100_000  # over all groups
@@ -117,6 +122,10 @@ class Member:
     It announces the machine versions that it supports for the catalog and partitions, its newest
     data format and its highest feature level. `advertised` is passed to other nodes and is opaque
     to this package.
+
+    `parent_id` is the id of worker 0 on a machine's other workers, and otherwise 0. All workers of
+    a machine have the same `state`. A worker that `is_retiring` passes its replicas to the others,
+    and is then removed.
     """
 
     node_id: int
@@ -132,6 +141,17 @@ class Member:
     format_max: int = 0
     feature_level_max: int = 0
     joined_at_ms: int = 0
+    parent_id: int = 0
+    is_retiring: bool = False
+
+    @property
+    def machine_id(self) -> int:
+        """The node id that users know."""
+        return self.parent_id or self.node_id
+
+    @property
+    def takes_replicas(self) -> bool:
+        return self.state == MemberState.ACTIVE and not self.is_retiring
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -147,6 +167,7 @@ class GoneMember:
     incarnation: str
     gone_at_ms: int
     removed: bool
+    parent_id: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -271,7 +271,7 @@ def _plan_controller_voters(catalog: Catalog, view: ClusterView) -> list[c.Catal
             eligible=member.state == MemberState.ACTIVE,
             alive=member.node_id not in view.dead,
         )
-        for member in members
+        for member in catalog.machines()
     ]
     voters = controller_voters(candidates, group.desired_nodes())
     learners = tuple(m.node_id for m in members if m.node_id not in voters)

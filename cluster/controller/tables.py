@@ -19,6 +19,7 @@ from cluster.controller.model import (
     GoneMember,
     GroupOwner,
     Member,
+    MemberState,
     Operation,
     OperationState,
     Replica,
@@ -78,7 +79,9 @@ class Tables:
         self._node_replicas: dict[int, dict[int, int]] = {}
         self._preferred: dict[int, int] = {}
         self._unsettled: dict[int, None] = {}
+        self._former_parents: dict[int, int] = {}
         self._members.follow(self._node_changed)
+        self._gone.follow(self._gone_changed)
         self._groups.follow(self._group_changed)
         self.changed = False
         self._notified_version = 0
@@ -124,6 +127,25 @@ class Tables:
         """Returns all members, ordered by node id."""
         return self._members.sorted_rows()
 
+    def machines(self) -> list[Member]:
+        """Returns worker 0 of each machine, ordered by node id."""
+        return [member for member in self.members() if not member.parent_id]
+
+    def active_machine_count(self) -> int:
+        return sum(member.state == MemberState.ACTIVE for member in self.machines())
+
+    def machine_of(self, node_id: int) -> int:
+        """Returns the machine of a present or former member. An unknown id is returned as it is."""
+        member = self._members.rows.get(node_id)
+        if member is None:
+            return self._former_parents.get(node_id) or node_id
+        return member.machine_id
+
+    def workers_of(self, node_id: int) -> list[Member]:
+        """Returns the members of a machine, with worker 0 first. For the id of another worker, it
+        returns that worker alone."""
+        return [m for m in self.members() if node_id in (m.node_id, m.parent_id)]
+
     def is_current(self, node_id: int, incarnation: str) -> bool:
         """Returns whether this is the node's current incarnation."""
         member = self._members.rows.get(node_id)
@@ -132,6 +154,9 @@ class Tables:
     def is_gone(self, node_id: int, incarnation: str) -> bool:
         """Returns whether this incarnation was removed or replaced by a later one."""
         return (node_id, incarnation) in self._gone_by_identity
+
+    def gone_members(self) -> list[GoneMember]:
+        return list(self._gone.rows.values())
 
     def was_member(self, node_id: int) -> bool:
         """Returns whether the node is or has been a member."""
@@ -155,6 +180,16 @@ class Tables:
         """Returns the groups with a replica on any incarnation of the node, ordered by id."""
         numbers = sorted(set(self._node_replicas.get(node_id, {}).values()))
         return [self._groups.rows[number] for number in numbers]
+
+    def groups_on_machine(self, node_id: int) -> list[CatalogGroup]:
+        """Like `groups_on`, but includes the node's present and former workers."""
+        numbers = {
+            group_id
+            for holder, held in self._node_replicas.items()
+            if node_id in (holder, self.machine_of(holder))
+            for group_id in held.values()
+        }
+        return [self._groups.rows[number] for number in sorted(numbers)]
 
     def replicas_on(self, node_id: int, incarnation: str) -> list[tuple[CatalogGroup, Replica]]:
         """Returns the replicas that this incarnation should hold, ordered by replica id."""
@@ -246,6 +281,15 @@ class Tables:
         for row in (old, new):
             if row is not None:
                 self._changed_nodes[row.node_id] = None
+
+    def _gone_changed(self, old: GoneMember | None, new: GoneMember | None) -> None:
+        """Indexes the latest tombstone of each id. The oldest tombstones are dropped first."""
+        if new is not None:
+            self._former_parents[new.node_id] = new.parent_id
+        elif old is not None and all(
+            row is old or row.node_id != old.node_id for row in self._gone.rows.values()
+        ):
+            del self._former_parents[old.node_id]
 
     def _group_changed(self, old: CatalogGroup | None, new: CatalogGroup | None) -> None:
         if old is not None:
