@@ -34,6 +34,7 @@ from google_crc32c import value as crc32c
 from cluster.interfaces import PeerError
 from cluster.peer_tls import PeerTls, PeerTlsError
 from cluster.tls_stream import TlsFailed, TlsStream, starts_like_tls
+from cluster.worker_address import Preamble
 
 logger = logging.getLogger(__name__)
 
@@ -379,6 +380,7 @@ async def connect(
     timeout_s: float,
     on_damage: Callable[[], None] = lambda: None,
     tls: PeerTls | None = None,
+    worker: int = 0,
 ) -> Frames:
     """Connects to the first address that accepts, allowing `timeout_s` for each. Raises PeerError
     UNREACHABLE."""
@@ -387,9 +389,10 @@ async def connect(
     for address in addresses:
         frames = Frames(on_damage=on_damage)
         protocol = tls.dial_peer(frames) if tls is not None and tls.dials_with_tls else frames
+        first = Preamble(protocol, worker) if worker else protocol
         try:
             async with asyncio.timeout(timeout_s):
-                await loop.create_connection(partial(_itself, protocol), address, port)
+                await loop.create_connection(partial(_itself, first), address, port)
         except TimeoutError:
             last_error = f"{address}:{port} did not take the connection"
         except (OSError, OverflowError) as error:
@@ -416,7 +419,10 @@ async def _finish_handshake(frames: Frames, endpoint: str) -> None:
     except ConnectionError:
         if isinstance(frames.why_lost, TlsFailed):
             raise PeerTlsError(endpoint, frames.why_lost) from None
-        cause = "it closed the connection during the handshake; it may have no tls_cert_file"
+        cause = (
+            "it closed the connection during the handshake; it may have no tls_cert_file, or the"
+            " worker may be down"
+        )
         raise PeerTlsError(endpoint, cause) from None
     except asyncio.CancelledError:
         frames.abort()

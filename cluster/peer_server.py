@@ -28,6 +28,7 @@ from cluster.peer_tls import PeerTls, check_node_id
 from cluster.tasks import FailureReader, TaskGroup
 from cluster.v1 import peer_pb2 as pb
 from cluster.wire import decode_catch_up_request, decode_stream_request, encode_chunk
+from cluster.worker_address import certified_id
 
 logger = logging.getLogger(__name__)
 
@@ -88,11 +89,7 @@ class PeerServer:
         """Starts listening and returns the port. Raises OSError if the address is unavailable."""
         host, port = address_of(endpoint)
         loop = asyncio.get_running_loop()
-
-        def new_connection() -> asyncio.Protocol:
-            frames = Frames(connected=self._connected, on_damage=self._on_damage)
-            return frames if self._tls is None else self._tls.accept_peer(frames, _TLS_REQUIRED)
-
+        new_connection = self._new_connection
         if host == "::":  # all interfaces; asyncio would exclude IPv4
             dual = socket.has_dualstack_ipv6()
             sock = socket.create_server(
@@ -103,6 +100,25 @@ class PeerServer:
             self._server = await loop.create_server(new_connection, host, port, backlog=_BACKLOG)
         bound: int = self._server.sockets[0].getsockname()[1]
         return bound
+
+    def adopt(self, connection: socket.socket) -> None:
+        """Serves a connection that another process has accepted."""
+        if self._closed:
+            connection.close()
+        else:
+            self._tasks.start(self._adopt(connection), name="adopt")
+
+    async def _adopt(self, connection: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await loop.connect_accepted_socket(self._new_connection, connection)
+        except OSError:  # The peer has already gone.
+            connection.close()
+
+    def _new_connection(self) -> asyncio.Protocol:
+        frames = Frames(connected=self._connected, on_damage=self._on_damage)
+        return frames if self._tls is None else self._tls.accept_peer(frames, _TLS_REQUIRED)
 
     async def close(self) -> None:
         """Stops listening and closes all connections. Everything received has been delivered. It is
@@ -142,7 +158,7 @@ class PeerServer:
         self._pending_handshakes.pop(frames).cancel()
         try:
             hello = decode_hello(frame)
-            check_node_id(frames.tls, hello.node_id)
+            check_node_id(frames.tls, certified_id(hello.node_id, hello.endpoint))
         except (ValueError, PeerError) as error:
             if isinstance(error, PeerError):
                 logger.warning("refused the peer at %s: %s", frames.peer_address(), error.message)

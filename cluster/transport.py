@@ -30,6 +30,7 @@ from cluster.tls_stream import TlsFailed
 from cluster.v1 import calls_pb2
 from cluster.v1 import peer_pb2 as pb
 from cluster.wire import decode_chunk, encode_catch_up_request, encode_envelopes
+from cluster.worker_address import certified_id, split_endpoint
 
 logger = logging.getLogger(__name__)
 
@@ -185,16 +186,22 @@ class TcpTransport:
         """Connects and sends the Hello. Raises PeerError UNREACHABLE or WRONG_NODE."""
         is_stream = purpose == pb.PURPOSE_STREAM
         timeout_s = STREAM_CONNECT_TIMEOUT_S if is_stream else CONNECT_TIMEOUT_S
+        address, worker = split_endpoint(endpoint)
         try:
-            host, port = address_of(endpoint)
+            host, port = address_of(address)
         except ValueError as error:
             raise PeerError("UNREACHABLE", f"{endpoint!r} is no address: {error}") from None
         addresses = await self._lookups.addresses(host)
         frames = await connect(
-            addresses, port, timeout_s=timeout_s, on_damage=self._on_damage, tls=self._tls
+            addresses,
+            port,
+            timeout_s=timeout_s,
+            on_damage=self._on_damage,
+            tls=self._tls,
+            worker=worker,
         )
         try:
-            check_node_id(frames.tls, node_id)
+            check_node_id(frames.tls, certified_id(node_id, endpoint))
         except PeerError:
             frames.abort()
             raise
@@ -219,11 +226,12 @@ def _cause_of(trouble: PeerError) -> str:
 
 
 def _greeter_of(greeting: bytes) -> int:
-    """Returns the id that a node claims in its greeting, or 0. The caller dialed it by address."""
+    """Returns the node id that a greeting claims, or 0. The caller dialed the peer by address."""
     try:
-        return calls_pb2.GreetResponse.FromString(greeting).member.node_id
+        member = calls_pb2.GreetResponse.FromString(greeting).member
     except DecodeError as error:
         raise PeerError("CORRUPT", f"no answer to {GREET_METHOD}: {error}") from error
+    return certified_id(member.node_id, member.peer_endpoint)
 
 
 class _PeerLink:

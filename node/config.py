@@ -19,10 +19,11 @@ import os
 import re
 import tomllib
 from collections.abc import Callable, Mapping
-from dataclasses import Field, dataclass, field, fields
+from dataclasses import Field, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
+from cluster.worker_address import WORKER_ID_STEP, worker_endpoint
 from node.config_values import (
     ValueRefused,
     parse_bytes,
@@ -38,6 +39,7 @@ from node.config_values import (
     port_of,
     show,
 )
+from node.workers.cpus import usable_cpus
 
 ENVIRONMENT_PREFIX = "QUORUMQ_"
 AUTH_MODES = ("disabled", "permissive", "required")
@@ -52,6 +54,9 @@ LOG_FORMATS = ("json", "console")
 LOG_LEVELS = ("debug", "info", "warning", "error")
 WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
 NODE_ID_MAX = (1 << 31) - 1
+WORKERS_MAX = 32
+WORKERS_DIRECTORY = "workers"
+_PORT_MAX = 65_535
 _NO_PATH = Path()
 
 
@@ -112,6 +117,15 @@ def _parse_switch(value: object) -> bool:
     return word in ("true", "1")
 
 
+def _parse_workers(value: object) -> int:
+    word = str(value).strip().lower()
+    if word == "auto":
+        return min(usable_cpus(), WORKERS_MAX)
+    if not re.fullmatch(r"[0-9]{1,2}", word) or not 1 <= int(word) <= WORKERS_MAX:
+        raise ValueRefused(f"{value!r} is neither auto nor a number from 1 to {WORKERS_MAX}")
+    return int(word)
+
+
 def _parse_account(value: object) -> str:
     account = str(value).strip()  # TOML reads an unquoted id as a number.
     if not re.fullmatch(r"[0-9]{12}", account):
@@ -144,6 +158,14 @@ class NodeConfig:
     zone: str = _text(
         "", "Failure domain, such as a rack. Replicas are spread across zones.", shown="none"
     )
+    workers: int = _setting(
+        1,
+        _parse_workers,
+        "Number of worker processes, from 1 to 32, or `auto` for one per available CPU. Memory and"
+        " connection limits apply to each worker.",
+    )
+    # This is no setting. In the result of `for_worker`, `node_id` is the worker's member id.
+    worker: int = 0
 
     # --- network
     listen: str = _endpoint("127.0.0.1:9400", "Listen address for client connections.")
@@ -505,13 +527,45 @@ class NodeConfig:
         check(self)
 
     @property
+    def machine_id(self) -> int:
+        """Returns the node id that users and certificates know, which all workers share."""
+        return self.node_id - self.worker * WORKER_ID_STEP
+
+    def for_worker(self, worker: int) -> NodeConfig:
+        """Returns the configuration of one of this node's workers. Raises ConfigError."""
+        if not worker:
+            return self
+        member_id = self.node_id + worker * WORKER_ID_STEP
+        endpoint = worker_endpoint(self.peer_advertise, worker)
+        return replace(
+            self,
+            worker=worker,
+            node_id=member_id,
+            data_dir=self.data_dir / WORKERS_DIRECTORY / str(worker),
+            peer_advertise=endpoint,
+            peers={self.node_id: self.peer_advertise, member_id: endpoint},
+            kafka_listen=_port_after(self, "kafka_listen", worker),
+            kafka_advertise=_port_after(self, "kafka_advertise", worker),
+        )
+
+    @property
     def protocol_endpoints(self) -> dict[str, str]:
         """Returns the advertised address of each enabled protocol, by name."""
         enabled = (name for name in PROTOCOLS if getattr(self, f"{name}_listen"))
         return {name: getattr(self, f"{name}_advertise") for name in enabled}
 
 
-SETTINGS: tuple[Field[Any], ...] = fields(NodeConfig)
+SETTINGS: tuple[Field[Any], ...] = tuple(one for one in fields(NodeConfig) if one.metadata)
+
+
+def _port_after(config: NodeConfig, name: str, worker: int) -> str:
+    """Returns a worker's own address in the range of ports that starts at the setting `name`."""
+    endpoint: str = getattr(config, name)
+    if not endpoint:
+        return ""
+    if (port := port_of(endpoint) + worker) > _PORT_MAX:
+        raise ConfigError(name, f"worker {worker} would need port {port}")
+    return f"{endpoint.rpartition(':')[0]}:{port}"
 
 
 def default_of(name: str) -> Any:
@@ -630,6 +684,7 @@ def check(config: NodeConfig) -> None:
     _check_sizes(config)
     _check_tls(config)
     _check_auth(config)
+    _check_workers(config)
 
 
 def _missing(name: str) -> ConfigError:
@@ -686,6 +741,19 @@ def _check_peers(config: NodeConfig) -> None:
         seen[endpoint] = node_id
     if config.advertise == config.peer_advertise:
         raise ConfigError("advertise", f"{config.advertise} is the same as peer_advertise")
+
+
+def _check_workers(config: NodeConfig) -> None:
+    if config.worker:
+        return
+    if config.workers > 1 and config.node_id >= WORKER_ID_STEP:
+        raise ConfigError("workers", f"more than one needs a node_id below {WORKER_ID_STEP}")
+    for worker in range(1, config.workers):
+        try:
+            config.for_worker(worker)
+        except ConfigError as error:
+            problem = f"each worker takes the next port after kafka_listen, but {error}"
+            raise ConfigError("workers", problem) from None
 
 
 def _check_sizes(config: NodeConfig) -> None:

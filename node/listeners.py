@@ -43,12 +43,13 @@ class _ListenerKind(NamedTuple):
     server: str
     label: str  # This names the port in TLS errors.
     serves: str
+    is_per_worker: bool = False  # Its clients must reach a particular worker.
 
 
 _LISTENERS = {
     "http": _ListenerKind("http.adapter:HttpAdapter", "HTTP API", "the HTTP API and the console"),
     "sqs": _ListenerKind("sqs.listener:SqsServer", "SQS", "the Amazon SQS API"),
-    "kafka": _ListenerKind("kafka.server:KafkaServer", "Kafka", "the Kafka protocol"),
+    "kafka": _ListenerKind("kafka.server:KafkaServer", "Kafka", "the Kafka protocol", True),
     "amqp": _ListenerKind("amqp.server:AmqpServer", "AMQP", "AMQP 0-9-1"),
 }
 
@@ -56,9 +57,21 @@ _LISTENERS = {
 class OptionalListeners:
     """Owns the listeners that a node's settings enable."""
 
-    def __init__(self, config: NodeConfig, open_files_max: int) -> None:
+    def __init__(
+        self,
+        config: NodeConfig,
+        open_files_max: int,
+        *,
+        is_worker: bool = False,
+        is_retiring: bool = False,
+    ) -> None:
+        """A worker shares its ports with the others. A retiring one only opens its own."""
+        self._is_worker = is_worker
         self._endpoints: dict[str, str] = {
-            name: endpoint for name in _LISTENERS if (endpoint := getattr(config, f"{name}_listen"))
+            name: endpoint
+            for name, kind in _LISTENERS.items()
+            if (endpoint := getattr(config, f"{name}_listen"))
+            and (kind.is_per_worker or not is_retiring)
         }
         self._adapters: dict[str, ListenerAdapter] = {}
         self._limits: dict[str, int] = {}
@@ -81,7 +94,8 @@ class OptionalListeners:
             kind = _LISTENERS[name]
             accept_tls = None if tls is None else partial(tls.accept_api, port=kind.label)
             server_class = pkgutil.resolve_name(f"node.protocols.{kind.server}")
-            port = Port(limit, accept_tls, ProxyPolicy.of(parts.config, name))
+            is_shared = self._is_worker and not kind.is_per_worker
+            port = Port(limit, accept_tls, ProxyPolicy.of(parts.config, name), is_shared)
             self._adapters[name] = server_class(parts, port)
 
     async def start(self) -> None:

@@ -38,7 +38,8 @@ class LocalCluster:
     With `secure`, the nodes require TLS and authentication. Connect with `client_options`. With
     `http`, each node serves the HTTP API and the console at its `http_url`. With `sqs`, each node
     serves the Amazon SQS API at its `sqs_url`. With `kafka`, Kafka clients connect to
-    `kafka_bootstrap`. With `amqp`, each node serves AMQP 0-9-1 at its `amqp_url`."""
+    `kafka_bootstrap`. With `amqp`, each node serves AMQP 0-9-1 at its `amqp_url`. Each node
+    runs `workers` worker processes."""
 
     def __init__(
         self,
@@ -52,12 +53,16 @@ class LocalCluster:
         sqs: bool = False,
         kafka: bool = False,
         amqp: bool = False,
+        workers: int = 1,
     ) -> None:
         # Set it before the end to look at what a temporary cluster left behind.
         self.keep_files = base_dir is not None or bool(os.environ.get("QUORUMQ_KEEP_FILES"))
         self.base_dir = base_dir or Path(tempfile.mkdtemp(prefix="quorumq-"))
         self.base_dir.mkdir(parents=True, exist_ok=True)
         self._settings = dict(settings or {})
+        if workers != 1:
+            self._settings["workers"] = workers
+        self._workers = workers
         self._last_id = nodes
         self._environment = dict(environment or {})
         self.secure = secure
@@ -86,10 +91,21 @@ class LocalCluster:
         if (missing := count - len(ports)) > 0:
             # The ports of nodes that do not run yet would pass for free.
             files = (_PORTS_FILE, *(path.name for path in self.base_dir.glob(f"*-{_PORTS_FILE}")))
-            saved = {port for file in files for port in self._saved_ports(file)}
-            ports += [port for port in free_ports(missing + len(saved)) if port not in saved]
+            saved = {
+                port + offset
+                for file in files
+                for port in self._saved_ports(file)
+                for offset in range(self._span(file))
+            }
+            span = self._span(name)
+            found = free_ports(missing + 2 * len(saved), span=span)
+            ports += [port for port in found if saved.isdisjoint(range(port, port + span))]
             (self.base_dir / name).write_text(" ".join(map(str, ports[:count])))
         return ports[:count]
+
+    def _span(self, name: str) -> int:
+        """Returns how many ports in a row a node takes. Kafka takes one for each worker."""
+        return self._workers if name == f"kafka-{_PORTS_FILE}" else 1
 
     def _saved_ports(self, name: str) -> list[int]:
         path = self.base_dir / name
@@ -201,6 +217,10 @@ class LocalCluster:
     def kill(self, node_id: int) -> None:
         """SIGKILL; returns when the process is gone."""
         self.nodes[node_id].kill()
+
+    def kill_worker(self, node_id: int, worker: int) -> None:
+        """Kills one worker of a node with SIGKILL. Its supervisor starts it again."""
+        self.nodes[node_id].kill_worker(worker)
 
     def pause(self, node_id: int) -> None:
         """SIGSTOP."""

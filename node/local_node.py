@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import random
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
@@ -20,7 +22,7 @@ import grpc.aio
 from grpc_health.v1 import health_pb2
 
 from node import config
-from node.cli.serve import PARENT_VARIABLE
+from node.workers.parent import PARENT_VARIABLE, WORKER_MODULE
 
 SERVICE = "quorumq.v1.MessagingService"  # its health = sees a controller's leader, holds no drain
 _LAST_LINES = 12
@@ -33,9 +35,10 @@ class NodeEnded(Exception):
     """The process ended while something was expected of it."""
 
 
-def free_ports(count: int) -> list[int]:
+def free_ports(count: int, *, span: int = 1) -> list[int]:
     """Ports on loopback that nobody listens on, outside the range of which the kernel gives ports
-    to connections: a node that is down for a while finds its port free when it comes back."""
+    to connections: a node that is down for a while finds its port free when it comes back. Each
+    is the first of `span` free ports in a row."""
     try:
         highest = int(_EPHEMERAL_RANGE.read_text().split()[0])
     except (OSError, ValueError):
@@ -53,8 +56,9 @@ def free_ports(count: int) -> list[int]:
     ports: list[int] = []
     source = random.SystemRandom()
     for _ in range(100 * count):
-        port = source.choice(candidates)
-        if port not in ports and is_free(port):
+        port = source.choice(candidates[: len(candidates) - span + 1])
+        is_apart = all(abs(port - other) >= span for other in ports)
+        if is_apart and all(map(is_free, range(port, port + span))):
             ports.append(port)
             if len(ports) == count:
                 return ports
@@ -69,6 +73,21 @@ def is_free(port: int) -> bool:
         except OSError:
             return False
         return True
+
+
+def _process_status(pid: int) -> list[str]:
+    """Returns the state, the parent's id and further fields, or nothing if there is no process."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
+    except OSError:
+        return []
+
+
+def _wait_until_dead(pids: Iterable[int]) -> None:
+    """Waits for killed processes that are not children of this one, and may remain as zombies."""
+    for pid in pids:
+        while _process_status(pid)[:1] not in ([], ["Z"]):
+            time.sleep(0.005)
 
 
 class LocalNode:
@@ -143,6 +162,27 @@ class LocalNode:
         assert self._process is not None, f"node {self.node_id} was never started"
         return self._process.pid
 
+    def worker_pids(self) -> dict[int, int]:
+        """Returns the process id of each running worker, by its number. A node without a
+        supervisor is its own worker 0."""
+        if not self.is_running:
+            return {}
+        found: dict[int, int] = {}
+        for process in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):  # The process has ended.
+                if _process_status(int(process.name))[1:2] == [str(self.pid)]:
+                    *_, module, worker, _ = ["", "", *(process / "cmdline").read_text().split("\0")]
+                    if module == WORKER_MODULE:
+                        found[int(worker)] = int(process.name)
+        is_supervised = found or self.settings.get("workers", 1) not in (1, "1")
+        return dict(sorted(found.items())) if is_supervised else {0: self.pid}
+
+    def kill_worker(self, worker: int) -> None:
+        """Sends SIGKILL to one worker and waits for its end. The supervisor starts it again."""
+        pid = self.worker_pids()[worker]
+        os.kill(pid, signal.SIGKILL)
+        _wait_until_dead([pid])
+
     def command_line(self) -> list[str]:
         settings = {"node_id": self.node_id, "data_dir": self.data_dir, **self.settings}
         flags = [f"{config.flag_of(name)}={value}" for name, value in settings.items()]
@@ -170,19 +210,28 @@ class LocalNode:
         )
 
     def kill(self) -> None:
-        """SIGKILL, if it runs; returns when the process is gone."""
-        self._signal(signal.SIGKILL)
+        """SIGKILL, if it runs; returns when the process and its workers are gone."""
+        workers = self.worker_pids() if (self.data_dir / config.WORKERS_DIRECTORY).exists() else {}
+        self._signal_all(signal.SIGKILL)
         if self._process is not None:
             self._process.wait()
+        _wait_until_dead(workers.values())
 
     def terminate(self) -> None:
         self._signal(signal.SIGTERM)
 
     def pause(self) -> None:
-        self._signal(signal.SIGSTOP)
+        self._signal_all(signal.SIGSTOP)
 
     def resume(self) -> None:
-        self._signal(signal.SIGCONT)
+        self._signal_all(signal.SIGCONT)
+
+    def _signal_all(self, number: signal.Signals) -> None:
+        """Includes the workers, which are in the node's process group."""
+        if self.is_running and os.getpgid(self.pid) == self.pid:
+            os.killpg(self.pid, number)
+        else:
+            self._signal(number)
 
     def _signal(self, number: signal.Signals) -> None:
         if self._process is not None:

@@ -15,9 +15,10 @@ import signal
 import time
 from functools import partial
 from importlib.metadata import version
-from typing import Any
+from typing import Any, Protocol
 
 import grpc
+from prometheus_client.core import Metric
 
 from cluster.api import (
     Bootstrap,
@@ -50,7 +51,7 @@ from node.metadata.objects.endpoints import await_advertised
 from node.metadata.topics.topic_settings import FEATURE_LEVEL
 from node.observability import logs
 from node.observability.counters import NodeCounters, watch_loop
-from node.observability.exposition import MetricsServer, Sources
+from node.observability.exposition import MetricsServer, Sources, read_metrics
 from node.observability.health import Health
 from node.partition.commands import NewerMachineVersion
 from node.produce.service import ProduceLimits
@@ -76,9 +77,10 @@ from node.storage.engine import EngineSettings
 from node.storage.folder import FORMAT_VERSION, ROOM_TO_OPEN_BYTES, SPILL, DataFolder, FolderLimits
 from node.storage.reclaim import ReclaimOptions
 from node.storage.spill_files import SpillFolder
-from node.tls.certificates import TlsFileError, hosts_of
+from node.tls.certificates import hosts_of
 from node.tls.exposure import exposure_warnings, host_warnings
 from node.tls.terminator import TlsTerminator
+from node.tls_setup import load_tls
 
 logger = logging.getLogger(__name__)
 
@@ -106,12 +108,30 @@ class SystemClock:
         return time.monotonic_ns() // 1_000_000
 
 
+class Supervision(Protocol):
+    """Connects a Node that runs as a worker to its supervisor (node/workers/worker.py)."""
+
+    is_retiring: bool
+    lock: int  # This descriptor holds the lock of the node's data directory.
+
+    def attach(self, node: Node | None) -> None:
+        """Names the Node that the process runs now."""
+
+    def is_node_ready(self) -> bool: ...
+
+    async def await_catalog(self, node: Node) -> None:
+        """Returns when a Node that has found its cluster may open the ports for clients."""
+
+
 class Node:
     """`start` returns when the node serves; `stopped` ends when it must stop, with the error that
     forces it to or None."""
 
-    def __init__(self, config: NodeConfig) -> None:
+    def __init__(self, config: NodeConfig, supervision: Supervision | None = None) -> None:
         self.config = config
+        self._supervision = supervision
+        self._is_worker = supervision is not None
+        self._is_retiring = supervision is not None and supervision.is_retiring
         self.clock = SystemClock()
         self.random = random.Random(secrets.randbits(64))
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -121,12 +141,19 @@ class Node:
         self.services: Services | None = None
         self.counters = NodeCounters()
         self.transport: TcpTransport
-        self._peer_server: PeerServer
-        self._health = Health(config.ready_delay_ms / 1000)
-        self._tls = _load_tls(config)
+        self.peer_server: PeerServer | None = None
+        self._sources: Sources | None = None
+        self.health = Health(
+            config.ready_delay_ms / 1000, lambda: supervision is None or supervision.is_node_ready()
+        )
+        self._tls = load_tls(config)
+        if self._tls is not None and not config.worker:
+            _warn_of_hosts(config, self._tls)
         self._proxy = ProxyPolicy.of(config, "grpc")
         open_files_max = raise_open_files_limit()
-        self._listeners = OptionalListeners(config, open_files_max)
+        self._listeners = OptionalListeners(
+            config, open_files_max, is_worker=self._is_worker, is_retiring=self._is_retiring
+        )
         self._connections_max = client_connections_max(
             open_files_max,
             config.connections_max,
@@ -143,7 +170,7 @@ class Node:
     async def start(self) -> None:
         """Raises StartupError."""
         config = self.config
-        folder = self.folder = _open_folder(config)
+        folder = self.folder = _open_folder(config, self._supervision)
         if folder.lost_durable_data:
             logger.critical(
                 "durable data was lost, this node rejoins as a new incarnation: %s",
@@ -170,7 +197,7 @@ class Node:
             counters=self.counters,
             options=_service_options(config, self._connections_max),
         )
-        self._peer_server = PeerServer(
+        peer_server = PeerServer(
             broker.cluster,
             identity,
             on_failure=self._task_failed,
@@ -186,12 +213,16 @@ class Node:
         # Before it has found its cluster, which may take long: a supervisor must see that it lives.
         await self._show_metrics(broker, folder, watch, services)
         self._listeners.prepare(self._server_parts(broker, services), self._tls)
-        await self._listen_to_peers(config.peer_listen)
+        self.peer_server = peer_server
+        if not self._is_worker:  # A supervisor accepts the connections of its workers.
+            await _listen_to_peers(peer_server, config.peer_listen)
         try:
             await broker.start()
         except (StorageError, OSError, UnknownMachineVersion, NotAMember) as error:
             self._failed(error)
             return
+        if self._supervision is not None:
+            await self._supervision.await_catalog(self)
         await self._serve_clients(services)
         self._tasks.start(watch.run(), name="disk watch")
         self._report_health(broker)
@@ -211,7 +242,7 @@ class Node:
     def _report_health(self, broker: Broker) -> None:
         node_id, endpoints = self.config.node_id, self.config.protocol_endpoints
         advertised = partial(await_advertised, broker.router.catalog, node_id, endpoints)
-        self._tasks.start(self._health.follow(broker.cluster, advertised), name="health")
+        self._tasks.start(self.health.follow(broker.cluster, advertised), name="health")
 
     def _broker(self, folder: DataFolder, identity: Identity) -> Broker:
         config = self.config
@@ -242,7 +273,7 @@ class Node:
         bootstrap = Bootstrap(
             me=_announcement(config, folder.incarnation),
             initial_peers=dict(config.peers),
-            may_found=folder.former_cluster_id is None,
+            may_found=folder.former_cluster_id is None and not config.worker,
             new_cluster_id=lambda: secrets.token_hex(16),
             bind_cluster=bind_cluster,
         )
@@ -250,9 +281,13 @@ class Node:
 
     async def _serve_clients(self, services: Services) -> None:
         await self._listeners.start()
+        if self._is_retiring:
+            return
         note_starters(asyncio.get_running_loop())
         options = server_options(
-            calls_max=self.config.calls_max, connections_max=self._connections_max
+            calls_max=self.config.calls_max,
+            connections_max=self._connections_max,
+            is_shared=self._is_worker,
         )
         server = grpc.aio.server(options=options)
         if self._tls or self._proxy:
@@ -270,7 +305,7 @@ class Node:
         self._tasks.start(clients.run(), name="gRPC connections")
         handlers = services.handlers(origin_of, clients.client_of)
         server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(handlers))
-        self._health.add_to(server)
+        self.health.add_to(server)
         await self._serve(server, self.config.listen)
 
     def _server_parts(self, broker: Broker, services: Services) -> ServerParts:
@@ -295,20 +330,21 @@ class Node:
     async def _show_metrics(
         self, broker: Broker, folder: DataFolder, watch: DiskWatch, services: Services
     ) -> None:
-        if not self.config.metrics_listen:
-            return
-        sources = Sources(
+        sources = self._sources = Sources(
+            node_id=self.config.machine_id,
             cluster=broker.cluster,
             catalog=broker.catalog,
             counters=self.counters,
             engine=folder.engine,
             replicas=broker.replicas.all,
-            is_ready=lambda: self._health.is_ready,
+            is_ready=lambda: self.health.is_ready,
             disk_full=lambda: watch.full,
             inflight_bytes=lambda: services.inflight_bytes,
             held_requests=lambda: services.held_requests,
             tls=self._tls,
         )
+        if self._is_worker or not self.config.metrics_listen:
+            return
         self._metrics = MetricsServer(sources, self._tls)
         try:
             await self._metrics.start(self.config.metrics_listen)
@@ -317,11 +353,18 @@ class Node:
                 "metrics_listen", self.config.metrics_listen, error
             ) from error
 
+    async def metric_families(self) -> list[Metric]:
+        """Returns the metrics of this process, or none while its database is closed."""
+        if self._sources is None:
+            return []
+        registry = await read_metrics(self._sources)
+        return [] if self._sources is None else list(registry.collect())
+
     async def stop(self) -> None:
         """Hand over, end calls, close the disk. Safe after a failure and after half a start."""
         grace_s = 0.0 if self.failure.done() else self.config.grace_ms / 1000
         if self.services is not None and self.broker is not None:
-            await self._health.drain(delay_s=self.config.shutdown_delay_ms / 1000 if grace_s else 0)
+            await self.health.drain(delay_s=self.config.shutdown_delay_ms / 1000 if grace_s else 0)
             self.services.start_draining()
             self._listeners.start_draining()
             self.broker.cluster.start_draining()
@@ -334,12 +377,14 @@ class Node:
         await self._tasks.cancel_and_wait()
         if self._spill is not None:
             await self._spill.close()
+        self._sources = None
         if self._metrics is not None:
             await self._metrics.close()
         if self.broker is not None:
             await self.broker.stop(grace_s=grace_s)
             await self.transport.close()
-            await self._peer_server.close()
+        if self.peer_server is not None:
+            await self.peer_server.close()
         if self.folder is not None:
             self.folder.close()
 
@@ -354,19 +399,15 @@ class Node:
             self._grpc_socket.close()
             self._grpc_socket = None
 
-    async def _listen_to_peers(self, endpoint: str) -> None:
-        try:
-            await self._peer_server.listen(endpoint)
-        except OSError as error:
-            raise startup.listen_failure("peer_listen", endpoint, error) from error
-
     async def _serve(self, server: grpc.aio.Server, endpoint: str) -> None:
         try:
             if self._relay is None:
                 await bind(server, endpoint)
             else:
                 self._grpc_socket = PrivateSocket(server, self.config.data_dir)
-                await self._relay.listen(endpoint, self._grpc_socket.path)
+                await self._relay.listen(
+                    endpoint, self._grpc_socket.path, is_shared=self._is_worker
+                )
         except OSError as error:
             raise startup.listen_failure("listen", endpoint, error) from error
         await server.start()
@@ -384,27 +425,39 @@ class Node:
             self.failure.set_result(error)
 
 
-async def run(config: NodeConfig) -> int:
+async def _listen_to_peers(peer_server: PeerServer, endpoint: str) -> None:
+    try:
+        await peer_server.listen(endpoint)
+    except OSError as error:
+        raise startup.listen_failure("peer_listen", endpoint, error) from error
+
+
+async def run(config: NodeConfig, supervision: Supervision | None = None) -> int:
     """Serves until a signal or a failure, and returns the exit code. Raises StartupError.
 
-    A second signal ends the process at once. A node that finds its data corrupt quarantines it and
-    restarts as a new incarnation, so that it never votes with less than it acknowledged.
+    A second signal ends the process at once; for a worker, the supervisor does that. A node that
+    finds its data corrupt quarantines it and restarts as a new incarnation, so that it never votes
+    with less than it acknowledged.
     """
     loop = asyncio.get_running_loop()
     signalled = asyncio.Event()
 
     def on_signal() -> None:
-        if signalled.is_set():
+        if signalled.is_set() and supervision is None:
             raise SystemExit(startup.EXIT_FAILED)
         signalled.set()
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, on_signal)
-    for warning in exposure_warnings(config):
+    loop.add_signal_handler(signal.SIGTERM, on_signal)
+    if supervision is None:
+        loop.add_signal_handler(signal.SIGINT, on_signal)
+    attach = supervision.attach if supervision else lambda _: None
+    for warning in () if config.worker else exposure_warnings(config):
         logger.warning("%s", warning)
     while True:
-        node = Node(config)
+        node = Node(config, supervision)
+        attach(node)
         error = await _run_until(node, signalled)
+        attach(None)
         rejoins = None
         if isinstance(error, MistakenFounding) and error.is_unused:
             rejoins = error.claimed_by
@@ -414,7 +467,7 @@ async def run(config: NodeConfig) -> int:
         del node  # with the engine's files, which whoever still reads them keeps locked
         gc.unfreeze()
         gc.collect()
-        folder = _open_folder(config)
+        folder = _open_folder(config, supervision)
         folder.set_aside(reason, rejoins=rejoins)
         folder.close()
     if error is None:
@@ -519,22 +572,16 @@ def broker_options(config: NodeConfig) -> BrokerOptions:
     )
 
 
-def _load_tls(config: NodeConfig) -> TlsTerminator | None:
-    if config.tls_cert_file is None:
-        return None
-    try:
-        tls = TlsTerminator(config)
-    except TlsFileError as error:
-        raise startup.BadTlsFiles(f"cannot set up TLS: {error}") from None
+def _warn_of_hosts(config: NodeConfig, tls: TlsTerminator) -> None:
     for warning in host_warnings(config, hosts_of(tls.material.certificate)):
         logger.warning("%s", warning)
-    return tls
 
 
-def _open_folder(config: NodeConfig) -> DataFolder:
+def _open_folder(config: NodeConfig, supervision: Supervision | None) -> DataFolder:
     return DataFolder.open(
         config.data_dir,
         node_id=config.node_id,
+        lock=supervision.lock if supervision and not config.worker else None,
         limits=FolderLimits(
             disk_free_bytes_min=config.disk_free_bytes_min,
             ballast_bytes=config.disk_ballast_bytes,

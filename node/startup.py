@@ -27,6 +27,13 @@ class BadTlsFiles(StartupError):
     reason = "CONFIG"
 
 
+class BadWorkers(StartupError):
+    """The workers that the settings or the data directory call for cannot run here."""
+
+    exit_code = EXIT_CONFIG
+    reason = "CONFIG"
+
+
 class PortInUse(StartupError):
     exit_code = 10
     reason = "PORT_IN_USE"

@@ -201,7 +201,7 @@ def _port_in_use(port: int, owner: str) -> failures.CommandFailed:
 class DevSupervisor:
     """Starts the nodes, reports their exits, and stops them on a signal.
 
-    If this process is killed, the kernel kills the nodes (see `serve.PARENT_VARIABLE`).
+    If this process is killed, the kernel kills the nodes (see node/workers/parent.py).
     """
 
     def __init__(self, nodes: list[LocalNode], *, is_temporary: bool) -> None:

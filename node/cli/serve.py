@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
-import signal
-import sys
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
@@ -16,16 +13,15 @@ import uvloop
 from node import config, startup
 from node.cli import failures, signals
 from node.observability import logs
+from node.workers.parent import die_with_parent
 
-# Set by node/local_cluster.py to its own process id: the node then dies with it.
-PARENT_VARIABLE = "QUORUMQ_LAUNCHER_PID"
-_PR_SET_PDEATHSIG = 1
 _METAVARS = {
     "ms": "DURATION",
     "bytes": "SIZE",
     "listen": "HOST:PORT",
     "advertise": "HOST:PORT",
     "max": "INTEGER",
+    "workers": "N|auto",
 }
 
 
@@ -75,24 +71,24 @@ def command(config_file: Path | None, **flags: str | None) -> int:
         raise failures.CommandFailed("CONFIG", str(error), exit_code=startup.EXIT_CONFIG) from None
     # Nothing is open until `run` has installed the handlers that stop the node gracefully.
     signals.succeed_on_signal()
-    _die_with_launcher()
+    die_with_parent()
     logs.configure(
         node_id=settings.node_id, log_format=settings.log_format, log_level=settings.log_level
     )
-    from node.server import run  # after the checks: it imports the whole broker
-
     try:
-        return uvloop.run(run(settings))
+        return uvloop.run(_main(settings))
     except startup.StartupError as error:
         raise failures.CommandFailed(error.reason, str(error), exit_code=error.exit_code) from error
 
 
-def _die_with_launcher() -> None:
-    """The kernel kills us when the thread that started us ends. A launcher that died before we
-    asked for that shows by our having another parent."""
-    launcher = os.environ.get(PARENT_VARIABLE)
-    if launcher is None:
-        return
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != int(launcher):
-        sys.exit(failures.OTHER)
+def _main(settings: config.NodeConfig) -> Coroutine[Any, Any, int]:
+    """The imports are slow, so they come after the checks, and a supervisor skips the broker's."""
+    from node.workers.directories import has_workers
+
+    if settings.workers > 1 or has_workers(settings.data_dir):
+        from node.workers.supervisor import supervise
+
+        return supervise(settings)
+    from node.server import run
+
+    return run(settings)

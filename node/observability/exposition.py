@@ -23,12 +23,13 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from cluster.api import Cluster
+from cluster.worker_address import certified_id
 from node.metadata.catalog import TopicCatalog
 from node.metadata.topics.replication import fragile_topics
 from node.observability.counters import Histogram, NodeCounters
 from node.observability.replica_metrics import gauge, replica_metrics
 from node.observability.tls_metrics import tls_metrics
-from node.protocols.http.monitoring import MonitoringPort
+from node.protocols.http.monitoring import MonitoringPort, node_page
 from node.replica.local import LocalReplica
 from node.storage.engine import RocksEngine
 from node.tls.terminator import TlsTerminator
@@ -39,6 +40,7 @@ from quorumq.v1 import errors_pb2
 class Sources:
     """The parts that are read; `is_ready` is what /readyz says."""
 
+    node_id: int  # A worker has a different id as a member of the cluster.
     cluster: Cluster
     catalog: TopicCatalog
     counters: NodeCounters
@@ -88,7 +90,7 @@ class NodeCollector(Collector):
             "This node's id and version. The value is always 1.",
             labels=["node_id", "version"],
         )
-        info.add_metric([str(cluster.node_id), version("quorumq-server")], 1)
+        info.add_metric([str(sources.node_id), version("quorumq-server")], 1)
         yield info
         yield gauge(
             "ready",
@@ -114,8 +116,8 @@ class NodeCollector(Collector):
             "1 while this node hears from the other node, else 0.",
             labels=["peer_id"],
         )
-        for node_id in cluster.peers:
-            alive.add_metric([str(node_id)], cluster.is_alive(node_id))
+        for node_id, members in _other_nodes(sources).items():
+            alive.add_metric([str(node_id)], all(map(cluster.is_alive, members)))
         yield alive
         yield from _membership(sources)
         yield gauge(
@@ -193,15 +195,26 @@ _ROCKSDB = (
 )
 
 
+def _other_nodes(sources: Sources) -> dict[int, list[int]]:
+    """Returns the member ids of each other node's workers."""
+    nodes: dict[int, list[int]] = {}
+    for member_id in sources.cluster.peers:
+        member = sources.catalog.member(member_id)
+        node_id = certified_id(member_id, member.peer_endpoint) if member else member_id
+        if node_id != sources.node_id:
+            nodes.setdefault(node_id, []).append(member_id)
+    return nodes
+
+
 def _membership(sources: Sources) -> Iterator[Metric]:
     foreign = GaugeMetricFamily(
         "quorumq_peer_foreign",
         "1 while a node of another cluster answers at the other node's address, else 0.",
         labels=["peer_id"],
     )
-    for node_id in sources.cluster.peers:
-        occupant = sources.cluster.occupant(node_id)
-        foreign.add_metric([str(node_id)], occupant is not None and occupant.has_cluster)
+    for node_id, members in _other_nodes(sources).items():
+        occupants = map(sources.cluster.occupant, members)
+        foreign.add_metric([str(node_id)], any(one and one.has_cluster for one in occupants))
     yield foreign
     yield gauge(
         "fragile_topics",
@@ -332,20 +345,16 @@ class MetricsServer:
         await self._port.close()
 
     async def _page(self, path: str) -> tuple[int, bytes]:
-        if path == "/metrics":
-            return 200, await self._metrics()
-        if path == "/healthz":
-            return 200, b"ok\n"
-        if path == "/readyz":
-            if self._sources.is_ready():
-                return 200, b"ready\n"
-            return 503, b"sees no controller's leader, or is being drained\n"
-        return 404, b"there is /metrics, /healthz and /readyz\n"
+        return await node_page(path, lambda: self._sources.is_ready(), self._metrics)
 
     async def _metrics(self) -> bytes:
-        sources = self._sources
-        of_replicas = await replica_metrics(sources.cluster, sources.catalog, sources.replicas())
-        registry = CollectorRegistry(auto_describe=False)
-        registry.register(NodeCollector(sources, of_replicas))
-        ProcessCollector(registry=registry)  # process_cpu_seconds_total and the like
-        return generate_latest(registry)
+        return generate_latest(await read_metrics(self._sources))
+
+
+async def read_metrics(sources: Sources) -> CollectorRegistry:
+    """Returns the metrics of this process. They must be collected at once."""
+    of_replicas = await replica_metrics(sources.cluster, sources.catalog, sources.replicas())
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(NodeCollector(sources, of_replicas))
+    ProcessCollector(registry=registry)  # process_cpu_seconds_total and the like
+    return registry

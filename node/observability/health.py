@@ -35,7 +35,11 @@ _LOOK_AGAIN_S = 1.0
 
 
 class Health:
-    def __init__(self, ready_delay_s: float = 0.0) -> None:
+    def __init__(
+        self, ready_delay_s: float = 0.0, is_node_ready: Callable[[], bool] = lambda: True
+    ) -> None:
+        """`is_node_ready` is what a supervisor says of all its workers."""
+        self._is_node_ready = is_node_ready
         self._ready_delay_s = ready_delay_s
         self._servicer = health.HealthServicer()
         self._draining = False
@@ -79,5 +83,10 @@ class Health:
 
     async def _say(self, is_well: bool) -> None:
         self.is_ready = is_well and not self._draining
+        await self.publish()
+
+    async def publish(self) -> None:
+        """Updates the gRPC health status. Call it when `is_node_ready` has changed."""
         for service in _SERVICES:
-            await self._servicer.set(service, _SERVING if self.is_ready else _NOT_SERVING)
+            is_serving = self.is_ready and self._is_node_ready()
+            await self._servicer.set(service, _SERVING if is_serving else _NOT_SERVING)

@@ -24,7 +24,12 @@ LIKE_LINES_MAX, LIKE_LINES_S = 100, 10
 
 
 def configure(
-    *, node_id: int, log_format: str, log_level: str, stream: TextIO | None = None
+    *,
+    node_id: int,
+    log_format: str,
+    log_level: str,
+    stream: TextIO | None = None,
+    worker: int | None = None,
 ) -> None:
     """For the whole process; again = anew."""
     shared: list[Processor] = [
@@ -32,7 +37,7 @@ def configure(
         structlog.stdlib.add_log_level,
         structlog.stdlib.add_logger_name,
         structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
-        _node_id_adder(node_id),
+        _node_id_adder(node_id, worker),
         structlog.processors.StackInfoRenderer(),
     ]
     if log_format == "json":
@@ -116,9 +121,11 @@ class _BurstFilter(logging.Filter):
         return count < LIKE_LINES_MAX
 
 
-def _node_id_adder(node_id: int) -> Processor:
+def _node_id_adder(node_id: int, worker: int | None) -> Processor:
     def add(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
         event["node_id"] = node_id
+        if worker is not None:
+            event["worker"] = worker
         return event
 
     return add

@@ -7,6 +7,7 @@
     logs-before-open/  see engine.py; remains only after a failed open
     ballast            reserved space, released so that a node with a full disk can start
     spill/             see spill_files.py; emptied at every open
+    workers/<k>/       the folder of worker k, laid out like this one; see node/workers
     set-aside-<n>/     quarantined data, with the cause in reason.txt
 
 If durable data was lost, the rest is set aside, and is never used again or deleted. The node
@@ -24,18 +25,20 @@ import os
 import secrets
 import shlex
 import shutil
+import time
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from cluster.interfaces import LostDurableData, StorageError, shown
-from node.config import default_of
+from node.config import WORKERS_DIRECTORY, default_of
 from node.startup import (
     DataFolderInUse,
     DataFolderUnusable,
     MigrationRequired,
     NewerFormat,
     NoDiskRoom,
+    StartupError,
     WrongDataFolder,
 )
 from node.storage.durability import has_legacy_layout, sync_directory
@@ -45,7 +48,9 @@ _log = logging.getLogger(__name__)
 
 # Format 1 names two layouts: that of b8c6abc, which needs a migration, and that of the releases up
 # to 5c4ed57, which opens as it is. Format 2 is the latter, plus the command AdvanceVersion.
-FORMAT_VERSION = 2
+# Format 3 is format 2 with the folders of workers, which older releases would ignore.
+FORMAT_VERSION = 3
+_FORMAT_WITHOUT_WORKERS = 2
 _LOCK, _IDENTITY, ENGINE, MARK = "lock", "identity.json", "engine", "durable.mark"
 _PRESERVED_LOGS, _BALLAST, _SET_ASIDE = "logs-before-open", "ballast", "set-aside-"
 SPILL, _TEMPORARY = "spill", ".new"
@@ -58,8 +63,10 @@ _OWN_FILES = (
     _PRESERVED_LOGS,
     _BALLAST,
     _BALLAST + _TEMPORARY,
+    WORKERS_DIRECTORY,
     "lost+found",
 )
+_ORPHANS_DIE_WITHIN_S = 5.0
 # Opening the engine needs space, because it flushes what it recovers.
 ROOM_TO_OPEN_BYTES = 16 << 20
 
@@ -84,7 +91,7 @@ class FolderIdentity:
     former_cluster_id: str | None = None
     ready: bool = False  # The engine exists. Until then, this incarnation acknowledged nothing.
     migrating: bool = False  # `quorumq migrate` has begun and not finished.
-    format_version: int = FORMAT_VERSION  # of the file when it was read
+    format_version: int = _FORMAT_WITHOUT_WORKERS  # of the file when it was read
 
 
 class DataFolder:
@@ -110,16 +117,14 @@ class DataFolder:
         node_id: int,
         limits: FolderLimits | None = None,
         settings: EngineSettings | None = None,
+        lock: int | None = None,
     ) -> DataFolder:
-        """Opens a folder, and initialises it if it is empty or missing. Raises StartupError."""
+        """Opens a folder, and initialises it if it is empty or missing. Raises StartupError.
+
+        `lock` is the result of `lock_folder`, if the caller has already locked the folder.
+        """
         limits = FolderLimits() if limits is None else limits
-        try:
-            _create_directory(path)
-            _refuse_foreign(path)
-            _refuse_unmigrated(path)
-            lock = take_lock(path)
-        except OSError as error:
-            raise DataFolderUnusable(f"cannot write in {path}: {error}") from error
+        lock = lock_folder(path) if lock is None else os.dup(lock)
         folder = cls(path, lock, limits, settings)
         try:
             folder._open(node_id)
@@ -155,6 +160,13 @@ class DataFolder:
             )
         if self._identity.cluster_id is None:
             self._write_identity(replace(self._identity, cluster_id=cluster_id))
+
+    def admit_workers(self) -> None:
+        """Durably prepares the folder for workers' data. From then on, a release without workers
+        refuses it. Raises OSError."""
+        if self._identity.format_version < FORMAT_VERSION:
+            (self.path / WORKERS_DIRECTORY).mkdir(exist_ok=True)
+            self._write_identity(replace(self._identity, format_version=FORMAT_VERSION))
 
     def set_aside(self, reason: str, *, rejoins: str | None = None) -> None:
         """Quarantines all data after a loss, such as a corrupt log or checkpoint, and continues
@@ -319,6 +331,26 @@ class DataFolder:
         self._identity = identity
 
 
+def lock_folder(path: Path) -> int:
+    """Creates, checks and locks a folder. Returns the lock's descriptor. Raises StartupError."""
+    try:
+        _create_directory(path)
+        _refuse_foreign(path)
+        _refuse_unmigrated(path)
+        return take_lock(path)
+    except OSError as error:
+        raise DataFolderUnusable(f"cannot write in {path}: {error}") from error
+
+
+def find_set_aside(folder: Path, cluster_id: str) -> Path | None:
+    """Returns the directory in which data of this cluster was set aside, if there is one."""
+    for aside in sorted(folder.glob(f"{_SET_ASIDE}*")):
+        with contextlib.suppress(StartupError, OSError):
+            if (identity := read_identity(aside)) and identity.cluster_id == cluster_id:
+                return aside
+    return None
+
+
 def read_identity(folder: Path) -> FolderIdentity | None:
     """Returns None if the folder has no identity file. Raises StartupError and OSError."""
     path = folder / _IDENTITY
@@ -343,10 +375,12 @@ def read_identity(folder: Path) -> FolderIdentity | None:
 
 
 def write_identity(folder: Path, identity: FolderIdentity) -> None:
-    """Replaces the identity file atomically and durably, with the current format version."""
+    """Replaces the identity file atomically and durably, with the format that it needs."""
     path = folder / _IDENTITY
     temporary = path.with_name(_IDENTITY + _TEMPORARY)
-    content = asdict(replace(identity, format_version=FORMAT_VERSION))
+    has_workers = (folder / WORKERS_DIRECTORY).exists()
+    version = FORMAT_VERSION if has_workers else _FORMAT_WITHOUT_WORKERS
+    content = asdict(replace(identity, format_version=version))
     with temporary.open("w") as file:
         file.write(json.dumps(content, indent=2) + "\n")
         file.flush()
@@ -412,12 +446,23 @@ def _refuse_foreign(path: Path) -> None:
 def take_lock(path: Path) -> int:
     """Locks the folder, and returns a descriptor that holds the lock until it is closed."""
     lock = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError as error:
+    gives_up_at = time.monotonic() + _ORPHANS_DIE_WITHIN_S
+    while not _try_lock(lock):
         holder = os.pread(lock, 20, 0).decode("ascii", "replace").strip()
-        os.close(lock)
-        raise DataFolderInUse(f"{path} is in use by process {holder or 'unknown'}") from error
+        # The workers of a killed supervisor hold its lock until they have died too.
+        is_orphaned = (path / WORKERS_DIRECTORY).exists() and not Path("/proc", holder).exists()
+        if not is_orphaned or time.monotonic() > gives_up_at:
+            os.close(lock)
+            raise DataFolderInUse(f"{path} is in use by process {holder or 'unknown'}")
+        time.sleep(0.02)
     os.ftruncate(lock, 0)
     os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
     return lock
+
+
+def _try_lock(lock: int) -> bool:
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

@@ -35,7 +35,7 @@ class TlsTerminator:
         assert config.tls_key_file
         assert config.tls_ca_file
         self._files = TlsFiles(config.tls_cert_file, config.tls_key_file, config.tls_ca_file)
-        self._node_id = config.node_id
+        self._node_id = config.machine_id
         self._accepts_plaintext = config.tls_mode != "required"
         self.dials_with_tls = config.tls_mode != "allowed"
         self.material = TlsMaterial(self._files, self._files.read(), self._node_id)

@@ -15,6 +15,7 @@ import pytest_asyncio
 from node import startup
 from node.local_cluster import LocalCluster
 from node.local_node import LocalNode, free_ports
+from node.storage.folder import FORMAT_VERSION
 from quorumq import connect
 from tests.integration.disks import small_disk
 from tests.integration.load import WITHIN_S
@@ -79,7 +80,7 @@ async def test_a_folder_of_a_newer_version(alone: LocalNode, tmp_path: Path) -> 
     shutil.copytree(alone.data_dir, tmp_path / "node-1")
     identity = tmp_path / "node-1/identity.json"
     content = json.loads(identity.read_text())
-    content["format_version"] += 1
+    content["format_version"] = FORMAT_VERSION + 1
     identity.write_text(json.dumps(content))
     await assert_refused(node_in(tmp_path), startup.NewerFormat, content["format_version"])
     assert json.loads(identity.read_text()) == content

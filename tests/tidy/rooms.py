@@ -103,6 +103,7 @@ CONNECTIONS = (
     "cluster.multiplexer",
     "cluster.peer_server",
     "cluster.transport",
+    "cluster.worker_address",
 )
 # The TLS layer, which the client and HTTP ports share with the peer port.
 TLS = ("cluster.peer_tls", "cluster.tls_stream")

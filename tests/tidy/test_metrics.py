@@ -18,6 +18,7 @@ from node.observability.counters import FLUSH_BOUNDS, Histogram, NodeCounters
 from node.observability.exposition import NodeCollector
 from node.observability.replica_metrics import replica_metrics
 from node.tls.authority import CertificateAuthority
+from node.workers.monitoring import worker_metrics
 from tests.tidy.source import ROOT
 
 # What follows a metric's name where it is read; a page calls a histogram as a whole by its name.
@@ -42,6 +43,7 @@ def families() -> list[Metric]:
     )
     certificate = CertificateAuthority.create().certificate
     sources: Any = SimpleNamespace(
+        node_id=1,
         cluster=SimpleNamespace(
             node_id=1,
             peers=(),
@@ -71,7 +73,7 @@ def families() -> list[Metric]:
         ),
     )
     of_replicas = asyncio.run(replica_metrics(sources.cluster, sources.catalog, ()))
-    return list(NodeCollector(sources, of_replicas).collect())
+    return [*NodeCollector(sources, of_replicas).collect(), *worker_metrics({})]
 
 
 def against_conventions(family: Metric) -> Iterator[str]:

@@ -20,6 +20,7 @@ class Port(NamedTuple):
     connections_max: int
     accept_tls: AcceptTls | None = None
     proxy: ProxyPolicy | None = None
+    is_shared: bool = False  # The node's other workers listen on it too.
 
 
 class Listener:
@@ -47,7 +48,7 @@ class Listener:
         """
         self._new_protocol = new_protocol
         self._on_count = on_count
-        self._connections_max, self._accept_tls, self._proxy = port
+        self._connections_max, self._accept_tls, self._proxy, self._is_shared = port
         self._plaintext_refusal = plaintext_refusal
         self._idle_s = idle_s
         self._server: asyncio.Server | None = None
@@ -59,7 +60,10 @@ class Listener:
         host, _, port = endpoint.rpartition(":")
         everywhere = host in ("", "*", "[::]")  # For asyncio, `::` would leave IPv4 out.
         self._server = await asyncio.get_running_loop().create_server(
-            self._accept, None if everywhere else host.strip("[]"), int(port)
+            self._accept,
+            None if everywhere else host.strip("[]"),
+            int(port),
+            reuse_port=self._is_shared,
         )
 
     def stop_listening(self) -> None:

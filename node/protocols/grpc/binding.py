@@ -31,7 +31,7 @@ async def bind(server: grpc.aio.Server, endpoint: str) -> None:
         raise OSError(str(error)) from error
 
 
-async def listening_sockets(endpoint: str) -> list[socket.socket]:
+async def listening_sockets(endpoint: str, *, is_shared: bool = False) -> list[socket.socket]:
     """Binds the addresses that gRPC would bind for `endpoint`. Raises OSError."""
     host, _, port = endpoint.rpartition(":")
     addresses = await asyncio.get_running_loop().getaddrinfo(
@@ -44,7 +44,7 @@ async def listening_sockets(endpoint: str) -> list[socket.socket]:
     errors: list[OSError] = []
     for family, _, _, _, address in sorted(set(addresses)):
         try:
-            sockets.append(socket.create_server(address, family=family))
+            sockets.append(socket.create_server(address, family=family, reuse_port=is_shared))
         except OSError as error:
             errors.append(OSError(error.errno, os.strerror(error.errno or 0)))
     # A name may also resolve to an IPv6 address on a host without IPv6.

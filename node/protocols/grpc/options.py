@@ -11,7 +11,9 @@ _PENDING_CALLS_MIN = 20_000
 _METADATA_BYTES_MAX = 2 * AUTHORIZATION_BYTES_MAX
 
 
-def server_options(*, calls_max: int, connections_max: int) -> tuple[tuple[str, int], ...]:
+def server_options(
+    *, calls_max: int, connections_max: int, is_shared: bool = False
+) -> tuple[tuple[str, int], ...]:
     """Returns the options of a server that admits this many concurrent calls and connections."""
     # gRPC queues calls until the event loop takes them, and cancels the excess without a reason.
     # A queue longer than calls_max lets the adapter reject the excess with THROTTLED instead.
@@ -24,7 +26,7 @@ def server_options(*, calls_max: int, connections_max: int) -> tuple[tuple[str, 
         # By default, gRPC rejects a random share of the calls with more than 8 KiB of metadata.
         ("grpc.max_metadata_size", _METADATA_BYTES_MAX),
         ("grpc.absolute_max_metadata_size", _METADATA_BYTES_MAX),
-        ("grpc.so_reuseport", 0),  # a port in use is an error
+        ("grpc.so_reuseport", int(is_shared)),  # Except among workers, a port in use is an error.
         ("grpc.server.max_pending_requests", pending_max),
         ("grpc.server.max_pending_requests_hard_limit", pending_max),
         ("grpc.max_allowed_incoming_connections", min(connections_max, _INT_MAX - 1)),

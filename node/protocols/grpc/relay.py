@@ -57,11 +57,11 @@ class ClientRelay:
         self._grpc_path = ""
         self._is_closing = False
 
-    async def listen(self, endpoint: str, grpc_path: str) -> None:
+    async def listen(self, endpoint: str, grpc_path: str, *, is_shared: bool = False) -> None:
         """Relays from `endpoint` to the Unix socket at `grpc_path`. Raises OSError."""
         self._grpc_path = grpc_path
         loop = asyncio.get_running_loop()
-        for listener in await listening_sockets(endpoint):
+        for listener in await listening_sockets(endpoint, is_shared=is_shared):
             server = await loop.create_server(self._accept, sock=listener, backlog=_BACKLOG)
             self._servers.append(server)
 

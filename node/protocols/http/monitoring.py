@@ -32,6 +32,21 @@ _HOST_HEADER = re.compile(rb"\r\nhost:", re.IGNORECASE)
 Pages = Callable[[str], Awaitable[tuple[int, bytes]]]
 
 
+async def node_page(
+    path: str, is_ready: Callable[[], bool], metrics: Callable[[], Awaitable[bytes]]
+) -> tuple[int, bytes]:
+    """Returns the status and the body of a node's monitoring page."""
+    if path == "/metrics":
+        return 200, await metrics()
+    if path == "/healthz":
+        return 200, b"ok\n"
+    if path == "/readyz":
+        if is_ready():
+            return 200, b"ready\n"
+        return 503, b"sees no controller's leader, or is being drained\n"
+    return 404, b"there is /metrics, /healthz and /readyz\n"
+
+
 class MonitoringPort:
     """Answers GET and HEAD requests without authentication."""
 

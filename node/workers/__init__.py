@@ -1,0 +1,1 @@
+"""Runs one node as several processes: a supervisor and its workers."""

@@ -1,0 +1,64 @@
+"""Combines the metrics of a node's workers into those of the node, under the same names.
+
+Figures are added up, except for the gauges named here. A new gauge for which a sum is meaningless,
+such as a flag, an age or a fact about the whole cluster, must be added to one of these sets.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable
+
+from prometheus_client.core import Metric
+
+LARGEST = frozenset(
+    f"quorumq_{name}"
+    for name in (
+        *("node_info", "loop_gap_max_seconds", "loop_busy_max_seconds", "peer_foreign"),
+        *("fragile_topics", "disk_full", "storage_pressure_ratio", "flush_running_seconds"),
+        *("flush_max_seconds", "commit_lag_max_entries", "apply_lag_max_entries"),
+        *("controller_term", "controller_leader", "topic_leaderless_partitions"),
+        *("partition_term", "partition_leader", "tls_reload_failed"),
+        *("subscription_oldest_unsettled_seconds", "subscription_delay_seconds"),
+        *("subscription_polled", "subscription_consumers", "rocksdb_level0_files"),
+        "rocksdb_immutable_memtables",
+    )
+)
+SMALLEST = frozenset(
+    (
+        *("quorumq_ready", "quorumq_peer_alive", "quorumq_disk_free_bytes"),
+        *("quorumq_tls_expiry_timestamp_seconds", "quorumq_tls_trusted_cas"),
+        "process_start_time_seconds",
+    )
+)
+FURTHEST_FROM_ZERO = frozenset(("quorumq_clock_skew_seconds", "quorumq_clock_jump_seconds"))
+
+
+def combine(families: Iterable[Metric]) -> list[Metric]:
+    """Returns one family for each name, with one sample for each set of labels."""
+    combined: dict[str, Metric] = {}
+    places: dict[object, int] = {}  # of each sample in its family
+    for family in families:
+        if family.name not in combined:
+            combined[family.name] = Metric(family.name, family.documentation, family.type)
+        samples, merge = combined[family.name].samples, _rule_of(family.name)
+        for sample in family.samples:
+            place = places.setdefault((sample.name, *sample.labels.items()), len(samples))
+            if place == len(samples):
+                samples.append(sample)
+            else:
+                samples[place] = sample._replace(value=merge(samples[place].value, sample.value))
+    return list(combined.values())
+
+
+def cumulative(families: Iterable[Metric]) -> list[Metric]:
+    """Returns the families that must not fall when the worker that reported them ends."""
+    return [family for family in families if family.type in ("counter", "histogram")]
+
+
+def _rule_of(name: str) -> Callable[[float, float], float]:
+    if name in FURTHEST_FROM_ZERO:
+        return lambda one, other: max(one, other, key=abs)
+    if name in LARGEST:
+        return max
+    return min if name in SMALLEST else operator.add
