@@ -6,7 +6,6 @@ project, so it can measure any checkout, and the product contains no code for it
 
 from __future__ import annotations
 
-import asyncio
 import cProfile
 import ctypes
 import json
@@ -28,7 +27,8 @@ _NAMED_SYSTEM_CALLS = (
     *("epoll_pwait", "epoll_wait", "epoll_ctl", "futex", "fdatasync"),
     *("read", "recvfrom", "recvmsg", "write", "writev", "sendto", "sendmsg"),
 )
-_COUNTED_METHODS = {"call_later": "timers", "call_soon": "callbacks"}  # call_at uses call_later.
+# uvloop implements call_at with call_later.
+_COUNTED_METHODS = {"create_task": "tasks", "call_soon": "callbacks", "call_later": "timers"}
 _UV_METRICS_WORDS = 16  # The size of libuv's uv_metrics_t, which begins with the iteration count.
 
 
@@ -75,11 +75,8 @@ class Probe:
             name: int.from_bytes(os.read(descriptor, 8), sys.byteorder)
             for name, descriptor in self._tracepoints.items()
         }
-        # asyncio numbers every task that it creates.
-        self._newest_task = loop.create_task(asyncio.sleep(0))
         return counts | {
             "allocations": ctypes.c_ulonglong.in_dll(self._library, "allocations").value,
-            "tasks": int(self._newest_task.get_name().removeprefix("Task-")),
             "loop_iterations": _iterations(loop),
             "thread_switches": resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw,
             "cpu_us": 1e6 * time.process_time(),
