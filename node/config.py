@@ -56,6 +56,7 @@ WILDCARD_HOSTS = ("0.0.0.0", "[::]", "::", "*", "")
 NODE_ID_MAX = (1 << 31) - 1
 WORKERS_MAX = 32
 WORKERS_DIRECTORY = "workers"
+_PORT_RANGES = ("kafka_listen", "kafka_advertise", "worker_listen", "worker_advertise")
 _PORT_MAX = 65_535
 _NO_PATH = Path()
 
@@ -171,6 +172,17 @@ class NodeConfig:
     listen: str = _endpoint("127.0.0.1:9400", "Listen address for client connections.")
     advertise: str = _endpoint(
         "", "Address that clients use to reach this node.", shown="`listen`, if it names a host"
+    )
+    worker_listen: str = _endpoint(
+        "",
+        "First of a range of additional client ports, one per worker. Client libraries then send"
+        " directly to the worker that leads a partition.",
+        shown="disabled",
+    )
+    worker_advertise: str = _endpoint(
+        "",
+        "Address that clients use to reach the first port of `worker_listen`.",
+        shown="`worker_listen`, with the host of `advertise` in place of a wildcard",
     )
     peer_listen: str = _endpoint(
         "127.0.0.1:9500", "Listen address for connections from other nodes."
@@ -519,7 +531,7 @@ class NodeConfig:
             set_field(self, "advertise", self.listen)
         if self.tls_cert_file and not self.tls_mode:
             set_field(self, "tls_mode", "required")
-        for name in PROTOCOLS:
+        for name in (*PROTOCOLS, "worker"):
             host, _, port = getattr(self, f"{name}_listen").rpartition(":")
             if port and not getattr(self, f"{name}_advertise"):
                 host = self.advertise.rpartition(":")[0] if host in WILDCARD_HOSTS else host
@@ -537,6 +549,7 @@ class NodeConfig:
             return self
         member_id = self.node_id + worker * WORKER_ID_STEP
         endpoint = worker_endpoint(self.peer_advertise, worker)
+        ports: dict[str, Any] = {name: _port_after(self, name, worker) for name in _PORT_RANGES}
         return replace(
             self,
             worker=worker,
@@ -544,8 +557,7 @@ class NodeConfig:
             data_dir=self.data_dir / WORKERS_DIRECTORY / str(worker),
             peer_advertise=endpoint,
             peers={self.node_id: self.peer_advertise, member_id: endpoint},
-            kafka_listen=_port_after(self, "kafka_listen", worker),
-            kafka_advertise=_port_after(self, "kafka_advertise", worker),
+            **ports,
         )
 
     @property
@@ -701,7 +713,7 @@ def _check_network(config: NodeConfig) -> None:
         if not getattr(config, name):
             raise ConfigError(name, "is empty")
     listening: dict[tuple[str, int], str] = {}
-    protocols = (f"{name}_listen" for name in PROTOCOLS)
+    protocols = (f"{name}_listen" for name in (*PROTOCOLS, "worker"))
     for name in ("listen", "peer_listen", "metrics_listen", "http_listen", *protocols):
         endpoint = getattr(config, name)
         if not endpoint:
@@ -716,6 +728,7 @@ def _check_network(config: NodeConfig) -> None:
         "advertise",
         "peer_advertise",
         *(f"{p}_advertise" for p in config.protocol_endpoints),
+        *(("worker_advertise",) if config.worker_listen else ()),
     ):
         host = getattr(config, name).rsplit(":", 1)[0]
         if host in WILDCARD_HOSTS:
@@ -752,8 +765,12 @@ def _check_workers(config: NodeConfig) -> None:
         try:
             config.for_worker(worker)
         except ConfigError as error:
-            problem = f"each worker takes the next port after kafka_listen, but {error}"
+            problem = f"worker {worker} adds {worker} to kafka_listen and worker_listen: {error}"
             raise ConfigError("workers", problem) from None
+    if config.kafka_listen and config.worker_listen:
+        distance = abs(port_of(config.kafka_listen) - port_of(config.worker_listen))
+        if distance < config.workers:
+            raise ConfigError("worker_listen", "its ports overlap those of kafka_listen")
 
 
 def _check_sizes(config: NodeConfig) -> None:

@@ -271,7 +271,7 @@ class Node:
             failed=self._failed,
         )
         bootstrap = Bootstrap(
-            me=_announcement(config, folder.incarnation),
+            me=_announcement(config, folder.incarnation, is_retiring=self._is_retiring),
             initial_peers=dict(config.peers),
             may_found=folder.former_cluster_id is None and not config.worker,
             new_cluster_id=lambda: secrets.token_hex(16),
@@ -306,7 +306,7 @@ class Node:
         handlers = services.handlers(origin_of, clients.client_of)
         server.add_generic_rpc_handlers(self._grpc_adapter.generic_handlers(handlers))
         self.health.add_to(server)
-        await self._serve(server, self.config.listen)
+        await self._serve(server)
 
     def _server_parts(self, broker: Broker, services: Services) -> ServerParts:
         return ServerParts(
@@ -399,19 +399,22 @@ class Node:
             self._grpc_socket.close()
             self._grpc_socket = None
 
-    async def _serve(self, server: grpc.aio.Server, endpoint: str) -> None:
-        try:
-            if self._relay is None:
-                await bind(server, endpoint)
-            else:
-                self._grpc_socket = PrivateSocket(server, self.config.data_dir)
-                await self._relay.listen(
-                    endpoint, self._grpc_socket.path, is_shared=self._is_worker
-                )
-        except OSError as error:
-            raise startup.listen_failure("listen", endpoint, error) from error
+    async def _serve(self, server: grpc.aio.Server) -> None:
+        for setting in ("listen", "worker_listen"):
+            if endpoint := getattr(self.config, setting):
+                try:
+                    await self._listen_to_clients(server, endpoint)
+                except OSError as error:
+                    raise startup.listen_failure(setting, endpoint, error) from error
         await server.start()
         self._server = server
+
+    async def _listen_to_clients(self, server: grpc.aio.Server, endpoint: str) -> None:
+        if self._relay is None:
+            await bind(server, endpoint)
+            return
+        self._grpc_socket = self._grpc_socket or PrivateSocket(server, self.config.data_dir)
+        await self._relay.listen(endpoint, self._grpc_socket.path, is_shared=self._is_worker)
 
     def _frame_damaged(self) -> None:
         self.counters.damaged_frames += 1
@@ -529,16 +532,19 @@ def _service_options(config: NodeConfig, connections_max: int) -> ServiceOptions
     )
 
 
-def _announcement(config: NodeConfig, incarnation: str) -> c.Announcement:
+def _announcement(config: NodeConfig, incarnation: str, *, is_retiring: bool) -> c.Announcement:
+    has_own_port = config.worker_listen and not is_retiring
     return c.Announcement(
         node_id=config.node_id,
         incarnation=incarnation,
         peer_endpoint=config.peer_advertise,
-        advertised=config.advertise,
+        advertised=config.worker_advertise if has_own_port else config.advertise,
         zone=config.zone,
         software_version=version("quorumq-server"),
         format_max=FORMAT_VERSION,
         feature_level_max=FEATURE_LEVEL,
+        parent_id=config.machine_id if config.worker else 0,
+        is_retiring=is_retiring,
     )
 
 

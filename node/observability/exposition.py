@@ -23,7 +23,6 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from cluster.api import Cluster
-from cluster.worker_address import certified_id
 from node.metadata.catalog import TopicCatalog
 from node.metadata.topics.replication import fragile_topics
 from node.observability.counters import Histogram, NodeCounters
@@ -199,8 +198,7 @@ def _other_nodes(sources: Sources) -> dict[int, list[int]]:
     """Returns the member ids of each other node's workers."""
     nodes: dict[int, list[int]] = {}
     for member_id in sources.cluster.peers:
-        member = sources.catalog.member(member_id)
-        node_id = certified_id(member_id, member.peer_endpoint) if member else member_id
+        node_id = sources.catalog.machine_of(member_id)
         if node_id != sources.node_id:
             nodes.setdefault(node_id, []).append(member_id)
     return nodes

@@ -89,25 +89,23 @@ class Supervisor:
     # --- ports -----------------------------------------------------------------------------------
 
     async def _open_ports(self, resources: contextlib.AsyncExitStack) -> None:
-        tls = load_tls(self._config)
+        config = self._config
+        tls = load_tls(config)
         if tls is not None:
             self._tasks.start(tls.watch_files(), name="TLS files")
         pages = NodePages(self._slots, lambda: self._is_ready, lambda: self._ended_counters)
         monitoring = MonitoringPort(pages.page, None if tls is None else tls.accept_http)
         resources.push_async_callback(monitoring.close)
-        await self._bind("metrics_listen", monitoring.start)
+        await _bind(config, "metrics_listen", monitoring.start)
         peer_port = ports.PeerPort(self._deliver_peer, self._tasks)
-        binders = {"peer_listen": peer_port.listen} | dict.fromkeys(_SHARED_PORTS, ports.reserve)
-        for setting, bind in binders.items():
-            for bound in await self._bind(setting, bind) or ():
-                resources.enter_context(bound)
-
-    async def _bind(self, setting: str, bind: Callable[[str], Awaitable[T]]) -> T | None:
-        endpoint = getattr(self._config, setting)
-        try:
-            return await bind(endpoint) if endpoint else None
-        except OSError as error:
-            raise startup.listen_failure(setting, endpoint, error) from error
+        for listener in await _bind(config, "peer_listen", peer_port.listen) or ():
+            resources.enter_context(listener)
+        reserved = [(config, setting) for setting in _SHARED_PORTS]
+        # gRPC sets SO_REUSEPORT on all ports of a server or on none.
+        reserved += [(config.for_worker(k), "worker_listen") for k in range(config.workers)]
+        for owner, setting in reserved:
+            for holder in await _bind(owner, setting, ports.reserve) or ():
+                resources.enter_context(holder)
 
     def _deliver_peer(self, worker: int, connection: socket.socket) -> None:
         slot = self._slots.get(worker)
@@ -296,6 +294,15 @@ class Supervisor:
             logger.critical("task %s failed: %r", name, error, exc_info=error)
             error = startup.StartupError(f"stopped after a failure: {error!r}")
         self._stop(error)
+
+
+async def _bind(config: NodeConfig, setting: str, bind: Callable[[str], Awaitable[T]]) -> T | None:
+    """Calls `bind` with the setting's endpoint, if it has one. Raises StartupError."""
+    endpoint = getattr(config, setting)
+    try:
+        return await bind(endpoint) if endpoint else None
+    except OSError as error:
+        raise startup.listen_failure(setting, endpoint, error) from error
 
 
 class _Stopped(startup.StartupError):

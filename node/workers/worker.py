@@ -9,7 +9,7 @@ import socket
 from cluster import features
 from cluster.api import ControllerAccess, ControllerUnavailable
 from cluster.tasks import TaskGroup
-from cluster.worker_address import WORKER_ID_STEP, certified_id
+from cluster.worker_address import WORKER_ID_STEP
 from node import server, startup
 from node.observability import logs
 from node.workers.channel import (
@@ -150,12 +150,12 @@ class _SupervisorLink:
             node.folder.admit_workers()
         removed: dict[int, frozenset[str]] = {}
         for gone in catalog.gone_members():
-            worker, parent_id = divmod(gone.node_id, WORKER_ID_STEP)
-            if gone.removed and worker and parent_id == node_id:
+            if gone.removed and gone.parent_id == node_id:
+                worker = gone.node_id // WORKER_ID_STEP
                 removed[worker] = removed.get(worker, frozenset()) | {gone.incarnation}
         members = frozenset(
             member.node_id // WORKER_ID_STEP
             for member in catalog.members()
-            if member.node_id != node_id == certified_id(member.node_id, member.peer_endpoint)
+            if member.parent_id == node_id
         )
         return Roster(catalog.cluster_id, admits_workers, members, removed)
