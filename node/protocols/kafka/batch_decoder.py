@@ -6,7 +6,7 @@ uncompressed runs of bounded size, under a header that is built here, and follow
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -44,6 +44,7 @@ _OVERHEAD_BYTES_MAX = 16
 _VARINT_BITS_MAX = 70
 _ZSTD_LEVEL = 1
 _CACHED_PREFIXES = 4_096
+_SHORT_BYTES = 512
 _CACHED_NAME_LENGTH_MAX = 200
 
 
@@ -64,11 +65,8 @@ class KafkaBatchDecoder:
 
     def steps(self, bytes_max: int) -> Iterator[int]:
         """Yields the number of bytes that each step has decoded."""
-        header = self._header
-        for run, count in _runs(self._body(bytes_max), header.record_count):
-            records = _read(run, header._replace(attributes=0, record_count=count))
-            self._check_offsets(records)
-            self._encoded.append(self._encode(records))
+        for run, count in _runs(self._body(bytes_max), self._header.record_count):
+            self._encoded.append(self._transcode(run, count))
             self._record_count += count
             yield len(run)
 
@@ -103,10 +101,9 @@ class KafkaBatchDecoder:
     def _check_record(self, data: memoryview, limits: BatchLimits) -> None:
         if len(data) > RUN_BYTES:
             _check_large_record(data)
-        records = _read(data, self._header._replace(attributes=0, record_count=1))
-        self._check_offsets(records)
-        size = len(OpaqueRecordList.FromString(self._encode(records)).records[0])
-        if limits.requires_keys and records[0].key is None:
+        (encoded,) = OpaqueRecordList.FromString(self._transcode(data, 1)).records
+        size = len(encoded)
+        if limits.requires_keys and not encoded.startswith(_KEY.tag):  # A key is the first field.
             raise invalid("a record has no key, which a compacted topic requires")
         if size > limits.record_bytes_max:
             text = f"a record has {size} bytes, {limits.record_bytes_max} are allowed"
@@ -120,17 +117,27 @@ class KafkaBatchDecoder:
         )
         return memoryview(body)
 
-    def _check_offsets(self, records: Sequence[Any]) -> None:
-        first = self._record_count
-        if [record.offset for record in records] != list(range(first, first + len(records))):
-            raise invalid("the offsets of the records are not consecutive")
+    def _transcode(self, run: memoryview, count: int) -> bytes:
+        """Returns the `RecordList` of the `count` records that follow those decoded so far."""
+        header = batch_format.bare_header(self._header._replace(attributes=0, record_count=count))
+        guarded = b"".join((header, run, _GUARD))
+        try:
+            return self._encode(DefaultRecordBatch(memoryview(guarded)[: -len(_GUARD)]))
+        except UnicodeDecodeError as error:
+            raise invalid("a header name is not UTF-8") from error
+        # A length near 2^63 overflows the reader's check, and then fails to be allocated.
+        except (CorruptRecordException, OverflowError, MemoryError) as error:
+            raise invalid(f"a record is malformed: {error}") from error
 
-    def _encode(self, records: Sequence[Any]) -> bytes:
-        """Joins the fields of each `Record` by hand, which is much faster than building it."""
+    def _encode(self, records: Iterable[Any]) -> bytes:
+        """Joins the fields of each `Record` by hand, which is much faster than building it. Each
+        record is read, checked and encoded in one pass, so that the next one reuses its memory."""
         encoded = []
         last_timestamp_ms: object = self
         timestamp = b""
-        for record in records:
+        for offset, record in enumerate(records, self._record_count):
+            if record.offset != offset:
+                raise invalid("the offsets of the records are not consecutive")
             if record.timestamp != last_timestamp_ms:
                 last_timestamp_ms = record.timestamp
                 timestamp = _timestamp_field(record.timestamp)
@@ -139,7 +146,9 @@ class KafkaBatchDecoder:
                 rest = self._rest(record.timestamp, timestamp, record.headers)
             key, value = record.key, record.value
             if value is not None:
-                rest = _VALUE[len(value)] + value + rest
+                size = len(value)
+                prefix = _SHORT_VALUE[size] if size < _SHORT_BYTES else _VALUE[size]
+                rest = prefix + value + rest
             encoded.append(rest if key is None else _KEY[len(key)] + key + rest)
         codec = self._header.attributes & batch_format.CODEC_MASK
         if codec and encoded and not self._record_count:
@@ -256,17 +265,6 @@ def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
     raise invalid("a record is truncated")
 
 
-def _read(run: memoryview, header: KafkaBatchHeader) -> list[Any]:
-    guarded = b"".join((batch_format.bare_header(header), run, _GUARD))
-    try:
-        return list(DefaultRecordBatch(memoryview(guarded)[: -len(_GUARD)]))
-    except UnicodeDecodeError as error:
-        raise invalid("a header name is not UTF-8") from error
-    # A length near 2^63 overflows the reader's check, and then fails to be allocated.
-    except (CorruptRecordException, OverflowError, MemoryError) as error:
-        raise invalid(f"a record is malformed: {error}") from error
-
-
 def _timestamp_field(timestamp_ms: int | None) -> bytes:
     """Returns `Record.timestamp_ms`, or nothing if the broker cannot store this value in it."""
     if timestamp_ms is not None and abs(timestamp_ms) > NUMBER_MAX:
@@ -294,10 +292,10 @@ class _FieldPrefixes(dict[int, bytes]):
     """Maps a length to the bytes that precede a protobuf field of that length."""
 
     def __init__(self, field_number: int) -> None:
-        self._tag = _varint(field_number << 3 | 2)
+        self.tag = _varint(field_number << 3 | 2)
 
     def __missing__(self, length: int) -> bytes:
-        prefix = self._tag + _varint(length)
+        prefix = self.tag + _varint(length)
         if length < _CACHED_PREFIXES:
             self[length] = prefix
         return prefix
@@ -306,3 +304,5 @@ class _FieldPrefixes(dict[int, bytes]):
 # A header's name and value have the same field numbers as a record's key and value.
 _KEY, _VALUE, _HEADER = _FieldPrefixes(1), _FieldPrefixes(2), _FieldPrefixes(4)
 _RECORDS = _FieldPrefixes(4)
+# Indexing a list is faster than a subclass of dict, which matters for small records.
+_SHORT_VALUE = [_VALUE[size] for size in range(_SHORT_BYTES)]
