@@ -249,7 +249,9 @@ class Cluster:
             watch = self._initial_peers.watch(self.platform.failed)
             self._tasks.start(watch, name="initial-peers")
         self._tasks.start(self._registration.run(membership), name="registration")
-        self._tasks.start(watch_reach(self.host, self.me.peer_endpoint), name="reach")
+        if self.me.parent_id:
+            self._tasks.start(self._registration.keep_retirement_current(), name="retirement")
+        self._tasks.start(watch_reach(self.host, self.catalog, self.me.peer_endpoint), name="reach")
         self._tasks.start(self._directory.seek_unreached(), name="directory")
         self._tasks.start(self._claims.run(), name="claims")
         self._tasks.start(self.driver.run(), name="driver")
@@ -346,7 +348,7 @@ class Cluster:
     async def hand_over_leaderships(self, *, within_s: float) -> int:
         """Transfers this node's leaderships to others for up to `within_s`. Returns the number of
         transfers requested."""
-        return await hand_over_leaderships(self.host, within_s=within_s)
+        return await hand_over_leaderships(self.host, self.catalog, within_s=within_s)
 
     # --- nodes -----------------------------------------------------------------------------------
 
@@ -438,9 +440,12 @@ class Cluster:
         return self.host.peers.clock_ahead_ms(node_id)
 
     def lost_with(self, node_id: int, alive: Collection[int]) -> tuple[int, str]:
-        """Returns how many groups would have no majority among the `alive` nodes without this one,
+        """Returns how many groups would have no majority on the `alive` machines without this one,
         and a description for the operator of what removing it would do to them."""
-        live = frozenset(alive)
+        live: frozenset[int] = frozenset()
+        for machine_id in set(alive) - {node_id}:
+            workers = [worker.node_id for worker in self.catalog.workers_of(machine_id)]
+            live = live.union(filter(self.is_alive, workers) if len(workers) > 1 else workers)
         lost = lost_with(
             self.catalog,
             node_id,

@@ -10,10 +10,10 @@ it, and waits for a grace period before the skipped time counts toward deleting 
 from __future__ import annotations
 
 import logging
-from statistics import median_low
 from typing import NamedTuple
 
 from cluster.interfaces import Clock, NodeBeat
+from cluster.machine_median import OWN, machine_median
 
 logger = logging.getLogger(__name__)
 
@@ -106,6 +106,7 @@ class ClusterTime:
     def __init__(self, clock: Clock, *, grace_ms: int) -> None:
         self.own = SteadyClock(clock, grace_ms=grace_ms)
         self.jump_ms = self.unconfirmed_ms = 0
+        self.machines: dict[int, int] = {}  # see machine_median
         self._clock = clock
         self._grace_ms = grace_ms
         self._base_ms = self.own.base_ms
@@ -150,10 +151,13 @@ class ClusterTime:
     def tick(self) -> None:
         own, oldest_ms = self.own, self._clock.monotonic_ms() - _PEER_KEPT_MS
         own.tick()
-        nodes = [bases for heard_ms, bases in self._peers.values() if heard_ms >= oldest_ms]
-        nodes.append(_Bases(own.system_base_ms, own.base_ms, own.base_ms - own.unconfirmed_ms))
+        nodes = {n: bases for n, (heard_ms, bases) in self._peers.items() if heard_ms >= oldest_ms}
+        nodes[OWN] = _Bases(own.system_base_ms, own.base_ms, own.base_ms - own.unconfirmed_ms)
         # Of two clocks the earlier one wins, because a late time deletes data.
-        system_ms, self._base_ms, confirmed_ms = map(median_low, zip(*nodes, strict=True))
+        system_ms, self._base_ms, confirmed_ms = [
+            machine_median(dict(zip(nodes, values, strict=True)), self.machines)
+            for values in zip(*nodes.values(), strict=True)
+        ]
         self.unconfirmed_ms = _as_jump_ms(self._base_ms - confirmed_ms)
         jump_ms = _as_jump_ms(system_ms - confirmed_ms) or self.unconfirmed_ms
         if _as_jump_ms(jump_ms - self.jump_ms):

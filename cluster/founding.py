@@ -155,7 +155,7 @@ class Founding:
         """Notes that the member at `endpoint` has a member with this node's id and address."""
         is_new = endpoint not in self._claimants and endpoint not in self._peers.values()
         has_room = len(self._claimants) < MEMBERS_MAX and 0 < len(endpoint) <= ENDPOINT_CHARS_MAX
-        if is_new and has_room:
+        if is_new and has_room and not self._me.parent_id:  # worker 0 decides for its machine
             self._claimants[endpoint] = None
             logger.warning(
                 "the node at %r reports that this empty node was a member of its cluster", endpoint

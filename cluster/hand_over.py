@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from cluster.controller.catalog import Catalog
 from cluster.group import Group
 from cluster.host import Host
 from cluster.raft.errors import RaftRefused
@@ -14,7 +15,7 @@ logger = logging.getLogger(__name__)
 _POLL_S = 0.05
 
 
-async def hand_over_leaderships(host: Host, *, within_s: float) -> int:
+async def hand_over_leaderships(host: Host, catalog: Catalog, *, within_s: float) -> int:
     """Transfers each group led here to its most up-to-date eligible voter, until none can be moved
     or the time is up. Returns the number of transfers requested."""
     loop = asyncio.get_running_loop()
@@ -24,7 +25,7 @@ async def hand_over_leaderships(host: Host, *, within_s: float) -> int:
         led = [group for group in host.groups.values() if group.core.leads_since_index]
         movable = 0
         for group in led:
-            targets = _transfer_targets(host, group)
+            targets = _transfer_targets(host, catalog, group)
             if not targets or group.failure is not None:
                 continue
             movable += 1
@@ -36,12 +37,14 @@ async def hand_over_leaderships(host: Host, *, within_s: float) -> int:
     return asked
 
 
-def _transfer_targets(host: Host, group: Group) -> list[int]:
-    """Returns the other voters that may lead the group."""
+def _transfer_targets(host: Host, catalog: Catalog, group: Group) -> list[int]:
+    """Returns the voters on other machines that may lead the group."""
+    here = catalog.machine_of(host.node_id)
     return [
         voter
         for voter in group.configuration.voters
-        if voter != group.replica_id and host.peers.may_lead(host.peers.node_of(voter))
+        for node_id in (host.peers.node_of(voter),)
+        if catalog.machine_of(node_id) != here and host.peers.may_lead(node_id)
     ]
 
 

@@ -11,6 +11,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.controller.tables import Changes
 from cluster.host import Host
 from cluster.interfaces import Peer
+from cluster.machine_median import OWN
 
 _SEEK_INTERVAL_S = 1.0
 
@@ -24,6 +25,7 @@ class MemberDirectory:
         self._initial_peers = initial_peers
         self.known: dict[int, str] = {}  # the address in use for each node
         self._leaving: dict[int, None] = {}  # former members that are not forgotten yet
+        self._machines = host.peers.machines = host.time.machines
 
     def set_peer(self, node_id: int, endpoint: str) -> None:
         """Sets the address of a node."""
@@ -62,6 +64,7 @@ class MemberDirectory:
         catalog = self._catalog
         members = [member.node_id for member in catalog.members()]
         for node_id in members if changes.everything else changes.nodes:
+            self._note_machine(node_id)
             if changes.everything and node_id in self._initial_peers:
                 continue  # a restored catalog may be older than the current settings
             member = catalog.member(node_id)
@@ -69,6 +72,15 @@ class MemberDirectory:
                 self._leaving[node_id] = None
             else:
                 self.set_peer(node_id, member.peer_endpoint)
+
+    def _note_machine(self, node_id: int) -> None:
+        """Tells the medians of clocks which members share a machine."""
+        machine_id = self._catalog.machine_of(node_id)
+        if machine_id == node_id:
+            self._machines.pop(node_id, None)
+        else:
+            self._machines[node_id] = machine_id
+            self._machines[OWN] = self._catalog.machine_of(self._host.node_id)
 
     def _forget_former_members(self) -> None:
         """Forgets former members that no local Raft configuration includes any more.

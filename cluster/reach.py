@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from cluster.controller.catalog import Catalog
 from cluster.host import Host
 
 logger = logging.getLogger(__name__)
@@ -17,12 +18,13 @@ _INTERVAL_S = 1.0
 _REPORT_AFTER_CHECKS = 5  # peers normally connect within a second
 
 
-async def watch_reach(host: Host, endpoint: str) -> None:
+async def watch_reach(host: Host, catalog: Catalog, endpoint: str) -> None:
     """Runs until cancelled. `endpoint` is the address that this node advertises."""
     unheard = 0
     while True:
         await asyncio.sleep(_INTERVAL_S)
-        nodes = host.peers.nodes
+        here = catalog.machine_of(host.node_id)
+        nodes = [node for node in host.peers.nodes if catalog.machine_of(node) != here]
         answering = [node for node in nodes if host.transport.trouble(node) is None]
         if any(map(host.peers.is_alive, nodes)):
             if unheard >= _REPORT_AFTER_CHECKS:

@@ -56,7 +56,9 @@ class Recovery:
             raise RecoveryRefused("the topic was deleted meanwhile")
         leader = self._host.peers.leader_of(group_id)
         if leader is not None:
-            raise RecoveryRefused(f"node {leader[0]} leads it, so nothing is lost")
+            raise RecoveryRefused(
+                f"node {self._catalog.machine_of(leader[0])} leads it, so nothing is lost"
+            )
         ends = await self._log_ends(row, lost_nodes)
         stored = {node_id: end for node_id, end in ends.items() if end[1]}
         if not stored:
@@ -64,6 +66,8 @@ class Recovery:
         voters = sum(row.node_of(replica_id) in stored for replica_id in row.observed.voters)
         if 2 * voters > len(row.observed.voters):
             raise RecoveryRefused("a majority of its replicas is there: they will elect a leader")
+        # Any worker may be the one that has the controller's longest log. It then votes until the
+        # desired voters have caught up.
         return max(stored, key=lambda node_id: (stored[node_id], -node_id))
 
     async def _log_ends(
@@ -75,16 +79,17 @@ class Recovery:
         ends: dict[int, tuple[int, int]] = {}
         for replica in row.replicas:
             node_id = replica.node_id
-            if not self._catalog.is_current(node_id, replica.incarnation):
+            member = self._catalog.member(node_id)
+            if member is None or member.incarnation != replica.incarnation:
                 continue
-            if is_controller and node_id in lost_nodes:
+            if is_controller and not {node_id, member.machine_id}.isdisjoint(lost_nodes):
                 continue
             try:
                 end = await self._ask(node_id, _LOOK, request, self._look)
             except PeerError as error:
                 lost = "name it as lost" if is_controller else "force its removal first"
                 raise RecoveryRefused(
-                    f"node {node_id} may have more records, and does not tell ({error}): bring it"
+                    f"{member.label} may have more records, and does not tell ({error}): bring it"
                     f" back; or {lost} if it never comes back"
                 ) from error
             ends[node_id] = end.term, end.index

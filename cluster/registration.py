@@ -71,6 +71,18 @@ class Registration:
         self._end_if_refused(reply)
         await self._watch_for_removal(registration)
 
+    async def keep_retirement_current(self) -> None:
+        """Registers this worker again whenever the catalog is wrong about whether it retires, as
+        after worker 0 has lost its data. Runs until cancelled."""
+        catalog, me = self._controller.catalog, self._me
+        while True:
+            row = catalog.member(me.node_id)
+            if row and row.incarnation == me.incarnation and row.is_retiring != me.is_retiring:
+                self._end_if_refused(await self._propose(c.RegisterMember(member=me)))
+                await asyncio.sleep(_REGISTER_RETRY_S)
+            else:
+                await self._controller.shows(catalog.version + 1)
+
     async def _watch_for_removal(self, registration: c.RegisterMember) -> None:
         """Asks whether this node is still a member whenever it knows no controller leader for
         long."""

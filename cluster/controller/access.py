@@ -146,18 +146,18 @@ class ControllerAccess:
             return None
         if self.catalog.is_gone(announced.node_id, announced.incarnation):
             return None  # the catalog will reject it as gone
-        why = self._replacement_blocker(member)
+        why = self._replacement_blocker(member, announced)
         if not why:
             return None
         return c.CatalogRefused(
             version=self.catalog.version,
             reason=c.CatalogReason.ALREADY_EXISTS,
-            message=f"node {member.node_id} is a member already, at {member.peer_endpoint}, and has"
+            message=f"{member.label} is a member already, at {member.peer_endpoint}, and has"
             f" data; this node has the same node_id and is empty. {why}. If this is another"
             " machine, give it another node_id; if its disk is not mounted, stop it and mount that",
         )
 
-    def _replacement_blocker(self, member: Member) -> str:
+    def _replacement_blocker(self, member: Member, announced: c.Announcement) -> str:
         """Returns why an empty node may not replace the member yet, or "" if it may."""
         host, catalog, node_id = self._host, self.catalog, member.node_id
         silent_ms = host.peers.silent_ticks(node_id) * host.options.tick_ms
@@ -167,6 +167,9 @@ class ControllerAccess:
                 f" {host.options.dead_after_ms / 1000:g} s, now it is {silent_ms / 1000:.0f} s"
             )
         alive = frozenset(m.node_id for m in catalog.members() if host.node_alive(m.node_id))
+        is_elsewhere = announced.peer_endpoint != member.peer_endpoint
+        if is_elsewhere and any(worker.node_id in alive for worker in catalog.workers_of(node_id)):
+            return "Other workers of the member are still running"
         lost = lost_with(catalog, node_id, alive, is_led=lambda g: host.peers.leader_node(g) > 0)
         if not lost:
             return ""

@@ -175,7 +175,7 @@ def _start_move(tables: Tables, command: StartOperation) -> CatalogReply:
         )
     group = tables.group(owner.group_ids[command.partition])
     assert group is not None, f"{owner.name} lacks partition {command.partition}"
-    nodes = tuple(map(tables.machine_of, group.desired_nodes()))
+    nodes = tables.desired_machines(group)
     if command.node_id not in nodes or command.to_node_id in nodes:
         wrong = (
             f"node {command.to_node_id} has a replica already"

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 
 from cluster.controller.machine import CatalogMachine
-from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup, MemberState
+from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
 from cluster.controller.placement import LedGroup, leader_moves
 from cluster.host import Host
 from cluster.interfaces import PeerError
@@ -132,7 +132,7 @@ class LeaderBalance:
         return [
             member.node_id
             for member in self._catalog.members()
-            if member.state == MemberState.ACTIVE and self._host.may_lead(member.node_id)
+            if member.takes_replicas and self._host.may_lead(member.node_id)
         ]
 
     async def _move_all(self, moves: list[tuple[int, int]]) -> None:

@@ -24,13 +24,14 @@ def lost_with(
 ) -> list[CatalogGroup]:
     """Returns the groups with a replica on the node that have no live majority without it.
 
-    The node need not be a member any more. A group that `is_led` reports as leaderless is included
-    too, because one of its replicas may have stopped on a live node.
+    The node need not be a member any more. Its other workers are lost with it unless they are in
+    `alive`. A group that `is_led` reports as leaderless is included too, because one of its
+    replicas may have stopped on a live node.
     """
     others = alive - {node_id}
     return [
         group
-        for group in catalog.groups_on(node_id)
+        for group in catalog.groups_on_machine(node_id)
         if not is_led(group.group_id)
         or not _is_majority(catalog, group, group.observed.voters, others)
     ]

@@ -150,6 +150,12 @@ class Member:
         return self.parent_id or self.node_id
 
     @property
+    def label(self) -> str:
+        """Its name in messages for operators."""
+        worker = f" (worker id {self.node_id})" if self.parent_id else ""
+        return f"node {self.machine_id}{worker}"
+
+    @property
     def takes_replicas(self) -> bool:
         return self.state == MemberState.ACTIVE and not self.is_retiring
 

@@ -10,6 +10,10 @@ therefore continue at any point. The steps are:
 4. Enter joint consensus with the desired voters. Raft leaves it automatically.
 5. Report the configuration, so that the catalog drops the replicas that are no longer needed.
 
+A replica moves between two workers of one machine in the same way. The old one votes in one half of
+the joint configuration and the new one in the other, so the machine never has two votes in a
+quorum. The only exception is a group with a single voter, which depends on that machine anyway.
+
 Before each change, the driver first confirms its leadership, and then reports to the catalog, which
 returns the current desired state. apply_groups.py explains why this prevents a dropped replica from
 being added again.
@@ -74,11 +78,12 @@ def next_step(
     me: int,
     is_near: Callable[[int], bool],
     is_able: Callable[[int], bool],
+    is_sibling: Callable[[int], bool] = lambda _replica_id: False,
 ) -> Step:
     """Returns the next step for the leader `me`, whose configuration is committed and not joint.
 
     `is_near` reports whether a replica has nearly caught up and accepts more entries. `is_able`
-    reports whether it may lead.
+    reports whether it may lead, and `is_sibling` whether it is on the leader's machine.
     """
     assert not configuration.is_joint, f"a change is under way: {configuration}"
     voters, desired = configuration.voters, tuple(sorted(row.desired))
@@ -99,11 +104,12 @@ def next_step(
     successors = [r for r in row.desired if r in voters and is_able(r) and is_near(r)]
     if successors:
         return Step(StepKind.TRANSFER, (successors[0],))
-    if all(replica in voters for replica in desired):
-        return Step(StepKind.WAIT)  # every remaining voter is down, lagging or avoiding leadership
     # No desired replica can take over yet. Add them as voters beside this leader, which then
-    # transfers its leadership and is removed.
-    return Step(StepKind.VOTERS, tuple(sorted({*desired, me})))
+    # transfers its leadership and is removed. Its sibling has to wait until then.
+    joining = [r for r in desired if not is_sibling(r)] or desired
+    if all(replica in voters for replica in joining):
+        return Step(StepKind.WAIT)  # every remaining voter is down, lagging or avoiding leadership
+    return Step(StepKind.VOTERS, tuple(sorted({*joining, me})))
 
 
 def _can_commit(voters: tuple[int, ...], is_near: Callable[[int], bool]) -> bool:
@@ -222,6 +228,7 @@ class PartitionDriver:
         return step.kind not in (StepKind.SETTLED, StepKind.WAIT)
 
     def _step(self, group: Group, row: CatalogGroup, configuration: Configuration) -> Step:
+        machine_of = self._catalog.machine_of
         return next_step(
             row,
             configuration,
@@ -231,6 +238,9 @@ class PartitionDriver:
                 and self._host.peers.has_room(row.node_of(replica_id))
             ),
             is_able=lambda replica_id: self._host.may_lead(row.node_of(replica_id)),
+            is_sibling=lambda replica_id: (
+                machine_of(row.node_of(replica_id)) == machine_of(self._host.node_id)
+            ),
         )
 
     def _is_caught_up(self, group: Group, replica_id: int) -> bool:

@@ -1,5 +1,8 @@
 """The placement policy: which nodes should hold and lead each group.
 
+Replicas and controller voters are placed on machines, and worker_placement.py then chooses the
+workers. Existing leaderships are balanced over all workers, since each has a core of its own.
+
 The functions are deterministic, but correctness does not depend on that. A result takes effect only
 by being stored in the catalog as a desired state.
 

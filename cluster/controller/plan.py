@@ -7,17 +7,19 @@ again. Replicas move for these reasons, in order of priority:
 1. Their node is no longer a member.
 2. The target node of a move has died or has a full disk.
 3. The replication factor has changed.
-4. Their node is draining.
+4. Their node is draining, or their worker is retiring.
 5. A node has been added.
+6. The workers of their machine hold unequal numbers of replicas.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
 from cluster import features
 from cluster.controller import commands as c
+from cluster.controller.apply_members import holds_partitions
 from cluster.controller.catalog import Catalog
 from cluster.controller.model import (
     CONTROLLER_GROUP_ID,
@@ -35,6 +37,7 @@ from cluster.controller.placement import (
     replacement,
     surplus,
 )
+from cluster.controller.worker_placement import assign_workers, machine_loads, sibling_moves
 
 MOVES_MAX = 4  # groups whose replicas may be moving at the same time
 
@@ -77,33 +80,42 @@ def assign_groups(
     all live nodes and then to all active ones, since a group can start with only a majority. See
     placement.assign for `rotation`. Raises ValueError if there are too few nodes.
     """
-    loads = node_loads(catalog)
-    for wanted in (homes, alive):
-        found = [load for load in loads if load.node_id in wanted]
-        if len(found) >= replication_factor:
-            loads = found
-            break
+    workers = worker_loads(catalog, homes)
+    if len(workers) < replication_factor:
+        workers = worker_loads(catalog, alive) | workers
+    if len(workers) < replication_factor:
+        workers = worker_loads(catalog, [member.node_id for member in catalog.members()]) | workers
     sets = assign(
-        loads,
+        machine_loads(workers),
         partitions=partitions,
         replication_factor=replication_factor,
         rotation=rotation,
     )
-    return tuple(node_id for node_ids in sets for node_id in node_ids)
+    return tuple(node_id for node_ids in assign_workers(sets, workers) for node_id in node_ids)
 
 
-def node_loads(catalog: Catalog) -> list[NodeLoad]:
-    """Returns the load of each node that may receive replicas."""
-    return [
-        NodeLoad(
-            node_id=member.node_id,
-            zone=member.zone,
-            replicas=catalog.replica_count_on(member.node_id),
-            leaders=catalog.preferred_count_on(member.node_id),
-        )
-        for member in catalog.members()
-        if member.state == MemberState.ACTIVE
-    ]
+def worker_loads(catalog: Catalog, among: Collection[int]) -> dict[int, list[NodeLoad]]:
+    """Returns the loads of the members in `among` that may receive replicas, by machine id."""
+    workers: dict[int, list[NodeLoad]] = {}
+    for member in catalog.members():
+        if member.takes_replicas and member.node_id in among:
+            load = NodeLoad(
+                node_id=member.node_id,
+                zone=member.zone,
+                replicas=catalog.replica_count_on(member.node_id),
+                leaders=catalog.preferred_count_on(member.node_id),
+            )
+            workers.setdefault(member.machine_id, []).append(load)
+    return workers
+
+
+def machine_sets(catalog: Catalog) -> dict[int, tuple[int, ...]]:
+    """Returns the desired machines of each partition, by group id."""
+    return {
+        group.group_id: catalog.desired_machines(group)
+        for group in catalog.groups()
+        if group.group_id != CONTROLLER_GROUP_ID
+    }
 
 
 def plan(catalog: Catalog, view: ClusterView) -> list[c.CatalogCommand]:
@@ -118,10 +130,12 @@ def plan(catalog: Catalog, view: ClusterView) -> list[c.CatalogCommand]:
     moves.leave_nodes(lambda member: member is None)
     moves.redirect_blocked_moves()
     moves.fit_replication()
-    moves.leave_nodes(lambda member: member is not None and member.state != MemberState.ACTIVE)
+    moves.leave_nodes(lambda member: member is not None and not member.takes_replicas)
     if any(row.kind == OperationKind.ADD_NODE for row in catalog.running_operations()):
         moves.rebalance()
-    return [*commands, *moves.commands, *_plan_drained_nodes(catalog)]
+    moves.even_out_workers()
+    commands += moves.commands
+    return [*commands, *_plan_retired_workers(catalog), *_plan_drained_nodes(catalog)]
 
 
 class Moves:
@@ -132,9 +146,7 @@ class Moves:
         self._catalog = catalog
         self._view = view
         self._zones = {member.node_id: member.zone for member in catalog.members()}
-        self._loads = {
-            load.node_id: load for load in node_loads(catalog) if load.node_id in view.homes
-        }
+        self._workers = worker_loads(catalog, view.homes)
         self._touched: dict[int, None] = {}
         moving = [group for group in catalog.unsettled_groups() if self._is_progressing(group)]
         self._free_slots = MOVES_MAX - len(moving)
@@ -162,7 +174,7 @@ class Moves:
                 continue
             for node_id in self._awaited_nodes(group):
                 member = self._catalog.member(node_id)
-                active = member is not None and member.state == MemberState.ACTIVE
+                active = member is not None and member.takes_replicas
                 blocked = node_id in self._view.dead | self._view.full or not active
                 if blocked and self._free_slots > 0:
                     self._replace(group, node_id)
@@ -178,7 +190,7 @@ class Moves:
                     continue
                 nodes = group.desired_nodes()
                 if difference < 0:
-                    given_up = surplus(nodes, list(self._loads.values()), self._zones)
+                    given_up = self._surplus(nodes)
                     self._set_desired(group, tuple(n for n in nodes if n != given_up))
                 elif (added := self._target(nodes)) is not None:
                     self._set_desired(group, (*nodes, added))
@@ -186,15 +198,10 @@ class Moves:
     def rebalance(self) -> None:
         if self._free_slots <= 0:
             return
-        groups = {
-            group.group_id: group.desired_nodes()
-            for group in self._catalog.groups()
-            if group.group_id != CONTROLLER_GROUP_ID
-        }
         fixed = [g.group_id for g in self._catalog.unsettled_groups()]
         moves = rebalance_moves(
-            groups,
-            eligible=list(self._loads),
+            machine_sets(self._catalog),
+            eligible=list(self._workers),
             zones=self._zones,
             moves_max=self._free_slots,
             fixed=[*fixed, *self._touched],
@@ -202,25 +209,81 @@ class Moves:
         for move in moves:
             group = self._catalog.group(move.group_id)
             assert group is not None, f"group {move.group_id} to be moved is not there"
-            nodes = tuple(move.to_node if n == move.from_node else n for n in group.desired_nodes())
-            self._set_desired(group, nodes)
+            at = self._catalog.desired_machines(group).index(move.from_node)
+            self._move(group, group.desired_nodes()[at], self._least_loaded(move.to_node))
+
+    def even_out_workers(self) -> None:
+        """Moves replicas between the workers of each machine. Nothing depends on these moves, so
+        they involve only groups whose replicas are all available."""
+        catalog, homes = self._catalog, self._view.homes
+
+        def may_move(group: CatalogGroup) -> bool:
+            is_led = self._view.leader_of(group.group_id) != 0
+            return self._may_move(group) and is_led and homes.issuperset(group.desired_nodes())
+
+        if self.commands:
+            return  # the catalog does not show their effect on the loads yet
+        for loads in self._workers.values():
+            counts = [load.replicas for load in loads]
+            if self._free_slots <= 0 or max(counts) - min(counts) < 2:
+                continue
+            held = {load.node_id: self._desired_on(load.node_id) for load in loads}
+            for move in sibling_moves(held, may_move=may_move, moves_max=self._free_slots):
+                group = catalog.group(move.group_id)
+                assert group is not None, f"group {move.group_id} to be moved is not there"
+                self._move(group, move.from_node, move.to_node)
+
+    def _desired_on(self, node_id: int) -> list[CatalogGroup]:
+        return [
+            group
+            for group in self._catalog.groups_on(node_id)
+            if group.group_id != CONTROLLER_GROUP_ID and node_id in group.desired_nodes()
+        ]
 
     def _replace(self, group: CatalogGroup, node_id: int) -> None:
-        nodes = group.desired_nodes()
-        target = self._target(tuple(n for n in nodes if n != node_id))
-        if target is not None and target != node_id:
-            self._set_desired(group, tuple(target if n == node_id else n for n in nodes))
+        """Moves a replica to another worker of its machine if possible, which keeps the spread over
+        machines and zones. A retiring worker waits for one."""
+        machine_id, member = self._catalog.machine_of(node_id), self._catalog.member(node_id)
+        if machine_id in self._workers:
+            self._move(group, node_id, self._least_loaded(machine_id))
+            return
+        is_retiring = member and member.is_retiring and member.state == MemberState.ACTIVE
+        if is_retiring and group.is_settled():
+            return
+        target = self._target(tuple(n for n in group.desired_nodes() if n != node_id))
+        if target is not None:
+            self._move(group, node_id, target)
+
+    def _move(self, group: CatalogGroup, from_node: int, to_node: int) -> None:
+        if to_node != from_node:
+            nodes = tuple(to_node if n == from_node else n for n in group.desired_nodes())
+            self._set_desired(group, nodes)
 
     def _target(self, staying: tuple[int, ...]) -> int | None:
-        return replacement(staying, list(self._loads.values()), self._zones)
+        machine_ids = list(map(self._catalog.machine_of, staying))
+        machine_id = replacement(machine_ids, machine_loads(self._workers), self._zones)
+        return None if machine_id is None else self._least_loaded(machine_id)
+
+    def _least_loaded(self, machine_id: int) -> int:
+        return min(self._workers[machine_id], key=lambda load: load.replicas).node_id
+
+    def _surplus(self, node_ids: tuple[int, ...]) -> int:
+        holders = {self._catalog.machine_of(node_id): node_id for node_id in node_ids}
+        usable = {
+            machine_id: loads
+            for machine_id, loads in self._workers.items()
+            if any(load.node_id in node_ids for load in loads)
+        }
+        return holders[surplus(list(holders), machine_loads(usable), self._zones)]
 
     def _set_desired(self, group: CatalogGroup, node_ids: tuple[int, ...]) -> None:
         self._touched[group.group_id] = None
         self._free_slots -= 1
         for node_id in node_ids:
-            if node_id in self._loads and node_id not in group.desired_nodes():
-                load = self._loads[node_id]
-                self._loads[node_id] = replace(load, replicas=load.replicas + 1)
+            loads = self._workers.get(self._catalog.machine_of(node_id), [])
+            for at, load in enumerate(loads):
+                if load.node_id == node_id and node_id not in group.desired_nodes():
+                    loads[at] = replace(load, replicas=load.replicas + 1)
         self.commands.append(
             c.SetDesiredReplicas(
                 group_id=group.group_id, generation=group.generation, node_ids=node_ids
@@ -304,9 +367,17 @@ def _plan_versions(catalog: Catalog) -> list[c.CatalogCommand]:
     return commands
 
 
+def _plan_retired_workers(catalog: Catalog) -> list[c.CatalogCommand]:
+    return [
+        c.RemoveMember(node_id=member.node_id, incarnation=member.incarnation)
+        for member in catalog.members()
+        if member.is_retiring and not holds_partitions(catalog, member.node_id)
+    ]
+
+
 def _plan_drained_nodes(catalog: Catalog) -> list[c.CatalogCommand]:
     return [
         c.SetMemberState(node_id=member.node_id, state=MemberState.DRAINED)
-        for member in catalog.members()
-        if member.state == MemberState.DRAINING and not catalog.replica_count_on(member.node_id)
+        for member in catalog.machines()
+        if member.state == MemberState.DRAINING and not holds_partitions(catalog, member.node_id)
     ]

@@ -21,7 +21,8 @@ from cluster.controller.model import (
     OperationState,
 )
 from cluster.controller.placement import rebalance_moves
-from cluster.controller.plan import ClusterView
+from cluster.controller.plan import ClusterView, machine_sets, worker_loads
+from cluster.controller.worker_placement import machine_loads
 
 _Planner = Callable[[Catalog, ClusterView, Operation], list[c.CatalogCommand]]
 
@@ -99,7 +100,8 @@ def _replace_removed_replicas(
         group
         for group in _partitions_on(catalog, node_id)
         if any(
-            replica.node_id == node_id and not catalog.is_current(node_id, replica.incarnation)
+            node_id in (replica.node_id, catalog.machine_of(replica.node_id))
+            and not catalog.is_current(replica.node_id, replica.incarnation)
             for replica in group.replicas
         )
     ]
@@ -118,14 +120,15 @@ def _permanent_obstacles(
     An operation does not wait for such obstacles, because they can last indefinitely: dead nodes
     may never return, and are removed one at a time.
     """
-    active = {m.node_id for m in catalog.members() if m.state == MemberState.ACTIVE}
+    usable = {member.node_id for member in catalog.members()} - view.dead - view.full
+    homes = set(worker_loads(catalog, usable))
     lost, stopped, crowded = list[CatalogGroup](), list[CatalogGroup](), 0
     for group in unfinished:
         if is_lost(catalog, group):
             lost.append(group)
         elif is_lost(catalog, group, without=view.dead):
             stopped.append(group)
-        elif _lacks_target_node(catalog, group, active - view.dead - view.full):
+        elif _lacks_target_node(catalog, group, homes):
             crowded += 1
         else:
             return None
@@ -141,8 +144,8 @@ def _permanent_obstacles(
 
 
 def _lacks_target_node(catalog: Catalog, group: CatalogGroup, homes: set[int]) -> bool:
-    """Returns whether the group lacks a replica although every usable node already has one, and all
-    of those are voters."""
+    """Returns whether the group lacks a replica although each machine in `homes` already has one,
+    and all of those are voters."""
     owner = catalog.owner(group.owner)
     assert owner is not None, f"group {group.group_id} belongs to nobody"
     there = [
@@ -153,7 +156,7 @@ def _lacks_target_node(catalog: Catalog, group: CatalogGroup, homes: set[int]) -
     ]
     return (
         len(there) < owner.replication_factor
-        and homes.issubset(replica.node_id for replica in there)
+        and homes.issubset(catalog.machine_of(replica.node_id) for replica in there)
         and all(replica.replica_id in group.observed.voters for replica in there)
     )
 
@@ -166,7 +169,7 @@ def _move_replica(
         return [_deleted(operation)]
     group = catalog.group(owner.group_ids[operation.partition])
     assert group is not None, f"{owner.name} lacks partition {operation.partition}"
-    if operation.to_node_id not in group.desired_nodes():
+    if operation.to_node_id not in catalog.desired_machines(group):
         return [_failed(operation, "OPERATION_CONFLICT", "the replica was desired elsewhere since")]
     if group.is_settled():
         return [_succeeded(operation)]
@@ -223,11 +226,11 @@ def _progress_of(
 ) -> list[c.CatalogCommand]:
     """Reports the `groups` that still have a replica on the operation's node, and any that have
     nowhere to move it."""
-    homes = [m.node_id for m in catalog.members() if m.state == MemberState.ACTIVE]
+    homes = worker_loads(catalog, view.homes)
     stuck = 0
     for group in groups:
-        nodes = group.desired_nodes()
-        free = any(node_id in view.homes and node_id not in nodes for node_id in homes)
+        nodes = catalog.desired_machines(group)
+        free = any(node_id not in nodes for node_id in homes)
         stuck += operation.node_id in nodes and not free
     text = f"{len(groups)} replicas to move"
     if stuck:
@@ -236,7 +239,7 @@ def _progress_of(
 
 
 def _partitions_on(catalog: Catalog, node_id: int) -> list[CatalogGroup]:
-    return [g for g in catalog.groups_on(node_id) if g.group_id != CONTROLLER_GROUP_ID]
+    return [g for g in catalog.groups_on_machine(node_id) if g.group_id != CONTROLLER_GROUP_ID]
 
 
 def _unplanned_replicas(catalog: Catalog, view: ClusterView, node_id: int) -> int:
@@ -245,7 +248,7 @@ def _unplanned_replicas(catalog: Catalog, view: ClusterView, node_id: int) -> in
         return 0
     return sum(
         len(group.desired) < owner.replication_factor
-        and node_id not in group.desired_nodes()
+        and node_id not in catalog.desired_machines(group)
         and view.homes.issuperset(group.desired_nodes())
         and view.leader_of(group.group_id) != 0
         for owner in catalog.owners()
@@ -256,22 +259,14 @@ def _unplanned_replicas(catalog: Catalog, view: ClusterView, node_id: int) -> in
 
 def _imbalance(catalog: Catalog, view: ClusterView) -> int:
     """Estimates how many replicas must move for an even load. Returns 0 if no move would help."""
-    members = catalog.members()
-    active = [
-        m.node_id for m in members if m.state == MemberState.ACTIVE and m.node_id in view.homes
-    ]
-    groups = {
-        group.group_id: group.desired_nodes()
-        for group in catalog.groups()
-        if group.group_id != CONTROLLER_GROUP_ID
-    }
-    zones = {member.node_id: member.zone for member in members}
+    workers = worker_loads(catalog, view.homes)
+    zones = {member.node_id: member.zone for member in catalog.machines()}
     lost = [group.group_id for group in catalog.unsettled_groups() if is_lost(catalog, group)]
-    if not active or not rebalance_moves(
-        groups, eligible=active, zones=zones, moves_max=1, fixed=lost
+    if not workers or not rebalance_moves(
+        machine_sets(catalog), eligible=list(workers), zones=zones, moves_max=1, fixed=lost
     ):
         return 0
-    loads = [catalog.replica_count_on(node_id) for node_id in active]
+    loads = [load.replicas for load in machine_loads(workers)]
     even = sum(loads) // len(loads)
     return max(1, sum(max(0, even - load) for load in loads))
 

@@ -141,6 +141,10 @@ class Tables:
             return self._former_parents.get(node_id) or node_id
         return member.machine_id
 
+    def desired_machines(self, group: CatalogGroup) -> tuple[int, ...]:
+        """Returns the machines of the desired voters, with the preferred leader's first."""
+        return tuple(map(self.machine_of, group.desired_nodes()))
+
     def workers_of(self, node_id: int) -> list[Member]:
         """Returns the members of a machine, with worker 0 first. For the id of another worker, it
         returns that worker alone."""

@@ -44,10 +44,12 @@ class AdminLeaders:
             raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {to_node}")
         within = Deadline(min(TRANSFER_S, deadline.left_s()))
         first = known = await self._router.hold(group_id, deadline)
+        machine_of = self._access.catalog.machine_of
         trouble = "nobody took over in time"
         while within.left_s() > 0:
             # Who led may have been elected again, after an heir that lost.
-            arrived = known[0] != first[0] if to_node is None else known[0] == to_node
+            there = machine_of(known[0])
+            arrived = known[0] != first[0] if to_node is None else there == machine_of(to_node)
             if arrived:
                 return pb.TransferLeaderResponse(leader=self._router.leader(group_id))
             try:
@@ -82,7 +84,7 @@ class AdminLeaders:
         for target in targets:
             try:
                 await self._cluster.transfer_leadership(
-                    group_id, from_node=known[0], to_node=target
+                    group_id, from_node=known[0], to_node=self._voter_on(group_id, target)
                 )
                 return
             except PeerError as error:
@@ -91,6 +93,13 @@ class AdminLeaders:
         if to_node is not None and trouble.code == "NOT_FOUND":
             raise bad_request("to_node_id", f"node {to_node} has no voting replica of it")
         raise trouble
+
+    def _voter_on(self, group_id: int, node_id: int) -> int:
+        """Returns the worker of a node that has a voter of the group, or else `node_id`."""
+        catalog = self._access.catalog
+        group = catalog.group(group_id)
+        voters = [] if group is None else [group.node_of(r) for r in group.observed.voters]
+        return next((n for n in voters if catalog.machine_of(n) == node_id), node_id)
 
     async def _heirs(self, group_id: int, known: Leadership, within: Deadline) -> list[int]:
         """Nodes that could lead instead, the one furthest along first. What the controller's
@@ -107,5 +116,6 @@ class AdminLeaders:
                 for replica in told.replicas
                 if replica.role == pb.REPLICA_ROLE_VOTER
             }
+        progress = {self._voter_on(group_id, n): index for n, index in progress.items()}
         able = [n for n in progress if n != known[0] and self._cluster.may_lead(n)]
         return sorted(able, key=lambda node_id: (-progress[node_id], node_id))

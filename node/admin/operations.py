@@ -99,6 +99,10 @@ class AdminOperations:
             raise bad_request("peer_endpoint", f"no node answers at {endpoint}: {error}") from error
         except ValueError as error:
             raise bad_request("peer_endpoint", f"what answers at {endpoint} is {error}") from error
+        if announced.parent_id:
+            raise bad_request(
+                "peer_endpoint", f"{endpoint} is a worker of node {announced.parent_id}"
+            )
         if announced.node_id != request.node_id:
             raise bad_request("peer_endpoint", f"{endpoint} is node {announced.node_id}")
         return announced
@@ -106,7 +110,8 @@ class AdminOperations:
     def _refuse_another(self, member: Member) -> None:
         """A member that is silent may have lost its disk and come back; one that is heard of is
         another node. Raises RequestRefused ALREADY_EXISTS."""
-        if self._cluster.is_alive(member.node_id):
+        workers = self._access.catalog.workers_of(member.node_id)
+        if any(self._cluster.is_alive(worker.node_id) for worker in workers):
             raise RequestRefused(
                 "ALREADY_EXISTS", f"node {member.node_id} is at {member.peer_endpoint} and alive"
             )
@@ -156,6 +161,12 @@ class AdminOperations:
         check_within("node_id", node_id, 1, NODE_ID_MAX)
         await self._access.current(deadline)
         member = self._access.catalog.member(node_id)
+        if not force and member is not None and member.parent_id:
+            raise RequestRefused(
+                "OPERATION_CONFLICT",
+                f"{node_id} is a worker of node {member.parent_id}: lower that node's `workers`, or"
+                " force the removal if the worker's directory is lost",
+            )
         if not force and member is not None and member.state != MemberState.DRAINED:
             await self._check_removable(member, deadline)
             force = True
@@ -174,6 +185,9 @@ class AdminOperations:
             raise RequestRefused("NO_LEADER", "the controller's leader does not answer")
         node_id = member.node_id
         silent_ms = {node.node_id: node.silent_ms for node in seen.nodes}
+        for worker in self._access.catalog.workers_of(node_id)[1:]:
+            silence = self._cluster.silence_ms(worker.node_id)
+            silent_ms[node_id] = min(silence, silent_ms.get(node_id, 0))
         alive = [n for n, silence in silent_ms.items() if silence < self._cluster.silence_ms_max]
         lost, loss = self._cluster.lost_with(node_id, alive)
         if node_id in alive:
@@ -320,7 +334,7 @@ class AdminOperations:
     def _member(self, node_id: int) -> Member:
         """Raises RequestRefused NODE_NOT_FOUND."""
         member = self._access.catalog.member(node_id)
-        if member is None:
+        if member is None or member.parent_id:
             raise RequestRefused("NODE_NOT_FOUND", f"the cluster has no node {node_id}")
         return member
 

@@ -8,6 +8,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from cluster.api import Cluster
 from cluster.controller import commands as c
+from cluster.controller.catalog import Catalog
 from cluster.controller.model import MemberState
 from cluster.controller.plan import assign_groups
 from node.admin.topics import AdminTopics
@@ -100,7 +101,7 @@ class AdminPlacement:
         except ValueError as error:
             raise RequestRefused("NOT_ENOUGH_NODES", str(error)) from error
         return [
-            _filled(node_ids, proposed[at * factor : (at + 1) * factor], zones)
+            _filled(node_ids, proposed[at * factor : (at + 1) * factor], catalog, zones)
             for at, node_ids in enumerate(placed)
         ]
 
@@ -121,14 +122,20 @@ class AdminPlacement:
             stays = group is not None and node_id in group.desired_nodes()
             if member.state != MemberState.ACTIVE and not stays:
                 raise _bad_assignment(partition, f"node {node_id} is {member.state.name.lower()}")
+            if member.is_retiring and not stays:
+                raise _bad_assignment(partition, f"worker {node_id} is retiring")
+        if len(set(map(catalog.machine_of, node_ids))) < len(node_ids):
+            raise _bad_assignment(partition, "two replicas cannot be on workers of the same node")
 
 
 def _filled(
-    node_ids: tuple[int, ...], proposed: tuple[int, ...], zones: dict[int, str]
+    node_ids: tuple[int, ...], proposed: tuple[int, ...], catalog: Catalog, zones: dict[int, str]
 ) -> tuple[int, ...]:
     """Adds proposed nodes, from unused zones first, until there are as many as were proposed."""
     used = [zones[node_id] for node_id in node_ids]
-    free = sorted((n for n in proposed if n not in node_ids), key=lambda n: used.count(zones[n]))
+    taken = set(map(catalog.machine_of, node_ids))
+    free = [node_id for node_id in proposed if catalog.machine_of(node_id) not in taken]
+    free.sort(key=lambda node_id: used.count(zones[node_id]))
     return (*node_ids, *free)[: len(proposed)]
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from cluster import features
 from cluster.api import Cluster
 from cluster.controller import commands as c
-from cluster.controller.model import MemberState, OperationKind
+from cluster.controller.model import OperationKind
 from cluster.controller.plan import assign_groups
 from node.admin.rows import topic_config, topic_info
 from node.consume.queue.config import refuse_lifetime
@@ -141,9 +141,7 @@ class AdminTopics:
     def _replication_factor(self, config: pb.TopicConfig) -> int:
         if config.HasField("replication_factor"):
             return config.replication_factor
-        members = self._access.catalog.members()
-        active = sum(member.state == MemberState.ACTIVE for member in members)
-        return max(1, min(REPLICATION_FACTOR, active))
+        return max(1, min(REPLICATION_FACTOR, self._access.catalog.active_machine_count()))
 
     def _nodes(self, are_such: Callable[[int], bool]) -> frozenset[int]:
         node_ids = (member.node_id for member in self._access.catalog.members())
@@ -222,8 +220,7 @@ class AdminTopics:
                 subscription = pb.SubscriptionConfig.FromString(row.settings)
                 refuse_lifetime(effective_config(subscription), "config.partitions")
         factor = self._replication_factor(new)
-        members = self._access.catalog.members()
-        active = sum(member.state == MemberState.ACTIVE for member in members)
+        active = self._access.catalog.active_machine_count()
         if factor > max(active, topic.replication_factor):
             raise RequestRefused("NOT_ENOUGH_NODES", f"{factor} replicas on {active} active nodes")
         named = request.update_mask.paths or [f.name for f, _ in request.config.ListFields()]

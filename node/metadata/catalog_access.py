@@ -10,6 +10,7 @@ from typing import TypeVar
 from cluster.api import ControllerAccess, ControllerUnavailable
 from cluster.controller import commands as c
 from cluster.controller.model import (
+    ALL_WORKERS_MAX,
     MEMBERS_MAX,
     OPERATIONS_MAX,
     PARTITIONS_MAX,
@@ -222,7 +223,10 @@ def full_limit(catalog: TopicCatalog, command: c.CatalogCommand) -> tuple[str, i
         case x.AddBindings():
             return full_routing_limit(catalog, 0, command.bindings)
         case c.RegisterMember():
-            limits = [("nodes", MEMBERS_MAX, len(catalog.members()) + 1)]
+            limits = [
+                ("nodes", MEMBERS_MAX, len(catalog.machines()) + (not command.member.parent_id)),
+                ("workers", ALL_WORKERS_MAX, len(catalog.members()) + 1),
+            ]
         case c.StartOperation():
             limits = _operation_limits(catalog)
     for name, value, wanted in limits:

@@ -82,8 +82,12 @@ class Topology:
         ]
 
     def active_nodes(self) -> list[int]:
-        """Returns the nodes that may receive replicas."""
-        return [m.node_id for m in self._catalog.members() if m.state == MemberState.ACTIVE]
+        """Returns the nodes that may receive replicas, each once however many workers it has."""
+        return [m.node_id for m in self._catalog.machines() if m.state == MemberState.ACTIVE]
+
+    def takes_replicas(self, member_id: int) -> bool:
+        member = self._catalog.member(member_id)
+        return member is not None and member.takes_replicas
 
     def places(self, topic: Topic) -> list[PartitionPlace]:
         """Returns the place of each partition, in order."""

@@ -10,7 +10,6 @@ from typing import Any, Protocol, TypeVar
 
 from cluster import features
 from cluster.api import Cluster
-from cluster.controller.model import MemberState
 from cluster.interfaces import CorruptEntry, CorruptRow, EngineSnapshot
 from cluster.tasks import TaskGroup
 from node.backup.service.captures import Captures, capture_lost, letters_digest
@@ -91,7 +90,7 @@ class BackupExporter:
         response = pb.ExportCatalogResponse(
             cluster_id=shown(catalog.cluster_id),
             machine_version=catalog.counters.machine_version,
-            active_nodes=sum(member.state == MemberState.ACTIVE for member in catalog.members()),
+            active_nodes=catalog.active_machine_count(),
         )
         response.rows.next_producer_id = catalog.numbers.next_producer_id
         row_type = _ROW_TYPES[request.table]

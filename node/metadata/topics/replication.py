@@ -25,7 +25,7 @@ def fragile_topics(tables: TopicTables) -> list[Topic]:
 
     A cluster of one node has none, because nobody expects it to survive that.
     """
-    if len(tables.members()) < 2:
+    if len(tables.machines()) < 2:
         return []
     topics = tables.topics()
     return [topic for topic in topics if topic.replication_factor < _FAULT_TOLERANT_FACTOR_MIN]

@@ -57,7 +57,7 @@ class LogDirRequests(KafkaModule):
             topics=rows,
             total_bytes=storage.total_bytes,
             usable_bytes=storage.free_bytes,
-            is_cordoned=self._node_id not in self._topology.active_nodes(),
+            is_cordoned=not self._topology.takes_replicas(self._node_id),
         )
         return wire.DescribeLogDirsResponse(results=[directory])
 
