@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from enum import Enum
-from statistics import median_low
 
 from cluster.interfaces import Clock, Leads, NodeBeat, Peer
+from cluster.machine_median import OWN, machine_median
 
 RECONNECT_TICKS = 3
 _DELETED_GROUP_LEADER = 0, 0  # differs from every real leader and from None
@@ -63,6 +63,7 @@ class Peers:
         # decide which of two others is wrong. With only two, the earlier clock wins, because a
         # timestamp that is too late cannot be taken back.
         self._median_base_ms = self._wall_base_ms()
+        self.machines: dict[int, int] = {}  # see machine_median
         self.full: dict[int, None] = {}  # nodes last known to have full disks, including this one
         self._nodes: dict[int, PeerState] = {}
         self._node_of_replica: dict[int, int] = {}
@@ -153,9 +154,9 @@ class Peers:
             if state.alive and state.silent_ticks >= self.silence_ticks:
                 state.alive = False
                 lost.append(node_id)
-        known = [state.wall_base_ms for state in self._nodes.values()]
-        bases = [base_ms for base_ms in known if base_ms is not None]
-        self._median_base_ms = median_low([self._wall_base_ms(), *bases])
+        bases = {n: s.wall_base_ms for n, s in self._nodes.items() if s.wall_base_ms is not None}
+        bases[OWN] = self._wall_base_ms()
+        self._median_base_ms = machine_median(bases, self.machines)
         return lost
 
     def silent_ticks(self, node_id: int) -> int:

@@ -22,9 +22,9 @@ R = TypeVar("R")
 Scenario = Callable[[SimCluster], Awaitable[None]]
 
 
-def play(scenario: Scenario, *, seed: int = 1, nodes: int = 3) -> None:
+def play(scenario: Scenario, *, seed: int = 1, nodes: int = 3, workers: int = 1) -> None:
     async def whole(random: Random) -> None:
-        cluster = SimCluster(random, nodes=nodes)
+        cluster = SimCluster(random, nodes=nodes, workers=workers)
         await cluster.start()
         await scenario(cluster)
         await cluster.close()

@@ -13,11 +13,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from random import Random
 
 from cluster import features
-from cluster.api import Bootstrap, HostOptions, NotAMember, Platform, RaftOptions
+from cluster.api import Bootstrap, Changes, HostOptions, NotAMember, Platform, RaftOptions
 from cluster.controller import commands as c
+from cluster.controller.catalog import Catalog
 from cluster.identity import Identity
 from cluster.interfaces import Receiver, Transport
 from node.broker import Broker, BrokerOptions
@@ -29,6 +31,7 @@ from node.rpc.errors import status_of
 from node.services import ServiceOptions, Services
 from quorumq.testing.in_process import InProcessNetwork, InProcessServer
 from tests.simulation.loop import SimClock
+from tests.simulation.machines import SimMachine, voter_violation
 from tests.simulation.memory_engine import MemoryEngine
 from tests.simulation.network import NetworkFaults, SimNetwork, SimTransport
 from tests.simulation.service_network import ServiceNetwork
@@ -45,7 +48,7 @@ class SimDisk:
 
 
 class SimNode:
-    """One node through all its runs and disks."""
+    """One node, or one worker of a node (machines.py), through all its runs and disks."""
 
     def __init__(self, cluster: SimCluster, node_id: int) -> None:
         self.cluster = cluster
@@ -62,6 +65,8 @@ class SimNode:
             features.MACHINE_VERSION
         )  # lower: as a node of older software announces
         self.feature_level_max = FEATURE_LEVEL
+        self.parent_id = 0
+        self.is_retiring = False
         self.runs = 0
         self.crashed_run = 0  # the last one that ended so
         self.wipes = 0
@@ -88,6 +93,8 @@ class SimNode:
         )
 
         def task_failed(name: str, error: BaseException) -> None:
+            if self.parent_id and isinstance(error, NotAMember):
+                return  # its machine deletes it
             if run != self.crashed_run:  # else: no process is there to fail any more
                 self.cluster.task_failed(f"{name} of node {self.node_id}", error)
 
@@ -120,6 +127,8 @@ class SimNode:
                 advertised=self.client_endpoint,
                 machine_version_max=self.machine_version_max,
                 feature_level_max=self.feature_level_max,
+                parent_id=self.parent_id,
+                is_retiring=self.is_retiring,
             ),
             initial_peers=self.initial_peers or self.cluster.initial_peers,
             may_found=True,
@@ -128,6 +137,8 @@ class SimNode:
         )
         self.broker = Broker(platform, bootstrap, self.cluster.options, NodeCounters())
         self._serve_clients(self.broker)
+        if self.parent_id:
+            self.broker.cluster.on_change(partial(self._check_voters, self.broker.catalog))
 
         async def start(broker: Broker) -> None:
             try:
@@ -137,6 +148,11 @@ class SimNode:
 
         self.starting = asyncio.get_running_loop().create_task(start(self.broker))
 
+    def _check_voters(self, catalog: Catalog, changes: Changes) -> None:
+        for group in filter(None, map(catalog.group, changes.groups)):
+            if violation := voter_violation(catalog, group):
+                self.cluster.task_failed("placement", AssertionError(violation))
+
     def _serve_clients(self, broker: Broker) -> None:
         self.disk = SimDisk()
         self.spill_files = SimSpillFiles(self.disk)
@@ -144,7 +160,7 @@ class SimNode:
             broker.cluster,
             broker.router,
             channels=lambda node_id: self.cluster.between_nodes.channel(
-                self.node_id, node_id, self.cluster.nodes[node_id].client_endpoint
+                self.node_id, node_id, self.cluster.client_endpoint(node_id)
             ),
             disk=self.disk,
             spill_files=self.spill_files,
@@ -209,6 +225,7 @@ class SimCluster:
         random: Random,
         *,
         nodes: int = 3,
+        workers: int = 1,
         faults: NetworkFaults | None = None,
         checkpoint_entries_max: int = 50,
         sync_delay_s: Callable[[], float] | None = None,
@@ -227,6 +244,16 @@ class SimCluster:
         self.failures: list[tuple[str, BaseException]] = []
         self.initial_peers = {n: f"node-{n}:9500" for n in range(1, nodes + 1)}
         self.nodes = {n: SimNode(self, n) for n in self.initial_peers}
+        self.workers = workers  # of each node at the start
+        self.machines: dict[int, SimMachine] = {}
+
+    def client_endpoint(self, node_id: int) -> str:
+        """Also answers for a worker that has been deleted."""
+        node = self.nodes.get(node_id)
+        return f"node-{node_id}:9400" if node is None else node.client_endpoint
+
+    def are_workers_settled(self) -> bool:
+        return all(machine.is_settled for machine in self.machines.values())
 
     def set_raft_options(self, raft: RaftOptions) -> None:
         """Before `start`."""
@@ -251,11 +278,25 @@ class SimCluster:
             ),
             "a founded cluster",
         )
+        self.machines = {n: SimMachine(self, node) for n, node in self.nodes.items()}
+        if self.workers > 1:
+            for machine in self.machines.values():
+                machine.start(self.workers)
+            await self.until(
+                lambda: all(
+                    len(b.catalog.members()) == self.workers * len(self.machines)
+                    and all(b.cluster.is_alive(m.node_id) for m in b.catalog.members())
+                    for b in self.brokers()
+                ),
+                "all workers",
+            )
         # Ids 1 to 1000 are given out: scenarios take those of their producers from them.
         await self.brokers()[0].controller.propose(t.AllocateProducerIds(count=1_000))
 
     async def close(self) -> None:
         """End it, and raise what nobody expected to fail."""
+        for machine in self.machines.values():
+            await machine.end_supervision()
         for node in self.nodes.values():
             if node.is_up:
                 await node.crash()
@@ -275,7 +316,7 @@ class SimCluster:
     async def create_topic(self, name: str, *, partitions: int, replication_factor: int = 3) -> str:
         """The topic's id."""
         broker = self.brokers()[0]
-        nodes = [member.node_id for member in broker.controller.catalog.members()]
+        nodes = [member.node_id for member in broker.controller.catalog.machines()]
         assignment = [
             nodes[(partition + copy) % len(nodes)]
             for partition in range(partitions)

@@ -52,9 +52,9 @@ class Subscription:
 class Run:
     """One seed."""
 
-    def __init__(self, random: Random) -> None:
+    def __init__(self, random: Random, workers: int) -> None:
         self.random = random
-        self.cluster = SimCluster(random)
+        self.cluster = SimCluster(random, workers=workers)
         self.cluster.options = replace(
             self.cluster.options,
             retention_interval_ms=random.choice([100, 1_000]),
@@ -64,7 +64,7 @@ class Run:
                 trimmed_bytes_max=2_000,
             ),
         )
-        if random.random() < 0.3:
+        if random.random() < 0.3 and workers == 1:
             self.cluster.nodes[3].machine_version_max = features.MACHINE_VERSION - 1
         self.subscriptions = {
             "shared": Subscription("queue", self._config()),
@@ -317,9 +317,16 @@ class Run:
 
     async def crash(self) -> None:
         node = self.random.choice(list(self.cluster.nodes.values()))
-        await node.crash()
+        if node.is_up:
+            await node.crash()
+            await asyncio.sleep(self.random.choice([0.1, 1.0, 6.0]))
+            self.cluster.machines[node.parent_id or node.node_id].start()
+
+    async def change_workers(self) -> None:
+        machine = self.random.choice(list(self.cluster.machines.values()))
+        await self.random.choice([machine.crash, machine.stop])()
         await asyncio.sleep(self.random.choice([0.1, 1.0, 6.0]))
-        node.start()
+        machine.start(self.random.randint(1, 3))
 
     async def isolate(self) -> None:
         node_id = self.random.choice(list(self.cluster.nodes))
@@ -401,6 +408,8 @@ class Run:
         await self.admin.create_topic("dead", partitions=1)
         await self._create_topic()
         operations = random.sample(OPERATIONS, 4)
+        if cluster.workers > 1:
+            operations += ["change_workers", "crash"]
         async with TaskGroup("programs") as self.tasks:
             self.tasks.start(self.produce(), name="produce")
             self.tasks.start(self.pull(), name="pull")
@@ -419,16 +428,17 @@ class Run:
             self.tasks.cancel()
         for client in self.clients:
             await client.close()
+        await cluster.until(cluster.are_workers_settled, "the configured workers")
         groups = (*self.groups(), *self.groups("dead"))
         await cluster.until(lambda: check_replicas(cluster, groups), "replicas that agree")
         await cluster.close()
 
 
-def random_run(seed: int) -> None:
+def random_run(seed: int, workers: int = 1) -> None:
     runs: list[Run] = []
 
     async def scenario(random: Random) -> None:
-        runs.append(Run(random))
+        runs.append(Run(random, workers))
         await runs[0].play()
 
     try:
@@ -442,3 +452,9 @@ def random_run(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(2))
 def test_each_subscription_gets_all_that_it_has_to(seed: int) -> None:
     random_run(seed)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("seed", range(4))
+def test_each_subscription_gets_all_while_the_number_of_workers_changes(seed: int) -> None:
+    random_run(seed, workers=2)

@@ -7,7 +7,8 @@ _DAY_MS = 86_400_000
 
 def _move(world, by_ms):
     for node in world.cluster.nodes.values():
-        node.clock.wall_offset_ms += by_ms
+        if not node.parent_id:  # The workers of a node share its clock.
+            node.clock.wall_offset_ms += by_ms
 
 
 def prepare(world, random):

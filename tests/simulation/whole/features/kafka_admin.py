@@ -30,7 +30,8 @@ async def operate(world, random):
             world.facts["Kafka config set"] += 1
             world.after_drain.append(check_config)
     if world.has_faults:
-        nodes = random.sample(list(world.cluster.nodes), len(world.cluster.nodes))
+        nodes = [random.choice(one.workers).node_id for one in world.cluster.machines.values()]
+        random.shuffle(nodes)
         with suppress(ConnectionError):
             if await reassign(client, {0: nodes}, name, allow_replication_factor_change=False) == [
                 0
