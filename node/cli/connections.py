@@ -214,7 +214,7 @@ def _row(info: pb.ConnectionInfo) -> dict[str, Any]:
         "protocol": info.protocol,
         "client": info.client_name or info.client_library,
         "state": info.state,
-        "sources": list(info.sources),
+        "sources": list(map(shown_name, info.sources)),
         "held_messages": info.held_messages,
         "published": _rate(info.rates.published_messages),
         "delivered": _rate(info.rates.delivered_messages),

@@ -39,6 +39,7 @@ _TEXT_FIELDS = ("error", "progress", "last_refusal", "sources")
 _STORED_NAME_MARKS = ("topic_id", "subscription_id", "partitions")
 _FIGURE_WIDTH_MAX = 15
 _PIPE_WIDTH = 100_000
+_FOLDED_ROWS_MAX = 500  # rich takes 2 ms for a row of ten columns.
 
 
 def as_dict(message: Message) -> dict[str, Any]:
@@ -215,13 +216,16 @@ class ItemPrinter(Generic[T]):
 
 
 def table(rows: Iterable[Sequence[str]], headings: Sequence[str], *, title: str = "") -> None:
+    rows = list(rows)
+    if len(rows) > _FOLDED_ROWS_MAX:
+        _print_unfolded(rows, headings, title)
+        return
     # Importing rich takes a tenth of a command's start-up time, and many commands print no table.
     from rich import box
     from rich.console import Console
     from rich.table import Table
 
     out = Table(box=box.SIMPLE_HEAD, title=title or None, title_justify="left", pad_edge=False)
-    rows = list(rows)
     # In a pipe, the table is as wide as it needs to be, so that grep finds whole lines.
     width = None if sys.stdout.isatty() else _PIPE_WIDTH
     for i, heading in enumerate(headings):
@@ -239,6 +243,16 @@ def table(rows: Iterable[Sequence[str]], headings: Sequence[str], *, title: str 
         out.add_row(*row)
     console = Console(file=sys.stdout, width=width, markup=False, emoji=False)
     console.print(out, crop=False)
+
+
+def _print_unfolded(rows: Sequence[Sequence[str]], headings: Sequence[str], title: str) -> None:
+    columns = []
+    for heading, *cells in zip(headings, *rows, strict=True):
+        width = max(map(len, (heading, *cells)))
+        pad = str.rjust if all(map(_is_number, cells)) else str.ljust
+        columns.append([pad(text, width) for text in (heading, *cells)])
+    head, *lines = (" " + "   ".join(row) for row in zip(*columns, strict=True))
+    print(title, head, " " + "─" * (len(head) - 1), *lines, "", sep="\n")
 
 
 def _is_number(text: str) -> bool:

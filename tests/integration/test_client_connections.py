@@ -53,3 +53,21 @@ async def test_a_connection_with_tls_shows_its_user():
             metadata = [("authorization", f"Bearer {token}")]
             found = await check_listing_and_closing(client, channel, metadata)
             assert (found.user, found.is_encrypted) == ("ada", True)
+
+
+@pytest.mark.longer
+async def test_the_library_continues_after_its_connection_was_closed(single_node):
+    async with connect(single_node.servers) as operator, connect(single_node.servers) as worker:
+        await operator.admin.create_topic("jobs")
+        await operator.admin.create_subscription("jobs", "workers", kind="queue")
+        await worker.send("jobs", b"first")
+        async with worker.consumer("jobs", "workers") as consumer, asyncio.timeout(60):
+            await anext(consumer)
+            (found,) = (await operator.admin.list_connections(topic="jobs")).connections
+            assert (await operator.admin.close_connection(found.connection_id)).held_messages == 1
+            await worker.send("jobs", b"second")
+            again = [await anext(consumer) for _ in range(2)]
+            assert [(one.value, one.failed_attempts) for one in again] == [
+                (b"first", 0),
+                (b"second", 0),
+            ]

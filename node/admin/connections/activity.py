@@ -8,14 +8,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from math import inf
+from typing import TYPE_CHECKING
 
-from node.consume.consumer_stream import SessionRequest
 from node.consume.queue.receipts import subscription_of
-from node.consume.queue.session.session import ConsumeSession
 from node.metadata.topics.names import NAME_BYTES_MAX
 from node.records.sparse import is_dense, places_of
 from node.rpc.errors import RequestRefused
 from node.v1 import wire_pb2 as wire
+
+if TYPE_CHECKING:  # Commands import RequestContext, and must not load the broker for it.
+    from node.consume.consumer_stream import SessionRequest
+    from node.consume.queue.session.session import ConsumeSession
 
 # A connection remembers this many of the sources that it polls, of its groups, and of its pulls.
 REMEMBERED_MAX = 100

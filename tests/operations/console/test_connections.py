@@ -73,8 +73,7 @@ async def test_a_stuck_amqp_consumer_is_found_by_its_address_and_closed(console,
             assert re.search(rf"{MARKUP}-1 +push +{QUEUE} +5 +5 +{listed.connection_id}", shown)
             assert re.search(rf"healthy-1 +push +{QUEUE} +5 +0 ", shown)
 
-        topic = (await client.routing.get_queue(QUEUE)).topic
-        await console.open(f"subscriptions/{quote(topic, safe='')}/queue/consumers")
+        await console.open(f"queues/default/{quote(QUEUE)}/consumers")
         await expect(console.row("healthy-1")).to_be_visible()
         await expect(console.row(f"{MARKUP}-1")).to_contain_text(address)
         await console.photograph("queue-consumers")

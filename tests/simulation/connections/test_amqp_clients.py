@@ -140,6 +140,27 @@ def test_filters_and_pages_span_the_nodes_and_missing_nodes_are_named():
     simulate(scenario)
 
 
+def test_a_client_that_does_not_read_gives_up_its_messages_too():
+    async def scenario(cluster):
+        deaf, other = await cluster.channel(user="deaf"), await cluster.channel()
+        await deaf.declare(QUEUE)
+        await deaf.consume(QUEUE)
+        deaf.client.stop_reading()
+        other.publish(QUEUE, bytes(100_000))
+        await cluster.until(lambda: deaf.client.socket.unread, "unread output")
+        (found,) = await listed(cluster, user="deaf")
+        assert (found.state, found.held_messages) == ("unread", 1)
+        await other.consume(QUEUE)
+        close = pb.CloseConnectionRequest(connection_id=found.connection_id)
+        await ask(cluster, 1, methods.CLOSE_CONNECTION, close)
+        assert (await other.take())[0].redelivered
+        assert [one.state for one in await listed(cluster, user="deaf")] == ["closing"]
+        await asyncio.sleep(11)
+        assert not await listed(cluster, user="deaf")
+
+    simulate(scenario, nodes=1)
+
+
 def test_bad_requests_name_their_field():
     async def scenario(cluster):
         for request, text in (

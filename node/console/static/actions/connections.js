@@ -12,7 +12,7 @@ import { can } from "../lib/session.js";
 function closeConnection(connection, onClosed) {
   const { connection_id, held_messages, protocol } = connection;
   const held = held_messages
-    ? `The ${plural(held_messages, "message")} that it holds go to other consumers, even if it is still processing them. `
+    ? `Other consumers get the ${plural(held_messages, "message")} that it holds, even if it is still working. `
     : "";
   openForm({
     title: `Close the connection from ${addressOf(connection)}`,

@@ -6,10 +6,17 @@ import { loaded, notice } from "../components/states.js";
 import { numeric, pager, table, unsortable } from "../components/table.js";
 import { admin } from "../lib/api.js";
 import { addressOf, connectionHref, PROTOCOLS } from "../lib/connections.js";
-import { count, NONE, plural, shortName } from "../lib/format.js";
+import { count, NONE, plural, qualifiedName, shortName } from "../lib/format.js";
 import { readable } from "../lib/names.js";
 import { NORMAL_MS, useQuery } from "../lib/query.js";
-import { setParams, subscriptionHref, topicHref, useRoute } from "../lib/router.js";
+import {
+  groupHref,
+  queueHref,
+  setParams,
+  subscriptionHref,
+  topicHref,
+  useRoute,
+} from "../lib/router.js";
 import { html } from "../lib/ui.js";
 
 /** @import { Content } from "../lib/ui.js" */
@@ -65,13 +72,17 @@ export function unlistedNodes({ unlisted_nodes }) {
 }
 
 /** @param {Api.ConsumerInfo} it */
-function sourceCell({ queue, group, topic, subscription }) {
-  if (!topic) return twoLines(queue || group, [queue ? "Exclusive queue" : "Consumer group"]);
+function sourceCell({ namespace, queue, group, topic, subscription }) {
+  if (queue) {
+    const named = { namespace, name: queue };
+    const kind = topic ? "Queue" : "Exclusive queue";
+    return twoLines(link(queueHref(named), qualifiedName(named)), [kind]);
+  }
+  if (group) return twoLines(link(groupHref(group), group), ["Consumer group"]);
+  if (!topic) return NONE;
   if (!subscription) return twoLines(link(topicHref(topic), shortName(topic)), ["Topic"]);
   const target = subscriptionHref(topic, subscription, "consumers");
-  return twoLines(link(target, queue || readable(subscription)), [
-    queue ? "Queue" : shortName(topic),
-  ]);
+  return twoLines(link(target, readable(subscription)), [shortName(topic)]);
 }
 
 /** @type {Column} */
