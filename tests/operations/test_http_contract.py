@@ -17,8 +17,12 @@ from tests.integration.metrics import get
 from tests.operations.schemathesis_hooks import DEAD_LETTERS, TOPIC
 from tests.tidy.source import ROOT
 
-# AddNode would make the node dial a generated address. The others could take the only node away.
-NOT_GENERATED = ("AddNode", "DrainNode", "RemoveNode", "MoveReplica", "RecoverPartition")
+NOT_GENERATED = (
+    # No address is ever generated. AddNode would dial it, although the listings only compare it.
+    *("AddNode", "ListConnections", "ListConsumers"),
+    # These could take the only node away.
+    *("DrainNode", "RemoveNode", "MoveReplica", "RecoverPartition"),
+)
 CHECKS = (
     "not_a_server_error",
     "status_code_conformance",

@@ -5,7 +5,7 @@ from quorumq.errors import NotFound
 
 
 async def operate(world, random):
-    closes = world.has_faults and random.random() < 0.5
+    closes = world.has_faults and random.random() < 0.7
     await world.some_time(random, latest=0.1 if closes else 0.9)
     while world.is_running:
         with world.tolerating(QuorumqError):
@@ -14,7 +14,7 @@ async def operate(world, random):
                 world.tolerate(node.message)
             for connection in listed.connections if closes else ():
                 if world.is_running and random.random() < (
-                    0.7 if connection.held_messages else 0.1
+                    0.7 if connection.held_messages else 0.3
                 ):
                     await _close(world, connection)
         if not closes:
