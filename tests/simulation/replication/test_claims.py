@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 
 from cluster.api import MistakenFounding
-from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.interfaces import shown
 from node.cli.cluster import problems_of, warnings_of
 from quorumq import methods
@@ -39,8 +38,8 @@ async def lose_first_disk(cluster: SimCluster) -> SimNode:
     host = replace(cluster.options.host, dead_after_ms=3_000)
     cluster.options = replace(cluster.options, host=host)
     await grow(cluster, 2, 3)
-    group = cluster.brokers()[1].catalog.group
-    await cluster.until(lambda: len(group(CONTROLLER_GROUP_ID).observed.voters) == 3, "voters")
+    groups = cluster.brokers()[1].catalog.groups
+    await cluster.until(lambda: all(len(one.observed.voters) == 3 for one in groups()), "voters")
     await cluster.nodes[1].crash(wipe=True)
     return cluster.nodes[1]
 

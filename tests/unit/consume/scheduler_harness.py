@@ -37,6 +37,7 @@ class ScheduledQueue:
         self.settings = replace(queue_settings(b""), **settings)
         self.node = Node(folder)
         self.node.store.machine = PartitionMachine(version)
+        self.node.store.confirmed_ms = lambda: self.now_ms
         self.node.write(OpenQueue(self.stamp(), "q", 0))
         (self.queue,) = self.node.store.machine.queues
         self.apply(opened=(SessionOpening("one", 5_000), SessionOpening("two", 5_000)))
