@@ -78,6 +78,10 @@ SCENARIOS: Mapping[str, Scenario] = {
         "throughput of 64 plain gRPC stubs, one record per call, through any node",
         (Target("echo_share", ">=", 0.5),),
     ),
+    "workers": Scenario(
+        "throughput and CPU per record of one node with 1, 2 and 8 workers; runs five times",
+        (Target("speedup_of_2", ">=", 1.5), Target("cpu_ratio_of_8", "<=", 1.3)),
+    ),
     "failover": Scenario(
         "p50 and p99 time from a leader's kill to the next acknowledgement",
         (Target("p50_ms", "<=", 1_000), Target("p99_ms", "<=", 2_500)),
