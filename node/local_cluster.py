@@ -24,6 +24,7 @@ from typing import Any, Self
 from node.config import variable_of
 from node.local_node import LocalNode, NodeEnded, free_ports, is_free
 from node.tls.directory import LOOPBACK_HOSTS, TlsDirectory
+from node.workers.cpus import usable_cpus
 
 READY_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 20.0
@@ -62,7 +63,8 @@ class LocalCluster:
         self._settings = dict(settings or {})
         if workers != 1:
             self._settings["workers"] = workers
-        self._workers = workers
+        given = str(self._settings.get("workers", 1))
+        self._workers = int(given) if given.isdigit() else usable_cpus()
         self._last_id = nodes
         self._environment = dict(environment or {})
         self.secure = secure

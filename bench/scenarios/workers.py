@@ -28,7 +28,7 @@ TOPIC = "bench-workers"
 PARTITIONS = 16
 RECORD_BYTES = 100
 BATCH_RECORDS = 100
-IN_FLIGHT = 4  # batches per partition
+IN_FLIGHT = 16  # batches per partition
 WORKERS_MAX = 8
 _PRODUCE_STREAM = "/quorumq.v1.MessagingService/ProduceStream"
 

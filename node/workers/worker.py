@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 
 from cluster import features
@@ -107,7 +108,7 @@ class _SupervisorLink:
             data, descriptors, _, _ = socket.recv_fds(self._peers, 1, 1)
         except BlockingIOError:
             return
-        if not data:  # The supervisor has died, and the kernel is about to kill this process.
+        if not data:  # The supervisor has died.
             asyncio.get_running_loop().remove_reader(self._peers)
         for descriptor in descriptors:
             connection = socket.socket(fileno=descriptor)
@@ -125,6 +126,8 @@ class _SupervisorLink:
             elif isinstance(message, MetricsRequest):
                 families = [] if self._node is None else await self._node.metric_families()
                 self._channel.send(MetricsReport(families))
+        # The supervisor has died. This covers the cases in which the kernel sends no signal.
+        os._exit(startup.EXIT_FAILED)
 
     async def _report(self) -> None:
         while True:

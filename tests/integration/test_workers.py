@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import signal
@@ -18,7 +17,7 @@ from quorumq.errors import QuorumqError
 from tests.integration import backups
 from tests.integration.http_client import HttpCaller
 from tests.integration.metrics import get, metrics
-from tests.integration.watching import until_none
+from tests.integration.watching import ended, until_none
 
 PARTITIONS = 6
 VALUES = [b"%d" % number for number in range(24)]
@@ -122,11 +121,9 @@ async def test_any_worker_continues_what_another_began(tmp_path: Path) -> None:
         await assert_complete(cluster, "copy")
 
         token = cluster.tls.root_token_file.read_text().strip()
-        async with HttpCaller(node) as caller:
-            cookie = (await caller.call("POST", "/session", {"token": token})).cookie()
+        cookie = (await HttpCaller(node).post("session", token=token)).cookie
         for _ in range(12):  # Each connection goes to a random worker.
-            async with HttpCaller(node, cookie) as caller:
-                assert (await caller.call("POST", "/admin/ListTopics", {})).status == 200
+            await HttpCaller(node, cookie).call("admin/ListTopics")
     finally:
         await cluster.close()
 
@@ -174,16 +171,16 @@ async def test_workers_replicate_over_tls_and_a_removed_node_keeps_its_data() ->
             assert (await metrics(cluster.nodes[1]))["quorumq_peer_alive"] == 2
             assert await cluster.stop_node(3) == startup.EXIT_OK
             await assert_complete(cluster)
-            async with asyncio.timeout(2 * WITHIN_S):
+            await client.admin.delete_topic("t")
 
-                async def is_alive() -> bool:
-                    try:
-                        await client.admin.remove_node(3, force=True)
-                    except QuorumqError:
-                        return True
-                    return False
+            async def is_refused() -> QuorumqError | None:
+                try:
+                    await ended(client, await client.admin.remove_node(3, force=True))
+                except QuorumqError as error:
+                    return error
+                return None
 
-                await until_none(is_alive, within_s=WITHIN_S)
+            await until_none(is_refused, within_s=WITHIN_S)
         node = cluster.nodes[3]
         assert await exit_code_of(node) == startup.WrongDataFolder.exit_code, node.last_words()
         assert (node.data_dir / "workers/1/engine").exists()
