@@ -16,7 +16,7 @@ from bench.counts.measurement import Counts, count_operations
 OPERATIONS = ("produce", "unary", "amqp-publish", "job", "amqp-job", "amqp-get")
 FIGURES = (
     *("python_calls", "builtin_calls", "allocations", "tasks", "callbacks", "loop_iterations"),
-    *("timers", "thread_switches", "system_calls", "cpu_us"),
+    *("io_events", "timers", "thread_switches", "system_calls", "cpu_us"),
 )
 _LISTS = ("function", "builtin", "system call")
 _LISTED_MIN = 0.05

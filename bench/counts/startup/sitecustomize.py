@@ -29,7 +29,7 @@ _NAMED_SYSTEM_CALLS = (
 )
 # uvloop implements call_at with call_later.
 _COUNTED_METHODS = {"create_task": "tasks", "call_soon": "callbacks", "call_later": "timers"}
-_UV_METRICS_WORDS = 16  # The size of libuv's uv_metrics_t, which begins with the iteration count.
+_UV_METRICS_WORDS = 32  # The size of libuv's uv_metrics_t, with room for new fields.
 
 
 class Probe:
@@ -77,7 +77,7 @@ class Probe:
         }
         return counts | {
             "allocations": ctypes.c_ulonglong.in_dll(self._library, "allocations").value,
-            "loop_iterations": _iterations(loop),
+            **_loop_metrics(loop),
             "thread_switches": resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw,
             "cpu_us": 1e6 * time.process_time(),
         }
@@ -115,7 +115,7 @@ class Probe:
         return dict(counts)
 
 
-def _iterations(loop: uvloop.Loop) -> int:
+def _loop_metrics(loop: uvloop.Loop) -> dict[str, int]:
     module: Any = uvloop.loop
     unwrap = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
         ("PyCapsule_GetPointer", ctypes.pythonapi)
@@ -123,7 +123,7 @@ def _iterations(loop: uvloop.Loop) -> int:
     address = ctypes.c_void_p(unwrap(module.libuv_get_loop_t_ptr(loop), None))
     metrics = (ctypes.c_uint64 * _UV_METRICS_WORDS)()
     ctypes.PyDLL(module.__file__).uv_metrics_info(address, metrics)
-    return int(metrics[0])
+    return {"loop_iterations": metrics[0], "io_events": metrics[1]}
 
 
 def _install(probe: Probe) -> None:
