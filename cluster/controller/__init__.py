@@ -5,6 +5,7 @@ commands.py           its commands and replies; catalog.py dispatches them to ap
 machine.py            the catalog as the state machine of the controller group
 access.py             access to the controller from any node
 reconciler.py         the controller leader's loop (plan.py, plan_operations.py, placement.py)
+worker_placement.py   the spread of a machine's replicas over its workers
 partition_driver.py   membership changes, carried out by each group's own leader
 leader_balance.py     the distribution of leaderships over nodes
 losses.py             the consequences of removing a node
