@@ -61,7 +61,7 @@ class Accumulator:
         self._by_id: dict[int, PartitionQueue] = {}  # queues of records with dedup ids
         self._sticky_turn = connection.rng.randrange(route.partition_count)
         self._lingering: list[PartitionQueue] = []
-        self._linger: asyncio.TimerHandle | None = None
+        self._linger: asyncio.Handle | None = None
         self._add_queues()
 
     def reroute(self) -> None:
@@ -148,7 +148,10 @@ class Accumulator:
         self.batches[batch] = None
         self._lingering.append(queue)
         if self._linger is None:
-            self._linger = loop.call_later(self._linger_s, self.send_all)
+            if self._linger_s:
+                self._linger = loop.call_later(self._linger_s, self._linger_ended)
+            else:
+                self._linger = loop.call_soon(self._linger_ended)
         return batch
 
     def next_sticky(self) -> Batch:
@@ -196,11 +199,19 @@ class Accumulator:
         if self._linger is not None:
             self._linger.cancel()
             self._linger = None
+        for queue in self._take_due():
+            self._delivery.offer(queue)
+
+    def _linger_ended(self) -> None:
+        self._linger = None
+        self._delivery.send_now(self._take_due())
+
+    def _take_due(self) -> list[PartitionQueue]:
         lingering, self._lingering = self._lingering, []
         for queue in lingering:
             if queue.open is not None:
                 queue.due = True
-                self._delivery.offer(queue)
+        return lingering
 
     def stop(self) -> None:
         """Take no more records, for good. What is there is sent."""

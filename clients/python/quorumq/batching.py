@@ -208,9 +208,9 @@ class Batch:
         if all(piece.resolved for piece in self.pieces):
             self._done()
 
-    async def wait(self) -> None:
-        """Until it is resolved. Each waiter has a future of its own: cancelling one is nothing to
-        the others."""
+    def wait(self) -> asyncio.Future[None]:
+        """Returns a future that is done when the batch is resolved. Each caller gets its own, so
+        that cancelling one does not affect the others."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def wake() -> None:
@@ -218,7 +218,7 @@ class Batch:
                 waiter.set_result(None)
 
         self.waiters.append(wake)
-        await waiter
+        return waiter
 
     def stored(self, answer: messaging_pb2.ProduceResponse) -> None:
         self.base_offset = answer.base_offset
@@ -277,9 +277,10 @@ class Batch:
             return self.error
         if self.pieces:
             return next(filter(None, (piece.first_error() for piece in self.pieces)), None)
-        failed = (result.error for result in self.results if result.HasField("error"))
-        first = next(failed, None)
-        return None if first is None else from_message(first)
+        for result in self.results:
+            if result.HasField("error"):
+                return from_message(result.error)
+        return None
 
     def failed_records(self) -> int:
         """Returns how many of its records have an error."""
@@ -506,7 +507,7 @@ class RecordFuture:
     def __await__(self) -> Generator[Any, None, RecordMetadata]:
         batch = self.batch
         if not batch.resolved:
-            yield from batch.wait().__await__()
+            yield from batch.wait()
         return batch.outcome(self._index)
 
     def done(self) -> bool:

@@ -118,6 +118,10 @@ class NodeConnection:
     def usable(self, now: float) -> bool:
         return now >= self.retry_at
 
+    def uses(self, link: Link) -> bool:
+        """Returns whether this is its link, which is then alive."""
+        return link is self._link
+
     def link(self) -> Link:
         """The live link, made if there is none."""
         if self._link is None:

@@ -111,9 +111,18 @@ class Delivery:
         if not queue.listed and queue.has_work():
             queue.listed = True
             self._listed.append(queue)
-        self._relist()
+        if not self._pump_asked:
+            self._relist()
         if self._watch is None and not self._closed:
             self._watch = self._loop.call_later(WATCH_EVERY_S, self._watch_over)
+
+    def send_now(self, queues: Iterable[PartitionQueue]) -> None:
+        """Offers the queues and sends in the same turn. Only the event loop may call this, because
+        sending must not be entered again from one of its own callbacks."""
+        self._pump_asked = True
+        for queue in queues:
+            self.offer(queue)
+        self._pump()
 
     def abort(self, error: QuorumqError) -> None:
         """Give everything up and send no more."""
@@ -166,7 +175,9 @@ class Delivery:
         do_without = queue.has_refused and not queue.has_doubt_first()
         if do_without and (queue.sent or not self._sort_out(queue)):
             return False
-        if self._awaits_answer(queue, now) or (link := self._link_of(queue, now)) is None:
+        if queue.sent and self._awaits_answer(queue, now):
+            return False
+        if (link := self._link_of(queue, now)) is None:
             return False
         batch = queue.next_to_send(compress=self._compress)
         if batch is None:
@@ -204,6 +215,8 @@ class Delivery:
         leader = self._connection.leader_node(self._route, queue.partition)
         if leader is not None and leader.failures and not leader.link().connected:
             leader = None  # it is being tried: until it is reached, others forward
+        if leader is not None and link is not None and leader.uses(link):
+            return link
         if link is not None and link.alive:
             leads = leader is None or leader.endpoint == link.endpoint
             if leads and self._connection.node(link.endpoint).usable(now):
@@ -244,8 +257,9 @@ class Delivery:
             answer = result.produced
             if answer.HasField("leader"):
                 self._route.learn(queue.partition, answer.leader)
-            missing = unfinished(result.error for result in answer.results) if awaited else None
-            if missing is not None and queue.repeatable:
+            if not (answer.results or answer.HasField("error")):
+                self._stored(batch, answer)
+            elif awaited and queue.repeatable and (missing := _unfinished(answer)) is not None:
                 batch.in_doubt = True
                 self._retry(batch, missing)
             elif awaited and (stale := _stale_error(answer)) is not None:
@@ -273,7 +287,6 @@ class Delivery:
             queue.is_stuck = False
             self._in_flight += queue.sent
         batch.stored(answer)
-        self._relist()
 
     def _lost(self, batch: Batch, error: QuorumqError) -> None:
         """The link broke before the answer."""
@@ -483,6 +496,10 @@ class Delivery:
             queue.link = None
         else:
             self._connection.refresh_soon(self._route)
+
+
+def _unfinished(answer: ProduceResponse) -> QuorumqError | None:
+    return unfinished(result.error for result in answer.results)
 
 
 def _stale_error(answer: ProduceResponse) -> Error | None:

@@ -41,6 +41,7 @@ class ProduceLink(Generic[Q, R]):
         connect_timeout_s: float = 2.0,
         outstanding_max: int = OUTSTANDING_MAX,
     ) -> None:
+        self.endpoint = channel.endpoint
         self._channel = channel
         self._method = method
         self._attach_id = attach_id
@@ -57,10 +58,6 @@ class ProduceLink(Generic[Q, R]):
         self._ended: QuorumqError | None = None
         self._tasks = Tasks(self._task_failed)
         self._tasks.start(self._write(), name=f"produce link to {channel.endpoint}")
-
-    @property
-    def endpoint(self) -> str:
-        return self._channel.endpoint
 
     @property
     def alive(self) -> bool:

@@ -8,6 +8,7 @@ messages for every shape. Field numbers: proto/quorumq/v1/{records,messaging}.pr
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from struct import pack
 
 _RECORD = b"\x0a"  # RecordList.records = 1
@@ -20,10 +21,13 @@ _plain_heads: dict[int, bytes] = {}
 _keyed_heads: dict[tuple[int, int], tuple[bytes, bytes]] = {}
 
 
+@lru_cache(maxsize=4_096)  # Most numbers of a request are those of the one before.
 def varint(value: int) -> bytes:
     """Of a number that is not negative."""
     if value < 0x80:
         return bytes((value,))
+    if value < 0x4000:
+        return bytes((value & 0x7F | 0x80, value >> 7))
     out = bytearray()
     while value >= 0x80:
         out.append(value & 0x7F | 0x80)
