@@ -48,6 +48,7 @@ from node.produce.links import Links
 from node.produce.producers import ProducerService
 from node.produce.publisher import Publisher
 from node.produce.service import ProduceLimits, ProduceService
+from node.produce.unary import UnaryProduce
 from node.protocols.connection.registry import ConnectionRegistry
 from node.protocols.grpc.handlers import ClientOf, grpc_handlers, unlisted_client
 from node.protocols.grpc.origins import OriginOf, direct_origin
@@ -237,6 +238,13 @@ class Services:
         queues = QueueApi(self._queues, admission)
         return BrokerApi(
             produce=self._producing,
+            unary=UnaryProduce(
+                router=router,
+                service=self._producing,
+                publisher=self._publisher,
+                random=cluster.platform.random,
+                counters=counters,
+            ),
             producers=ProducerService(cluster, router, counters),
             read=self._reading,
             consume=self._consuming,

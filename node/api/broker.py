@@ -33,6 +33,7 @@ from node.auth.service import SecurityAdmin
 from node.consume.service import ConsumeService
 from node.produce.producers import ProducerService
 from node.produce.service import ProduceService
+from node.produce.unary import UnaryProduce
 from node.read.service import Evict, ReadService
 from node.rpc.call import Send
 from node.rpc.errors import bad_request
@@ -54,6 +55,7 @@ class BrokerApi:
         self,
         *,
         produce: ProduceService,
+        unary: UnaryProduce,
         producers: ProducerService,
         read: ReadService,
         consume: ConsumeService,
@@ -90,7 +92,7 @@ class BrokerApi:
         self.groups = groups
         self.callers = CallerApi(admission, logins)
         ownership = ProducerOwnership(producers, admission)
-        publishing = PublishApi(produce, admission, ownership, usage)
+        publishing = PublishApi(produce, unary, admission, ownership, usage)
         self.publish = publishing.publish
         self.publish_stream = publishing.publish_stream
         self.open_producer = admission.query(

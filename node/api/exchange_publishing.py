@@ -18,7 +18,6 @@ from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
 from node.metadata.routing.model import DEFAULT_EXCHANGE
-from node.metadata.topics.model import Topic
 from node.queues.transient.directory import reply_target
 from node.records.batches import batch_of
 from node.records.ingest import BatchRefused
@@ -81,7 +80,6 @@ class ExchangePublisher:
         self._is_current = core.barrier.is_current
         self._router = core.router
         self._sequence = CopySequence(core.work, ignores_subscribers=True, on_refusal=on_refusal)
-        self._last_topics: Sequence[Topic] = ()
         self._missing: deque[int] = deque(maxlen=_MISSING_MAX)  # See `_look_for`.
         self._transient_bytes = 0
         self._transient_answered = asyncio.Event()
@@ -171,7 +169,6 @@ class ExchangePublisher:
             done = partial(self._release, held, done)
         # A caller without a deadline may never retry, so it is blocked instead of refused.
         waits = self._context.deadline is None
-        self._last_topics = self._core.copies.topics_of(messages)
         self._core.copies.send(
             self._sequence, messages, failures, self._deadline().at, done, waits_for_disk=waits
         )
@@ -187,7 +184,7 @@ class ExchangePublisher:
             self._sequence.is_idle
             and self._transient_bytes < TRANSIENT_BYTES_MAX
             and not self._pause_s()
-            and self._core.copies.has_room(self._last_topics)
+            and self._core.copies.has_room(self._sequence.last_topics)
         )
 
     async def room(self) -> None:
@@ -195,7 +192,7 @@ class ExchangePublisher:
         while self._transient_bytes >= TRANSIENT_BYTES_MAX:
             self._transient_answered.clear()
             await self._transient_answered.wait()
-        await self._core.copies.room(self._last_topics)
+        await self._core.copies.room(self._sequence.last_topics)
         while pause_s := self._pause_s():  # noqa: ASYNC110
             await asyncio.sleep(min(pause_s + 0.001, _PAUSE_STEP_S))
 

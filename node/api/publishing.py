@@ -7,7 +7,7 @@ from functools import partial
 
 from node.api.admission import AS_REFUSALS, Admission
 from node.api.connections import ClientActivity
-from node.api.context import RequestContext
+from node.api.context import DEFAULT_NAMESPACE, RequestContext
 from node.api.producers import ProducerOwnership
 from node.api.reply_topics import reply_topic_rule
 from node.api.rules import AccessRule
@@ -18,6 +18,7 @@ from node.auth.quotas import Traffic
 from node.produce.publications import PublishedRecord as Published
 from node.produce.publisher import Publisher
 from node.produce.service import ProduceService
+from node.produce.unary import UnaryProduce
 from node.records.batches import batch_of
 from node.rpc.call import HOLD_S, Send
 from node.rpc.errors import RequestRefused
@@ -36,11 +37,13 @@ class PublishApi:
     def __init__(
         self,
         service: ProduceService,
+        unary: UnaryProduce,
         admission: Admission,
         ownership: ProducerOwnership,
         usage: NamespaceUsage,
     ) -> None:
         self._service = service
+        self._unary = unary
         self._admission = admission
         self._quotas = admission.quotas
         self._usage = usage
@@ -52,10 +55,12 @@ class PublishApi:
     ) -> wire.ProduceResponse:
         """Stores one batch, and returns when it is durable on a majority of the replicas."""
         with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
-            self._quotas.check(context.principal, Traffic.PRODUCE)
-            self._quotas.charge(context.principal, Traffic.PRODUCE, _size(received))
-            await self._admit(ticket, received)
-            response = await self._service.produce(received, context)
+            if self._admission.is_enabled:
+                self._quotas.check(context.principal, Traffic.PRODUCE)
+                self._quotas.charge(context.principal, Traffic.PRODUCE, _size(received))
+            if (checks := self._admit(ticket, received)) is not None:
+                await checks
+            response = await self._unary.produce(received, context)
             context.client.stored(response)
             return response
 
@@ -75,10 +80,18 @@ class PublishApi:
             send = partial(_send_counted, send, context.client)
             await self._service.produce_stream(requests, send, admit=partial(self._admit, ticket))
 
-    async def _admit(self, ticket: Ticket, received: ReceivedProduce) -> None:
-        ticket.context.client.received_bytes += _size(received)
-        if received.request.producer.sequence_rules:  # To clients, this is an unknown field.
-            received.request.producer.sequence_rules = 0
+    def _admit(self, ticket: Ticket, received: ReceivedProduce) -> Awaitable[None] | None:
+        """Returns the checks that remain, unless the caller has no rights or names to resolve."""
+        context, request = ticket.context, received.request
+        context.client.received_bytes += _size(received)
+        if request.producer.sequence_rules:  # To clients, this is an unknown field.
+            request.producer.sequence_rules = 0
+        if context.authorizer is not None or context.namespace != DEFAULT_NAMESPACE:
+            return self._authorize(ticket, received)
+        self._usage.check(context.qualify(request.topic))
+        return None
+
+    async def _authorize(self, ticket: Ticket, received: ReceivedProduce) -> None:
         await self._admission.authorize(ticket, received.request, *self._rules)
         if ticket.context.authorizer is not None:
             with AS_REFUSALS:

@@ -10,8 +10,8 @@ A batch goes back to QUEUED when it is certainly not stored, or when storing it 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from enum import Enum, auto
+from collections.abc import Callable
+from enum import IntEnum, auto
 
 from cluster import features
 from node.metadata.topics.model import Topic
@@ -21,14 +21,14 @@ from node.partition.append_runs import run_places
 from node.partition.commands import Append, ProducerSequence
 from node.partition.dedup import COMMAND_RECORDS_MAX
 from node.records.compression import COMPRESSED, decompressed
-from node.records.ingest import BatchRefused, ingest
+from node.records.ingest import BatchRefused, Ingested, ingest
 from node.v1 import wire_pb2 as wire
 
 # Before features.SHARED_DEDUP each id takes a command. This many are made in one turn of the loop.
 _DIVIDED_RECORDS_MAX = 1_000
 
 
-class State(Enum):
+class State(IntEnum):
     QUEUED = auto()
     SENT = auto()
     DONE = auto()
@@ -49,9 +49,10 @@ class ProducedBatch:
     client did. `append`: the command that stores it, once it was checked. `in_doubt`: an earlier
     copy may be stored. `attempt` tells the answers to one copy from those to another.
     `result_count`: its part of a split answer, which has a result for each record; 0 = it has an
-    answer of its own."""
+    answer of its own. `ingested`: the result of validating it, if its sender has done that."""
 
     __slots__ = (
+        "_ingested",
         "_is_repeatable",
         "answer",
         "answer_by",
@@ -94,6 +95,7 @@ class ProducedBatch:
         in_doubt: bool = False,
         result_count: int = 0,
         partition_epoch: int = 0,
+        ingested: Ingested | None = None,
     ) -> None:
         self.topic = topic
         self.partition = partition
@@ -116,6 +118,7 @@ class ProducedBatch:
         self.in_doubt = in_doubt
         self._is_repeatable: bool | None = None  # not known yet
         self.result_count = result_count
+        self._ingested = ingested
 
     def enter(self, state: State) -> None:
         assert state in _NEXT[self.state], f"a batch goes from {self.state} to {state}"
@@ -124,7 +127,11 @@ class ProducedBatch:
     def check(self, machine_version: int) -> list[range]:
         """Sets `append` if one command stores the batch. Otherwise returns the places of the parts
         to divide it into. Raises BatchRefused."""
-        whole, ids = self._ingest(allows_protocol_data=machine_version >= features.PROTOCOLS)
+        allows_protocol_data = machine_version >= features.PROTOCOLS
+        if self._ingested is not None and allows_protocol_data:
+            whole, ids = self._ingested
+        else:
+            whole, ids = self._ingest(allows_protocol_data=allows_protocol_data)
         count, is_shared = whole.record_count, machine_version >= features.SHARED_DEDUP
         if count > 1 and any(ids):
             step = COMMAND_RECORDS_MAX if is_shared else _DIVIDED_RECORDS_MAX
@@ -157,7 +164,7 @@ class ProducedBatch:
                 self._is_repeatable = True  # it will be refused again
         return self._is_repeatable
 
-    def _ingest(self, *, allows_protocol_data: bool) -> tuple[Append, Sequence[bytes]]:
+    def _ingest(self, *, allows_protocol_data: bool) -> Ingested:
         """What it is as one command, and its records' dedup ids. Raises BatchRefused."""
         limits, has_producer = settings_of(self.topic).limits, self.producer is not None
         whole, dedup_ids = ingest(
@@ -215,10 +222,11 @@ class Budget:
         self.bytes -= size
         self.requests -= 1
         assert self.bytes >= 0, f"{size} bytes given back, {self.bytes} are left"
-        waiting, self._waiting = self._waiting, []
-        for waiter in waiting:
-            if not waiter.done():
-                waiter.set_result(None)
+        if self._waiting:
+            waiting, self._waiting = self._waiting, []
+            for waiter in waiting:
+                if not waiter.done():
+                    waiter.set_result(None)
 
     async def empty(self) -> None:
         """Returns when nothing is taken."""

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
+from typing import Any
 
 from cluster.api import ControllerUnavailable
-from cluster.tasks import TaskGroup
+from cluster.tasks import TaskGroup, TaskGroupClosing
 from node.metadata.partition_router import topic_deleted
 from node.metadata.topics.model import Topic
 from node.metadata.topics.producer_ids import ProducerIds
 from node.metadata.topics.tables import TopicTables
 from node.metadata.topics.topic_settings import settings_of
-from node.produce.batch import Budget
+from node.partition.commands import ProducerSequence
+from node.produce.batch import Budget, ProducedBatch
 from node.produce.fan_out_window import FanOutWindow, WindowPlace
 from node.produce.overflow import Overflow, overflow_of
 from node.produce.publications import RECORD_OVERHEAD_BYTES, Outcome, PendingRecord, PublishedRecord
-from node.produce.service import ProduceService
+from node.produce.service import ProduceService, draining
 from node.records.batches import batch_of
-from node.records.ingest import BatchLimits, BatchRefused, ingest
-from node.rpc.call import Deadline
+from node.records.ingest import BatchLimits, BatchRefused, Ingested, ingest
 from node.rpc.errors import RequestRefused, refused_of
-from node.rpc.produce_request import ReceivedProduce
 from node.v1 import wire_pb2 as wire
 
 RECORDS_MAX = 1_000
@@ -42,12 +42,36 @@ _DISK_RETRY_S = 0.5
 _CHECKED_AT_ONCE_MAX = 50  # records of a refused batch, in one turn of the event loop
 
 
+class _Shipment:
+    """Holds the records of the batch in flight. `response` is the answer to its latest attempt."""
+
+    __slots__ = ("answer_by", "data", "identities", "ingested", "records", "response", "topic")
+
+    def __init__(
+        self, topic: Topic, records: list[PendingRecord], data: bytes, ingested: Ingested
+    ) -> None:
+        self.topic = topic
+        self.records = records
+        self.data = data
+        self.ingested: Ingested | None = ingested  # Only the first attempt may use it.
+        self.answer_by = 0.0
+        self.identities = 0  # that it has been sent with
+        self.response: wire.ProduceResponse | None = None
+
+    def answered(self, response: wire.ProduceResponse) -> None:
+        self.response = response
+
+
 class PartitionBatcher:
     """Collects records while a batch is in flight, and sends them in order as the next batch.
 
     A batch can be repeated after a failover, because it has the batcher's producer identity, or
     because each of its records has a dedup id. The two kinds are not mixed: records with ids are
     checked one by one, and refusing one would break the sequence of those behind it.
+
+    Without `producer_ids` it has no identity, and a failover may leave an outcome unknown.
+
+    A batch that nothing delays is sent and answered by plain calls. Only waiting takes a task.
     """
 
     def __init__(
@@ -57,7 +81,7 @@ class PartitionBatcher:
         *,
         catalog: TopicTables,
         produce: ProduceService,
-        producer_ids: ProducerIds,
+        producer_ids: ProducerIds | None,
         tasks: TaskGroup,
         node_budget: Budget,
         sending_budget: Budget,
@@ -78,16 +102,16 @@ class PartitionBatcher:
         self._place: WindowPlace | None = None
         self._direct_records = 0  # are unanswered and not copies of a wide fan-out
         self._waiting: deque[PendingRecord] = deque()
-        self._is_running = False
+        self._is_busy = False  # `_advance` is running, or will be called again
+        self._is_sending = False  # The send queue has not returned from taking a batch.
         self._producer_id = 0  # 0 means that the next batch needs a new one
         self._sequence = 0
         self._records_max = RECORDS_MAX  # of the next batch
         self._is_waiting_for_disk = False
+        self._loop = asyncio.get_running_loop()
 
     def add(self, record: PendingRecord) -> None:
-        if not self._is_running:
-            self._tasks.start(self._run(), name="publish")
-            self._is_running = True
+        """The caller must `flush` after its last record."""
         size = len(record.data) + RECORD_OVERHEAD_BYTES
         self.budget.take(size)
         self._node_budget.take(size)
@@ -101,33 +125,47 @@ class PartitionBatcher:
         while self._waiting:
             self._finish(self._waiting.popleft(), why)
 
-    async def _run(self) -> None:
+    def flush(self) -> None:
+        """Sends the waiting records now, unless they have to wait for an earlier batch."""
+        if not self._is_busy:
+            self._advance()
+
+    def _advance(self) -> None:
+        self._is_busy = True
+        while self._waiting:
+            topic = self._catalog.topic(self._topic_number)
+            if topic is None or topic.is_hidden:
+                self.refuse_waiting(topic_deleted())
+            elif self._place is None and not self._direct_records:
+                fan_out = self._waiting[0].publication.fan_out
+                group_id = topic.group_ids[self._partition]
+                self._place = self._window.enter(fan_out, group_id, self._next_bytes)
+                self._place.admitted.add_done_callback(lambda _: self._advance())
+                return
+            elif not self._sending_budget.fits(1):
+                self._wait(self._sending_budget.given(), self._advance)
+                return
+            elif records := self._take(limits := settings_of(topic).limits):
+                self._store(topic, records, limits)
+                return
+        self._rest()
+
+    def _rest(self) -> None:
+        self._leave_window()
+        self._set_waiting_for_disk(False)
+        self._is_busy = False
+
+    def _wait(self, work: Coroutine[Any, Any, None], then: Callable[[], None]) -> None:
+        """Runs `work` in a task, and continues with `then` unless the node is stopping."""
+
+        def ended(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and task.exception() is None:
+                then()
+
         try:
-            while self._waiting:
-                topic = self._catalog.topic(self._topic_number)
-                if topic is None:
-                    self.refuse_waiting(topic_deleted())
-                elif self._place is None and not self._direct_records:
-                    fan_out = self._waiting[0].publication.fan_out
-                    group_id = topic.group_ids[self._partition]
-                    self._place = self._window.enter(fan_out, group_id, self._next_bytes)
-                    await self._place.admitted
-                elif not self._sending_budget.fits(1):
-                    await self._sending_budget.given()
-                elif records := self._take(settings_of(topic).limits):
-                    size = sum(len(record.data) for record in records)
-                    self._sending_budget.take(size)
-                    try:
-                        await self._store(topic, records)
-                    finally:
-                        self._sending_budget.give(size)
-                        self._leave_window()
-                    if self._is_waiting_for_disk:
-                        await asyncio.sleep(_DISK_RETRY_S)
-        finally:
-            self._leave_window()
-            self._set_waiting_for_disk(False)
-            self._is_running = False
+            self._tasks.start(work, name="publish").add_done_callback(ended)
+        except TaskGroupClosing:
+            self.refuse_waiting(draining())
 
     def _next_bytes(self) -> int:
         first_bytes = len(self._waiting[0].data) if self._waiting else 0
@@ -160,83 +198,140 @@ class PartitionBatcher:
             records.append(self._waiting.popleft())
         return records
 
-    async def _store(self, topic: Topic, records: list[PendingRecord]) -> None:
-        """Gives each record an outcome, or returns it to the front of the batcher."""
-        limits = settings_of(topic).limits
-        batch = batch_of([record.data for record in records])
-        # Checking the merged batch costs little more than checking one record.
-        if (refused := _refusal(batch, limits)) is not None:
-            await self._isolate(records, refused, limits)
-            return
+    def _store(self, topic: Topic, records: list[PendingRecord], limits: BatchLimits) -> None:
+        """Gives each record an outcome or returns it to the front of the batcher, and advances."""
+        data = batch_of([record.data for record in records])
         try:
-            response = await self._send(topic, records, batch)
-        except RequestRefused as failure:
-            if failure.reason == "DISK_FULL" and failure.error.outcome_known:
-                self._keep_for_disk(records, failure)
+            # Checking the merged batch costs little more than checking one record.
+            shipment = _Shipment(topic, records, data, ingest(data, limits, has_producer=False))
+        except BatchRefused as refused:
+            self._leave_window()
+            self._wait(self._isolate(records, refused_of(refused), limits), self._advance)
+            return
+        for record in records:
+            publication = record.publication
+            publication.in_flight.add(record.place)
+            if publication.answer_by > shipment.answer_by:
+                shipment.answer_by = publication.answer_by
+        shipment.answer_by -= _ANSWER_MARGIN_S
+        self._sending_budget.take(len(data))
+        self._send(shipment)
+
+    def _send(self, shipment: _Shipment) -> None:
+        """Makes one attempt, which ends in `_stored` or `_refused`."""
+        topic, first, producer = shipment.topic, shipment.records[0], None
+        if self._producer_ids is not None and not first.has_dedup_id:
+            if not self._producer_id:
+                identify = partial(self._identify, self._producer_ids, shipment.answer_by)
+                self._send_after(identify, shipment)
                 return
+            producer = ProducerSequence(self._producer_id, 1, self._sequence)
+        batch = ProducedBatch(
+            topic=topic,
+            partition=self._partition,
+            partition_epoch=first.publication.partition_epoch,
+            group_id=topic.group_ids[self._partition],
+            batch=shipment.data,
+            producer=producer,
+            ingested=shipment.ingested,
+            answer=shipment.answered,
+            finished=partial(self._attempt_ended, shipment),
+            begun_at=self._loop.time(),
+            answer_by=shipment.answer_by,
+        )
+        self._is_sending = True
+        is_taken = self._produce.offer(batch)
+        self._is_sending = False
+        if is_taken:
+            shipment.ingested = None
+            shipment.identities += producer is not None
+        else:
+            # The publisher has accepted these records, and some of its callers cannot retry.
+            self._send_after(partial(self._produce.room_for, batch), shipment)
+
+    def _send_after(self, work: Callable[[], Awaitable[None]], shipment: _Shipment) -> None:
+        def ended(task: asyncio.Task[RequestRefused | None]) -> None:
+            if task.cancelled():
+                self._refused(shipment, draining())
+            elif (refused := task.result()) is not None:
+                self._refused(shipment, refused)
+            else:
+                self._send(shipment)
+
+        try:
+            self._tasks.start(_refusal_of(work), name="publish").add_done_callback(ended)
+        except TaskGroupClosing:
+            self._loop.call_soon(self._refused, shipment, draining())
+
+    async def _identify(self, ids: ProducerIds, answer_by: float) -> None:
+        try:
+            timeout_ms = max(1, int((answer_by - self._loop.time()) * 1000))
+            self._producer_id = await ids.next(timeout_ms=timeout_ms)
+        except ControllerUnavailable as error:
+            raise RequestRefused("NO_LEADER", str(error)) from error
+        self._sequence = 0
+
+    def _attempt_ended(self, shipment: _Shipment) -> None:
+        response = shipment.response
+        assert response is not None, "the publisher never drops a batch"
+        if self._is_sending or response.results or response.HasField("error"):
+            # The send queue may be in the middle of its work, and must not be entered again.
+            self._loop.call_soon(self._answered, shipment, response)
+        else:
+            self._stored(shipment, response)
+
+    def _answered(self, shipment: _Shipment, response: wire.ProduceResponse) -> None:
+        if not response.HasField("error"):
+            self._stored(shipment, response)
+            return
+        refused = RequestRefused.from_error(response.error)
+        is_lost = refused.reason in _IDENTITY_LOST
+        if shipment.identities and (is_lost or not refused.error.outcome_known):
+            # With the same sequence, the next batch could be taken for a repeat of this one.
+            self._producer_id = 0
+        if shipment.identities and is_lost:
+            if refused.error.already_stored:
+                refused = RequestRefused("OUTCOME_UNKNOWN", refused.error.message)
+            elif shipment.identities < _IDENTITIES_PER_BATCH_MAX:
+                self._send(shipment)
+                return
+            else:
+                refused = RequestRefused("NO_LEADER", "the partition accepts no new producer")
+        self._refused(shipment, refused)
+
+    def _stored(self, shipment: _Shipment, response: wire.ProduceResponse) -> None:
+        records = shipment.records
+        if shipment.identities:
+            self._sequence += len(records)
+        self._sending_budget.give(len(shipment.data))
+        for record, outcome in zip(records, _outcomes(response, records), strict=True):
+            self._finish(record, outcome)
+        self._rest()
+        if self._waiting:
+            self._is_busy = True
+            self._loop.call_soon(self._advance)
+
+    def _refused(self, shipment: _Shipment, failure: RequestRefused) -> None:
+        records = shipment.records
+        self._sending_budget.give(len(shipment.data))
+        self._leave_window()
+        if failure.reason == "DISK_FULL" and failure.error.outcome_known:
+            self._keep_for_disk(records, failure)
+            if self._is_waiting_for_disk:
+                self._wait(asyncio.sleep(_DISK_RETRY_S), self._advance)
+                return
+        else:
             self._set_waiting_for_disk(False)
             # The leader may know of newer settings. Either all records have dedup ids, or none.
             if failure.reason in _BAD_CONTENT and failure.error.feature != "dedup_id":
-                await self._isolate(records, failure, limits)
-            elif (overflow := overflow_of(failure.error)) and not records[0].has_dedup_id:
+                limits = settings_of(shipment.topic).limits
+                self._wait(self._isolate(records, failure, limits), self._advance)
+                return
+            if (overflow := overflow_of(failure.error)) and not records[0].has_dedup_id:
                 self._split(records, overflow, failure)
             else:
                 self._fail(records, RequestRefused.from_error(failure.error))
-        except asyncio.CancelledError:
-            self._fail(records, RequestRefused("OUTCOME_UNKNOWN", "the node is shutting down"))
-            raise
-        else:
-            self._set_waiting_for_disk(False)
-            for record, outcome in zip(records, _outcomes(response, records), strict=True):
-                self._finish(record, outcome)
-
-    async def _send(
-        self, topic: Topic, records: Sequence[PendingRecord], batch: bytes
-    ) -> wire.ProduceResponse:
-        """Raises RequestRefused."""
-        answer_by = max(record.publication.answer_by for record in records)
-        deadline = Deadline(answer_by - _ANSWER_MARGIN_S - asyncio.get_running_loop().time())
-        request = wire.ProduceRequest(
-            topic=topic.name,
-            topic_id=topic.topic_id,
-            partition=self._partition,
-            partition_epoch=records[0].publication.partition_epoch,
-        )
-        # The publisher has accepted these records, and some of its callers cannot retry.
-        received = ReceivedProduce(request, batch)
-        produce = partial(self._produce.produce_by, received, deadline, waits_for_room=True)
-        for record in records:
-            record.publication.in_flight.add(record.place)
-        if records[0].has_dedup_id:
-            return await produce()
-        for _ in range(_IDENTITIES_PER_BATCH_MAX):
-            await self._identify(request.producer, deadline)
-            try:
-                response = await produce()
-            except RequestRefused as refused:
-                is_lost = refused.reason in _IDENTITY_LOST
-                if is_lost or not refused.error.outcome_known:
-                    # With the same sequence, the next batch could be taken for a repeat of this.
-                    self._producer_id = 0
-                if not is_lost:
-                    raise
-                if refused.error.already_stored:
-                    raise RequestRefused("OUTCOME_UNKNOWN", refused.error.message) from refused
-            else:
-                self._sequence += len(records)
-                return response
-        raise RequestRefused("NO_LEADER", "the partition accepts no new producer")
-
-    async def _identify(self, identity: wire.ProducerIdentity, deadline: Deadline) -> None:
-        if not self._producer_id:
-            try:
-                timeout_ms = max(1, int(deadline.left_s() * 1000))
-                self._producer_id = await self._producer_ids.next(timeout_ms=timeout_ms)
-            except ControllerUnavailable as error:
-                raise RequestRefused("NO_LEADER", str(error)) from error
-            self._sequence = 0
-        identity.producer_id, identity.epoch = self._producer_id, 1
-        identity.base_sequence = self._sequence
+        self._advance()
 
     async def _isolate(
         self, records: list[PendingRecord], refused: RequestRefused, limits: BatchLimits
@@ -300,6 +395,14 @@ def _can_merge(first: PendingRecord, other: PendingRecord) -> bool:
     if first.publication.partition_epoch != other.publication.partition_epoch:
         return False
     return first.has_dedup_id == other.has_dedup_id and not (first.is_alone or other.is_alone)
+
+
+async def _refusal_of(work: Callable[[], Awaitable[None]]) -> RequestRefused | None:
+    try:
+        await work()
+    except RequestRefused as refused:
+        return RequestRefused.from_error(refused.error)
+    return None
 
 
 def _refusal(batch: bytes, limits: BatchLimits) -> RequestRefused | None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable
-from typing import NamedTuple
+from math import inf
+from typing import NamedTuple, cast
 
 from node.rpc.errors import RequestRefused
 
@@ -26,16 +27,21 @@ Outcome = PublishedRecord | RequestRefused
 
 
 class Publication:
-    """Collects the outcomes of one call, until `answer_by` in the event loop's time."""
+    """Collects the outcomes of one call, until `answer_by` in the event loop's time.
+
+    `is_over` means that the caller has stopped waiting.
+    """
 
     __slots__ = (
-        "_answered",
+        "_done",
+        "_missing",
         "_outcomes",
+        "_timeouts",
         "answer_by",
         "fan_out",
         "in_flight",
+        "is_over",
         "partition_epoch",
-        "record_count",
         "waits_for_disk",
     )
 
@@ -44,6 +50,7 @@ class Publication:
         record_count: int,
         answer_by: float,
         partition_epoch: int,
+        timeouts: PublicationTimeouts,
         *,
         waits_for_disk: bool = False,
         fan_out: Hashable = None,
@@ -51,52 +58,90 @@ class Publication:
         self.fan_out = fan_out  # names the wide fan-out of which these records are copies
         self.waits_for_disk = waits_for_disk
         self.partition_epoch = partition_epoch  # of the slot map that routed the records
-        self.record_count = record_count
         self.answer_by = answer_by
         self.in_flight: set[int] = set()  # the places of the records that may be stored
-        self._outcomes: dict[int, Outcome] = {}
-        self._answered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    @property
-    def is_over(self) -> bool:
-        """Returns whether the caller has stopped waiting."""
-        return self._answered.done()
+        self.is_over = False
+        self._outcomes: list[Outcome | None] = [None] * record_count
+        self._missing = record_count
+        self._done: Callable[[list[Outcome]], None] | None = None
+        self._timeouts = timeouts
+        timeouts.add(self)
 
     def set_outcome(self, place: int, outcome: Outcome) -> None:
-        self._outcomes[place] = outcome
-        if len(self._outcomes) == self.record_count:
-            self._end()
+        if not self.is_over:
+            self._outcomes[place] = outcome
+            self._missing -= 1
+            if not self._missing:
+                self._end()
+
+    def time_out(self) -> None:
+        for place, outcome in enumerate(self._outcomes):
+            if outcome is None:
+                self.set_outcome(place, self._timed_out(place))
 
     async def outcomes(self) -> list[Outcome]:
-        timer = asyncio.get_running_loop().call_at(self.answer_by, self._end)
+        answered: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
+        self.report_to(lambda outcomes: None if answered.done() else answered.set_result(outcomes))
         try:
-            await self._answered
-        finally:
-            timer.cancel()
-        return self._final_outcomes()
+            return await answered
+        except asyncio.CancelledError:
+            if not self.is_over:
+                self._end()
+            raise
 
     def report_to(self, done: Callable[[list[Outcome]], None]) -> None:
-        """Is the alternative to `outcomes` for callers without a task."""
-        timer = asyncio.get_running_loop().call_at(self.answer_by, self._end)
-
-        def report(_answered: object) -> None:
-            timer.cancel()
-            done(self._final_outcomes())
-
-        self._answered.add_done_callback(report)
-
-    def _final_outcomes(self) -> list[Outcome]:
-        known = self._outcomes
-        return [known.get(place) or self._timed_out(place) for place in range(self.record_count)]
+        """Is the alternative to `outcomes` for callers without a task. `done` is never called
+        before this method has returned."""
+        if self.is_over:
+            asyncio.get_running_loop().call_soon(done, cast("list[Outcome]", self._outcomes))
+        else:
+            self._done = done
 
     def _end(self) -> None:
-        if not self._answered.done():
-            self._answered.set_result(None)
+        self.is_over = True
+        self._timeouts.remove(self)
+        done, self._done = self._done, None
+        if done is not None:
+            done(cast("list[Outcome]", self._outcomes))
 
     def _timed_out(self, place: int) -> RequestRefused:
         if place in self.in_flight:
             return RequestRefused("OUTCOME_UNKNOWN", "the leader did not answer in time")
         return RequestRefused("NO_LEADER", "the partition did not accept records in time")
+
+
+class PublicationTimeouts:
+    """Ends publications at their deadlines.
+
+    Nearly all are answered long before that, so they share one timer for the earliest deadline.
+    Only those that are still open when it fires get timers of their own.
+    """
+
+    def __init__(self) -> None:
+        self._recent: dict[Publication, None] = {}
+        self._timers: dict[Publication, asyncio.Handle] = {}
+        self._shared: asyncio.Handle | None = None
+        self._shared_at = inf
+
+    def add(self, publication: Publication) -> None:
+        self._recent[publication] = None
+        if publication.answer_by < self._shared_at:
+            if self._shared is not None:
+                self._shared.cancel()
+            self._shared_at = publication.answer_by
+            self._shared = asyncio.get_running_loop().call_at(self._shared_at, self._start_timers)
+
+    def remove(self, publication: Publication) -> None:
+        if publication in self._recent:
+            del self._recent[publication]
+        else:
+            self._timers.pop(publication).cancel()
+
+    def _start_timers(self) -> None:
+        loop = asyncio.get_running_loop()
+        for publication in self._recent:
+            self._timers[publication] = loop.call_at(publication.answer_by, publication.time_out)
+        self._recent, self._shared, self._shared_at = {}, None, inf
 
 
 class PendingRecord:

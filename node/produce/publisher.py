@@ -17,7 +17,13 @@ from node.metadata.topics.producer_ids import ProducerIds
 from node.produce.batch import Budget
 from node.produce.batcher import PartitionBatcher
 from node.produce.fan_out_window import FanOutWindow
-from node.produce.publications import RECORD_OVERHEAD_BYTES, Outcome, PendingRecord, Publication
+from node.produce.publications import (
+    RECORD_OVERHEAD_BYTES,
+    Outcome,
+    PendingRecord,
+    Publication,
+    PublicationTimeouts,
+)
 from node.produce.service import ProduceService, draining
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused
@@ -45,6 +51,8 @@ class Publisher:
         partition_bytes_max: int,
     ) -> None:
         self._router = router
+        self._producer_ids = producer_ids
+        self._timeouts = PublicationTimeouts()
         self._random = random
         self._tasks = tasks
         self._budget = Budget(bytes_max=bytes_max)
@@ -53,7 +61,6 @@ class Publisher:
             PartitionBatcher,
             catalog=router.catalog,
             produce=produce,
-            producer_ids=producer_ids,
             tasks=tasks,
             node_budget=self._budget,
             sending_budget=Budget(bytes_max=bytes_max),
@@ -61,7 +68,8 @@ class Publisher:
             bytes_max=partition_bytes_max,
         )
         # Idle batchers stay, because their producer ids occupy the partitions until they expire.
-        self._batchers: dict[int, PartitionBatcher] = {}
+        # The keys are the group id, and whether the batcher has an identity.
+        self._batchers: dict[tuple[int, bool], PartitionBatcher] = {}
         self._prune_at = _BATCHERS_PRUNED_MIN
         self._is_stopping = False
 
@@ -119,24 +127,56 @@ class Publisher:
             len(encoded),
             answer_by,
             topic.partition_epoch,
+            self._timeouts,
             waits_for_disk=waits_for_disk,
             fan_out=fan_out,
         )
         for place, data in enumerate(encoded):
             batchers[place].add(PendingRecord(publication, place, data, has_dedup_id=has_dedup_ids))
+        for batcher in dict.fromkeys(batchers):
+            batcher.flush()
+        publication.report_to(partial(self._submitted, topic, encoded, answer_by, done))
 
-        async def reroute(outcomes: list[Outcome]) -> None:
+    def _submitted(
+        self,
+        topic: Topic,
+        encoded: Sequence[bytes],
+        answer_by: float,
+        done: Callable[[list[Outcome]], None],
+        outcomes: list[Outcome],
+    ) -> None:
+        async def reroute() -> None:
             records = list(map(Record.FromString, encoded))
             deadline = Deadline(answer_by - asyncio.get_running_loop().time())
             done(await self._reroute_stale(topic, records, encoded, outcomes, deadline))
 
-        def finish(outcomes: list[Outcome]) -> None:
-            if not self._is_stopping and any(map(_is_stale, outcomes)):
-                self._tasks.start(reroute(outcomes), name="reroute")
-            else:
-                done(outcomes)
+        if not self._is_stopping and any(map(_is_stale, outcomes)):
+            self._tasks.start(reroute(), name="reroute")
+        else:
+            done(outcomes)
 
-        publication.report_to(finish)
+    def submit_anonymous(
+        self,
+        topic: Topic,
+        partition: int,
+        encoded: bytes,
+        answer_by: float,
+        *,
+        partition_epoch: int,
+        has_dedup_id: bool,
+    ) -> Publication:
+        """Queues a record for a batch without a producer identity, which needs no controller but
+        is not repeated after a failover. Raises RequestRefused if it does not accept the record."""
+        if self._is_stopping:
+            raise draining()
+        batcher = self._batcher(topic, partition, has_identity=False)
+        size = len(encoded) + RECORD_OVERHEAD_BYTES
+        if not (self._budget.fits(size) and batcher.budget.fits(size)):
+            raise _no_room()
+        publication = Publication(1, answer_by, partition_epoch, self._timeouts)
+        batcher.add(PendingRecord(publication, 0, encoded, has_dedup_id=has_dedup_id))
+        batcher.flush()
+        return publication
 
     def has_room(self, topic: Topic | None) -> bool:
         """Without a topic, only the limit of the node applies."""
@@ -151,7 +191,7 @@ class Publisher:
         if not self._budget.fits(1):
             return self._budget
         for group_id in topic.group_ids if topic else ():
-            batcher = self._batchers.get(group_id)
+            batcher = self._batchers.get((group_id, True))
             if batcher is not None and not batcher.budget.fits(1):
                 return batcher.budget
         return None
@@ -186,11 +226,13 @@ class Publisher:
             return []
         batchers = self._batchers_of(topic, records)
         self._check_room(batchers, encoded)
-        publication = Publication(len(records), deadline.at, topic.partition_epoch)
+        publication = Publication(len(records), deadline.at, topic.partition_epoch, self._timeouts)
         for place, (batcher, record, data) in enumerate(
             zip(batchers, records, encoded, strict=True)
         ):
             batcher.add(PendingRecord(publication, place, data, has_dedup_id=bool(record.dedup_id)))
+        for batcher in dict.fromkeys(batchers):
+            batcher.flush()
         return await publication.outcomes()
 
     async def stop(self, *, within_s: float) -> None:
@@ -199,7 +241,7 @@ class Publisher:
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 await self._budget.empty()
-        for batcher in self._batchers.values():
+        for batcher in list(self._batchers.values()):
             batcher.refuse_waiting(draining())
 
     def _batchers_of(self, topic: Topic, records: Sequence[Record]) -> list[PartitionBatcher]:
@@ -216,16 +258,20 @@ class Publisher:
             batchers.append(self._batcher(topic, partition))
         return batchers
 
-    def _batcher(self, topic: Topic, partition: int) -> PartitionBatcher:
-        group_id = topic.group_ids[partition]
-        if (batcher := self._batchers.get(group_id)) is None:
+    def _batcher(
+        self, topic: Topic, partition: int, *, has_identity: bool = True
+    ) -> PartitionBatcher:
+        key = topic.group_ids[partition], has_identity
+        if (batcher := self._batchers.get(key)) is None:
             if len(self._batchers) >= self._prune_at:
                 is_deleted = self._router.is_deleted
                 self._batchers = {
-                    n: kept for n, kept in self._batchers.items() if not is_deleted(n)
+                    k: kept for k, kept in self._batchers.items() if not is_deleted(k[0])
                 }
                 self._prune_at = max(_BATCHERS_PRUNED_MIN, 2 * len(self._batchers))
-            batcher = self._batchers[group_id] = self._new_batcher(topic.number, partition)
+            ids = self._producer_ids if has_identity else None
+            batcher = self._new_batcher(topic.number, partition, producer_ids=ids)
+            self._batchers[key] = batcher
         return batcher
 
     def _check_room(self, batchers: Sequence[PartitionBatcher], encoded: Sequence[bytes]) -> None:
@@ -235,8 +281,12 @@ class Publisher:
         if not self._budget.fits(sum(sizes.values())) or not all(
             batcher.budget.fits(size) for batcher, size in sizes.items()
         ):
-            text = "this node holds too many unanswered messages"
-            raise RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS)
+            raise _no_room()
+
+
+def _no_room() -> RequestRefused:
+    text = "this node holds too many unanswered messages"
+    return RequestRefused("THROTTLED", text, retry_after_ms=THROTTLE_RETRY_MS)
 
 
 def _is_stale(outcome: Outcome) -> bool:

@@ -154,9 +154,10 @@ class SendQueue:
                 self._queued[batch] = None
                 self._queued.move_to_end(batch, last=False)
             self._sent.clear()
-        if len(self._sent) == self._under_way:
+        if self._queued and len(self._sent) == self._under_way:
             self._send_some()
-        self._end_of_work()
+        if not self.budget.requests:
+            self._end_of_work()
 
     def _send_some(self) -> None:
         """As much as one turn of the loop has time for; the rest has the next one."""
@@ -323,7 +324,7 @@ class SendQueue:
             return  # answered, or sent again, meanwhile
         if error is None:
             reply = future.result()
-            if isinstance(reply, Appended | AppendedInPart):
+            if isinstance(reply, (Appended, AppendedInPart)):
                 self._stored(batch, reply)
             else:
                 assert isinstance(reply, commands.CommandRefused), f"{reply!r} to an append"
@@ -442,6 +443,23 @@ class SendQueue:
     def _stored(self, batch: ProducedBatch, reply: Appended | AppendedInPart) -> None:
         append, counters = batch.append, self._counters
         assert append is not None
+        counters.produce_requests += 1
+        counters.produce_seconds.observe(self._loop.time() - batch.begun_at)
+        if append.dedup_id or append.dedup_ids or isinstance(reply, AppendedInPart):
+            response, stored = self._answer_by_run(batch, append, reply)
+        else:
+            response = self._success(batch, reply)
+            stored = 0 if reply.duplicate else append.record_count
+            counters.producer_duplicates += reply.duplicate
+        counters.produce_records += stored
+        counters.produce_bytes += len(append.batch) * stored // append.record_count
+        self._finish(batch, response)
+
+    def _answer_by_run(
+        self, batch: ProducedBatch, append: commands.Append, reply: Appended | AppendedInPart
+    ) -> tuple[wire.ProduceResponse, int]:
+        """Returns the answer to a batch with dedup ids, and how many of its records are new."""
+        counters = self._counters
         runs = reply.runs if isinstance(reply, AppendedInPart) else [(append.record_count, reply)]
         ids = append.dedup_ids or (append.dedup_id,)
         places, responses, first, stored = [], [], 0, 0
@@ -458,14 +476,7 @@ class SendQueue:
                 responses.append(self._refusal(batch, of_reply(answer).error))
             places.append(range(first, first + count))
             first += count
-        counters.produce_requests += 1
-        counters.produce_seconds.observe(self._loop.time() - batch.begun_at)
-        counters.produce_records += stored
-        counters.produce_bytes += len(append.batch) * stored // append.record_count
-        self._finish(
-            batch,
-            combined_answer(places, responses, batch.request_id) if any(ids) else responses[0],
-        )
+        return combined_answer(places, responses, batch.request_id), stored
 
     def _success(self, batch: ProducedBatch, appended: Appended) -> wire.ProduceResponse:
         return wire.ProduceResponse(

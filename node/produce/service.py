@@ -26,13 +26,16 @@ from node.produce.send_queue import SendQueue
 from node.produce.split_answer import Answer
 from node.produce.stream import ProduceSession, StreamRequest
 from node.records.ingest import ENVELOPE_BYTES_MAX, NUMBER_MAX
-from node.rpc.call import HOLD_S, Call, Deadline, Send
+from node.rpc.call import HOLD_S, Deadline, Send
 from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request
 from node.rpc.produce_request import ReceivedProduce
 from node.storage.disk_watch import DiskRoom
 from node.v1 import wire_pb2 as wire
 
-Admit = Callable[[ReceivedProduce], Awaitable[None]]
+# Raises RequestRefused, or returns the checks that remain if they may have to wait.
+Admit = Callable[[ReceivedProduce], Awaitable[None] | None]
+
+_STREAM_TOPICS_MAX = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,14 +87,8 @@ class ProduceService:
 
     # --- services --------------------------------------------------------------------------------
 
-    async def produce(self, received: ReceivedProduce, call: Call) -> wire.ProduceResponse:
-        """One batch. Raises RequestRefused."""
-        return await self.produce_by(received, Deadline.of(call))
-
-    async def produce_by(
-        self, received: ReceivedProduce, deadline: Deadline, *, waits_for_room: bool = False
-    ) -> wire.ProduceResponse:
-        """Does the same for a batch that has no single caller."""
+    async def produce(self, received: ReceivedProduce, deadline: Deadline) -> wire.ProduceResponse:
+        """Stores one batch. Raises RequestRefused."""
         loop = asyncio.get_running_loop()
         begun_at = loop.time()
         topic = await self._topic(received, deadline)
@@ -111,9 +108,7 @@ class ProduceService:
         )
         if len(batches) > 1:
             await asyncio.sleep(0)  # to split them, and to start them, are work for a turn each
-        if waits_for_room:
-            await self._room(batches, size, deadline)
-        elif self._full_budget(batches, size) is not None:
+        if self._full_budget(batches, size) is not None:
             self._counters.throttled_requests += 1
             raise RequestRefused(
                 "THROTTLED",
@@ -145,14 +140,39 @@ class ProduceService:
             finished=partial(self._budget.give, size),
             begun_at=begun_at,
         )
-        await self._room(batches, size, deadline)
+        await self._room(batches, size, deadline.at)
         self._start(batches, size, answer_by=deadline.at)
         return answered
 
-    async def _room(self, batches: list[ProducedBatch], size: int, deadline: Deadline) -> None:
+    def has_room(self, group_id: int, size: int) -> bool:
+        """Returns whether a batch of this size would be queued at once."""
+        queue = self._queues.get(group_id)
+        fits = self._budget.fits(size) and (queue is None or queue.budget.fits(size))
+        return fits and not self._is_stopping
+
+    def offer(self, batch: ProducedBatch) -> bool:
+        """Queues a batch that this node has built itself, or returns False for lack of room."""
+        size, finished = batch.size, batch.finished
+        if not self.has_room(batch.group_id, size):
+            return False
+
+        def release() -> None:
+            self._budget.give(size)
+            finished()
+
+        batch.finished = release
+        self._budget.take(size)
+        self._send(batch)
+        return True
+
+    async def room_for(self, batch: ProducedBatch) -> None:
+        """Waits until `offer` would take the batch. Raises RequestRefused at its deadline."""
+        await self._room([batch], batch.size, batch.answer_by)
+
+    async def _room(self, batches: list[ProducedBatch], size: int, until: float) -> None:
         while (full := self._full_budget(batches, size)) is not None:
             try:
-                async with asyncio.timeout_at(deadline.at):
+                async with asyncio.timeout_at(until):
                     await full.given()
             except TimeoutError:
                 self._counters.throttled_requests += 1
@@ -190,11 +210,14 @@ class ProduceService:
         try:
             async with TaskGroup("produce stream") as tasks:
                 session.start(tasks.start(read(), name="read"))
-                await session.write_answers(send)
+                # In its own task, an answer does not resume all the callers of this method.
+                tasks.start(session.write_answers(send), name="write")
         finally:
             del self._sessions[session]
             for request in list(session.unfinished):
                 self._drop(request.batches)
+        if session.refusal is not None:
+            raise session.refusal  # A request without an answer is certainly not stored.
 
     @property
     def inflight_bytes(self) -> int:
@@ -231,10 +254,19 @@ class ProduceService:
         pending = await session.take(size)
         answer = partial(session.answer, pending)
         try:
-            if admit is not None:
-                await admit(received)
-            topic = await self._topic(received, Deadline(HOLD_S))
-            if request.HasField("partition"):
+            if admit is not None and (checks := admit(received)) is not None:
+                await checks
+            topic, version = None, self._router.catalog.version
+            key = request.topic, request.topic_id, request.producer.producer_id
+            has_partition = request.HasField("partition")
+            if has_partition and session.catalog_version == version:
+                topic = session.topics.get(key)
+            if topic is None or request.partition >= topic.partitions:
+                topic = await self._topic(received, Deadline(HOLD_S))
+                if session.catalog_version != version or len(session.topics) > _STREAM_TOPICS_MAX:
+                    session.topics, session.catalog_version = {}, version
+                session.topics[key] = topic
+            if has_partition:
                 session.order(pending, self._router.group_id(topic, request.partition))
             batches = self._batches(
                 received,
@@ -243,7 +275,8 @@ class ProduceService:
                 finished=partial(self._finished, session, pending),
                 begun_at=begun_at,
             )
-            session.expect_results(pending, sum(batch.result_count for batch in batches))
+            if not has_partition:
+                session.expect_results(pending, sum(batch.result_count for batch in batches))
             if len(batches) > 1:
                 await asyncio.sleep(0)  # as above
             while (full := self._full_budget(batches, size)) is not None:
@@ -310,11 +343,13 @@ class ProduceService:
                 leader_term=leader_term,
             )
             if request.HasField("producer"):
+                producer = request.producer
+                rules = producer.sequence_rules
                 whole.producer = ProducerSequence(
-                    request.producer.producer_id,
-                    request.producer.epoch,
-                    request.producer.base_sequence,
-                    SequenceRules(request.producer.sequence_rules),
+                    producer.producer_id,
+                    producer.epoch,
+                    producer.base_sequence,
+                    SequenceRules(rules) if rules else SequenceRules.OPENED,
                 )
             if request.HasField("expected_next_offset"):
                 whole.expected_next_offset = request.expected_next_offset

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
+from node.metadata.topics.model import Topic
 from node.observability.counters import NodeCounters
 from node.produce.batch import Budget, ProducedBatch
 from node.rpc.call import Send
@@ -43,11 +44,14 @@ class ProduceSession:
         self.budget = Budget(bytes_max=bytes_max, requests_max=requests_max)
         self.reader: asyncio.Task[None] | None = None
         self.refusal: RequestRefused | None = None  # why it is read no further
+        # These are the topics that requests have named in this version of the catalog.
+        self.topics: dict[tuple[str, str, int], Topic] = {}
+        self.catalog_version = 0
         self.unfinished: dict[StreamRequest, None] = {}
         self._counters = counters
         self._last: dict[int, StreamRequest] = {}  # unanswered, by partition's group
         self._answers: deque[StreamRequest] = deque()
-        self._wake = asyncio.Event()
+        self._wake: asyncio.Future[None] | None = None  # is set while the writer is idle
 
     async def take(self, size: int) -> StreamRequest:
         """A request with a batch of `size` bytes, when there is room for it."""
@@ -91,12 +95,15 @@ class ProduceSession:
             else:
                 following.is_first = True
             request = following
-        # Behind the records for consumers that wait for them: these are on their way for longer.
-        asyncio.get_running_loop().call_soon(self._wake.set)
+        self._wake_writer()
+
+    def _wake_writer(self) -> None:
+        if self._wake is not None and not self._wake.done():
+            self._wake.set_result(None)
 
     def start(self, reader: asyncio.Task[None]) -> None:
         self.reader = reader
-        reader.add_done_callback(lambda _task: self._wake.set())
+        reader.add_done_callback(lambda _task: self._wake_writer())
 
     def stop_reading(self) -> None:
         """The node stops. What was read is still answered."""
@@ -107,9 +114,9 @@ class ProduceSession:
             self.reader.cancel()
 
     async def write_answers(self, send: Send[wire.ProduceStreamResponse]) -> None:
-        """Returns when reading has ended and all that was read is answered. Raises RequestRefused
-        when the caller had more to send: without an answer here it is certainly not stored."""
+        """Returns when reading has ended and all that was read is answered."""
         assert self.reader is not None
+        loop = asyncio.get_running_loop()
         while not self.reader.done() or self.budget.requests:
             while self._answers:
                 request = self._answers.popleft()
@@ -117,7 +124,5 @@ class ProduceSession:
                 await send(wire.ProduceStreamResponse(produced=request.response))
                 self.budget.give(request.held_bytes)
             if not self.reader.done() or self.budget.requests:
-                self._wake.clear()
-                await self._wake.wait()
-        if self.refusal is not None:
-            raise self.refusal
+                self._wake = loop.create_future()
+                await self._wake

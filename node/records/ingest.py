@@ -100,6 +100,8 @@ M = TypeVar("M", bound=Message)
 # Parses the records apart. A function, because mostly the result is needed for its length only, and
 # two parsed copies of a large batch alive at once make malloc return memory and fetch it again.
 Opaque = Callable[[], wire.OpaqueRecordList]
+# Holds the command that stores a valid batch, and the dedup ids of its records.
+Ingested = tuple[Append, Sequence[bytes]]
 
 
 class BatchRefused(Exception):
@@ -131,7 +133,7 @@ def ingest(
     *,
     has_producer: bool,
     allows_protocol_data: bool = True,
-) -> tuple[Append, Sequence[bytes]]:
+) -> Ingested:
     """Check a quorumq.v1.RecordBatch as a producer sent it. Returns the command that stores it,
     not stamped yet, and the records' dedup ids: none, or one for each record (b"" = it has none);
     the caller puts them into the command. `has_producer`: the request carries a producer identity.
@@ -143,15 +145,16 @@ def ingest(
     records.ClearField("records")
     refuse_unknown(records, "of the record list", len(text))
     _check_records(merged.record_count, opaque, len(text), limits)
-    _refuse_repeated(content, merged.record_count, len(text))
+    if len(text) > UNKNOWN_BYTES_MAX:
+        _refuse_repeated(content, merged.record_count)
     timestamps = content.timestamp_ms[:]
     content.ClearField("timestamp_ms")  # what plain records have is not measured below
+    content.ClearField("key")
     content.ClearField("value")
     has_protocol_data = any(content.protocol_data)
     if has_protocol_data and not allows_protocol_data:
         raise _not_enabled("protocol_data", "protocol_data needs machine version 7 on all nodes")
     content.ClearField("protocol_data")
-    refuse_unknown(content, "of a record", len(text))
     append = Append(
         UNSTAMPED,
         batch,
@@ -160,17 +163,19 @@ def ingest(
         features=features,
     )
     dedup_ids: Sequence[bytes] = ()
-    if content.headers and limits.checks_headers:
-        _check_headers(content, opaque, text)
-    if any(content.subject):
-        _check_text(content.subject, SUBJECT_BYTES_MAX, "subject")
-        append.features |= _required("subject", limits)
-    if any(content.dedup_id):
-        _check_text(content.dedup_id, DEDUP_ID_BYTES_MAX, "dedup_id")
-        append.features |= _required("dedup_id", limits)
-        dedup_ids = _dedup_ids(opaque)
-    is_adapted = has_protocol_data or not limits.checks_headers
-    append.features |= _schedule_features(content, limits, is_adapted=is_adapted)
+    if content.ByteSize():  # Plain records have nothing else.
+        refuse_unknown(content, "of a record", len(text))
+        if content.headers and limits.checks_headers:
+            _check_headers(content, opaque, text)
+        if any(content.subject):
+            _check_text(content.subject, SUBJECT_BYTES_MAX, "subject")
+            append.features |= _required("subject", limits)
+        if any(content.dedup_id):
+            _check_text(content.dedup_id, DEDUP_ID_BYTES_MAX, "dedup_id")
+            append.features |= _required("dedup_id", limits)
+            dedup_ids = _dedup_ids(opaque)
+        is_adapted = has_protocol_data or not limits.checks_headers
+        append.features |= _schedule_features(content, limits, is_adapted=is_adapted)
     if append.features & SCHEDULED:
         append.columns = _columns(opaque)
     if timestamps:
@@ -330,13 +335,12 @@ def refuse_unknown(message: Message, where: str, text_bytes: int) -> None:
         raise _not_enabled(f"field_{number}", f"field {number} {where} is not supported")
 
 
-def _refuse_repeated(content: wire.MergedRecords, record_count: int, text_bytes: int) -> None:
+def _refuse_repeated(content: wire.MergedRecords, record_count: int) -> None:
     """A parser takes the last of a field that comes more than once. No encoder writes that, and in
     a large batch it could be a million times."""
-    if text_bytes > UNKNOWN_BYTES_MAX:
-        for name in _ONCE_A_RECORD:
-            if len(getattr(content, name)) > record_count:
-                raise _malformed(f"a record has more than one {name}")
+    for name in _ONCE_A_RECORD:
+        if len(getattr(content, name)) > record_count:
+            raise _malformed(f"a record has more than one {name}")
 
 
 def _opaque_records(batch: bytes | memoryview) -> wire.OpaqueRecordList:

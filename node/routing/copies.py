@@ -143,6 +143,7 @@ class CopySequence:
         on_refusal: RefusalListener | None = None,
     ) -> None:
         self.on_refusal = on_refusal
+        self.last_topics: list[Topic] = []  # got copies of the latest submission
         self.ignores_subscribers = ignores_subscribers
         self._work = work
         self._submissions: deque[Iterator[int]] = deque()
@@ -209,7 +210,7 @@ class CopySender:
 
     def _hand_over(self, completion: _Completion, submit: Callable[..., None]) -> Iterator[int]:
         """The first copy of a few messages is one step, so it never waits for the budget."""
-        count = len(completion.messages)
+        count, completion.sequence.last_topics = len(completion.messages), []
         for first in range(0, count, _MESSAGES_PER_STEP):
             if first:
                 yield _COPY_US * _MESSAGES_PER_STEP
@@ -259,6 +260,7 @@ class CopySender:
                 for place in to_topic:
                     completion.miss(place)
                 continue
+            completion.sequence.last_topics.append(topic)
             for has_ids, run in groupby(to_topic, lambda n: messages[n].has_dedup_id):
                 places = list(run)
                 completion.unanswered += 1

@@ -204,6 +204,8 @@ class ChannelPublishing:
             self._all_answered.set()
         if first is not None and self._confirms is not None:
             self._channel.send(self._confirms.frames(first, list(map(_confirmation, refusals))))
+        if not any(refusals):
+            return
         for place, frames in returnable.items():
             if isinstance(refusals[place], RefusedByAll):
                 self._channel.send(frames())

@@ -140,13 +140,13 @@ def test_a_wide_fan_out_keeps_its_window_and_the_order_of_each_queue(monkeypatch
             await channel.declare(name)
             await channel.call(m.QueueBind(queue=name, exchange="amq.fanout"))
         producing, widths = cluster.nodes[1].services._producing, []
-        start = producing._start
+        send = producing._send
 
-        def count_batches(*arguments, **options):
-            start(*arguments, **options)
+        def count_batches(batch):
+            send(batch)
             widths.append(producing._budget.requests)
 
-        monkeypatch.setattr(producing, "_start", count_batches)
+        monkeypatch.setattr(producing, "_send", count_batches)
         channel.publish("", b"first", exchange="amq.fanout")
         assert await confirmed(channel, 1) == [True]
         assert (len(widths), max(widths)) == (len(names), 3)
