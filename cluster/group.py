@@ -44,6 +44,7 @@ from cluster.raft.messages import (
     AppendEntriesReply,
     Entry,
     EntryKind,
+    Heartbeat,
     HeartbeatReply,
     InstallSnapshot,
     Message,
@@ -55,6 +56,11 @@ logger = logging.getLogger(__name__)
 # Replaying this many bytes takes as long as one more entry. Measured: 35 us per entry, and 3.5 ms
 # per MiB.
 _REPLAY_BYTES_PER_ENTRY = 10 << 10
+
+# The entries that a follower may receive before it applies them; see `postpones_apply`. Each entry
+# counts with a fixed cost in addition to its data.
+_POSTPONED_BYTES_MAX = 64 << 10
+_POSTPONED_ENTRY_BYTES = 2 << 10
 
 # Errors that stop only the replica in which they occur: bugs, and corruption of its data.
 OF_ONE_GROUP = (
@@ -137,6 +143,7 @@ class Group:
         self._readers: dict[asyncio.Future[int], None] = {}  # all waiting reads, confirmed or not
         self._reads: list[tuple[int, asyncio.Future[int]]] = []  # (index to apply first, waiter)
         self._unsynced: list[Ready] = []
+        self._postponable_bytes = 0  # what remains of _POSTPONED_BYTES_MAX
         self._notified_leader_term = 0  # the term in which the machine was told that it leads
 
     # --- status ----------------------------------------------------------------------------------
@@ -178,6 +185,22 @@ class Group:
         log = self.core.log
         has_command = log.unstable and log.unstable[-1].kind is EntryKind.COMMAND
         return bool(has_command or self._pending or self._readers or not log.commit_index)
+
+    @property
+    def postpones_apply(self) -> bool:
+        """Whether this replica leaves its committed entries for a later turn.
+
+        A follower for which nothing waits applies the entries of a busy group in batches. It does
+        so only while its last entry is uncommitted, because the leader then sends another message.
+        A heartbeat or a tick ends the delay.
+        """
+        core = self.core
+        return (
+            self._postponable_bytes > 0
+            and core.role is Role.FOLLOWER
+            and core.log.commit_index < core.log.last_index
+            and not (self._pending or self._reads or self.machine.is_watched)
+        )
 
     @property
     def configuration(self) -> Configuration:
@@ -284,10 +307,17 @@ class Group:
         """Delays campaigning in a new group, whose first leader is another replica."""
         self.core.expect_leader()
 
+    def apply_soon(self) -> None:
+        """Ends `postpones_apply` until entries have been applied."""
+        self._postponable_bytes = 0
+
     def step(self, message: Message) -> None:
         self.core.step(message)
-        if type(message) not in (AppendEntriesReply, HeartbeatReply) or self.core.has_work:
-            # Replies that arrive after the majority's usually need no turn.
+        kind = type(message)
+        if kind is Heartbeat:
+            self.apply_soon()
+        # Replies that arrive after the majority's usually need no turn.
+        if (kind is not AppendEntriesReply and kind is not HeartbeatReply) or self.core.has_work:
             self._request_turn(self)
 
     # --- one turn --------------------------------------------------------------------------------
@@ -298,9 +328,14 @@ class Group:
         Returns the messages that may be sent immediately, whether this group needs an fsync of the
         batch, and the checkpoint to fetch, if any.
         """
+        if not self.core.has_output:
+            self._notify_leadership()
+            return [], False, None
         ready = self.core.ready()
         if ready.entries:
             self.log.append(batch, ready.entries)
+            for entry in ready.entries:
+                self._postponable_bytes -= entry.size + _POSTPONED_ENTRY_BYTES
         if ready.hard_state is not None:
             self.log.put_hard_state(batch, ready.hard_state)
         for context, index in ready.reads:
@@ -330,7 +365,7 @@ class Group:
         for ready in readies:
             self.core.synced(ready)
             messages += ready.after_sync
-        return self._deliver_to_self(messages)
+        return self._deliver_to_self(messages) if messages else messages
 
     def _deliver_to_self(self, messages: list[Message]) -> list[Message]:
         """Delivers a candidate's vote for itself like any other vote. Returns the other
@@ -353,6 +388,8 @@ class Group:
         assert len(replies) == len(entries), f"{len(replies)} replies to {len(entries)} entries"
         self.core.applied(entries[-1].index)
         self.entries_since_checkpoint += len(entries)
+        if not self.core.has_committed:
+            self._postponable_bytes = _POSTPONED_BYTES_MAX
         pending = self._pending
         for entry, reply in zip(entries, replies, strict=True):
             self.bytes_since_checkpoint += entry.size

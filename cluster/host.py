@@ -8,7 +8,7 @@ While a flush is in progress, turns only apply committed entries, and new work w
 batch. Batches therefore grow with the load. A leader whose disk hangs stops sending, so the other
 replicas replace it.
 
-    messages, proposals --> _want(group) --> turn: collect -> apply -> write -> send -> flush
+    messages, proposals --> _want(group) --> turn: collect -> send -> apply -> write -> flush
                                    ^                                                     |
                                    +----------------------- synced ----------------------+
 """
@@ -62,6 +62,7 @@ _EARLY_PRE_VOTES_MAX = 4096
 _ELECTION_BACKLOG_MAX = 200
 _PRIORITIZE_ABOVE_GROUPS = 200  # a turn processes about 250 groups
 _TICK_SLICE_GROUPS = 500  # about 5 ms of work
+_OPEN_BYTES_MAX = 256 << 10  # beyond this, postponing a write saves little and lengthens the next
 
 
 class Host:
@@ -102,7 +103,8 @@ class Host:
         self._awake = self._clocks.awake
         self._collected: list[Group] = []  # groups in the batch that is being flushed
         self._turn_scheduled = self._flushing = False
-        self._flush_requested = asyncio.Event()
+        self._open_bytes = 0  # the `work_bytes` of the turns in the engine's open batch
+        self._loop = asyncio.get_running_loop()
         self._outbox = Outbox(
             self.peers, transport, self.time, posted_bytes_max=options.posted_bytes_max
         )
@@ -135,7 +137,6 @@ class Host:
     # --- lifecycle -------------------------------------------------------------------------------
 
     def start(self) -> None:
-        self._tasks.start(self._flush_loop(), name="flush")
         self._tasks.start(self._tick_loop(), name="tick")
 
     async def close(self) -> None:
@@ -259,12 +260,13 @@ class Host:
             return
         self._pending_groups[group.group_id] = group
         self._awake[group.group_id] = group
-        self._schedule_turn()
+        if not self._turn_scheduled:
+            self._schedule_turn()
 
     def _schedule_turn(self) -> None:
         if not self._turn_scheduled and not self._stopped:
             self._turn_scheduled = True
-            asyncio.get_running_loop().call_soon(self._scheduled_turn)
+            self._loop.call_soon(self._scheduled_turn)
 
     def _scheduled_turn(self) -> None:
         self._turn_scheduled = False
@@ -284,61 +286,64 @@ class Host:
             wanted = dict(sorted(wanted.items(), key=_priority))
         must_sync = False
         if not self._flushing:
-            must_sync = self._run_for_groups(wanted, self._collect, turn)
-            self._outbox.send()  # these messages depend neither on this batch nor on applying
+            must_sync = self._run_for_groups(wanted, self._collect, turn, False)
+            if self._outbox.messages:
+                self._outbox.send()  # these messages depend neither on this batch nor on applying
         applied = self._run_for_groups(wanted, self._apply, turn, must_sync)
         if applied or must_sync:
-            batch = self.engine.new_batch()
-            turn.move_to(batch)
-            self.engine.write(batch)
-        self._outbox.send()
+            # Applied rows can be derived again, so they wait for the next write, read or tick.
+            turn.move_to(self.engine.open_batch())
+            self._open_bytes += turn.work_bytes
+            if self._open_bytes > _OPEN_BYTES_MAX:
+                self._write_open_batch()
         if must_sync:
-            self._flushing = True
-            self._flush_requested.set()
+            self._start_flush()
         elif not self._flushing:
             self._collected.clear()
+        if self.peers.leads_unsent():
+            self._outbox.send(beat=True)
 
     def _run_for_groups(
         self,
         wanted: dict[int, Group],
-        step_function: Callable[..., bool],
+        step_function: Callable[[Group, TurnBatch, bool], bool],
         turn: TurnBatch,
-        *more: object,
+        must_sync: bool,
     ) -> bool:
-        """Runs a step for each group and returns whether any call returned True. Groups beyond the
-        turn's work budget are deferred to the next turn."""
+        """Runs a step for each group and returns whether any call returned True. A replica error
+        stops only that replica. Groups beyond the turn's work budget wait for the next turn."""
         any_true, groups = False, iter(wanted.values())
         ends_at = turn.work_bytes + self.options.turn_bytes_max
         for group in groups:
-            turn.work_bytes += GROUP_BYTES
+            if group.failure is not None:
+                continue
             read_bytes = group.log.read_bytes
-            any_true |= self._run_isolated(group, step_function, turn, *more)
-            turn.work_bytes += group.log.read_bytes - read_bytes
+            try:
+                any_true |= step_function(group, turn, must_sync)
+            except OF_ONE_GROUP as error:
+                self._stop_group(group, error)
+            turn.work_bytes += GROUP_BYTES + group.log.read_bytes - read_bytes
             if turn.work_bytes >= ends_at:
+                if left := {other.group_id: other for other in groups if other.failure is None}:
+                    self._pending_groups = left | self._pending_groups
+                    self._schedule_turn()
                 break
-        if left := {group.group_id: group for group in groups if group.failure is None}:
-            self._pending_groups = left | self._pending_groups
-            self._schedule_turn()
         return any_true
 
-    def _run_isolated(
-        self, group: Group, step_function: Callable[..., bool | None], *arguments: object
-    ) -> bool:
-        """Runs a step for one group and returns its result. A replica error stops only that
-        replica. Returns False if the replica has stopped or been removed."""
-        if group.failure is not None:
-            return False
-        try:
-            return step_function(group, *arguments) or False
-        except OF_ONE_GROUP as error:
-            self._stop_group(group, error)
-            return False
+    def _run_isolated(self, group: Group, step_function: Callable[[Group], None]) -> None:
+        """Runs a step for a replica unless it has stopped. An error stops only that replica."""
+        if group.failure is None:
+            try:
+                step_function(group)
+            except OF_ONE_GROUP as error:
+                self._stop_group(group, error)
 
-    def _collect(self, group: Group, batch: TurnBatch) -> bool:
+    def _collect(self, group: Group, batch: TurnBatch, _: bool) -> bool:
         """Collects a group's writes and messages. Returns whether the batch needs an fsync."""
         batch.select_group(group)
         messages, must_sync, install = group.collect(batch)
-        self._outbox.post(group, messages)
+        if messages:
+            self._outbox.post(group, messages)
         if install is not None:
             self._fetcher.fetch(group)
         self._collected.append(group)
@@ -351,51 +356,73 @@ class Host:
         that flush, while no request waits for a follower to apply.
         """
         core = group.core
-        applied = core.has_committed and (not must_sync or group.is_leader)
+        is_due = core.has_committed and not group.postpones_apply
+        applied = is_due and (not must_sync or group.is_leader)
         if applied:
             batch.select_group(group)
             group.apply(batch)
             self.checkpointer.has_applied = True
-            if group.is_leader:
-                self._commit_notifier.applied(group)
+            is_due = core.has_committed
+        is_leader = group.is_leader
+        if applied and is_leader:
+            self._commit_notifier.applied(group)
         self.peers.observe(
             group.group_id,
             term=core.term,
             node_id=self.peers.node_of(core.leader_id),
-            leads_here=group.is_leader and not core.transferee,
+            leads_here=is_leader and not core.transferee,
         )
-        has_more = core.has_committed
-        if has_more:
+        if is_due:
             self._pending_groups[group.group_id] = group
+            if applied:
+                self._schedule_turn()
         elif self._flushing:
             self._uncollected[group.group_id] = group
-        if has_more and applied:
-            self._schedule_turn()
         return applied
 
-    def request_flush(self) -> None:
-        """Starts a flush for writes that belong to no group, unless one is running."""
-        if not self._stopped:
-            self._flushing = True
-            self._flush_requested.set()
+    def _write_open_batch(self) -> None:
+        self._open_bytes = 0
+        self.engine.write(self.engine.open_batch())
 
-    async def _flush_loop(self) -> None:
-        while True:
-            await self._flush_requested.wait()
-            self._flush_requested.clear()
-            while self._flushing:
-                await self.engine.sync()
-                self._flushing = False
-                collected, self._collected = self._collected, []
-                for group in collected:
-                    self._run_isolated(group, self._synced)
-                if self._pending_groups or self._uncollected or not self._outbox.is_empty:
-                    self._turn()
+    def request_flush(self) -> None:
+        """Starts a flush for writes that belong to no group, unless one is running. Call it only
+        between turns."""
+        if not self._stopped and not self._flushing:
+            try:
+                self._start_flush()
+            except StorageError as error:
+                self._stop(error, "the disk failed")
+
+    def _start_flush(self) -> None:
+        assert not self._flushing, "a flush is under way"
+        self._flushing, self._open_bytes = True, 0
+        self.engine.start_sync(self._flushed)
+
+    def _flushed(self, failure: StorageError | None) -> None:
+        """Sends the replies that waited for the flush, and runs a turn for any other work."""
+        if self._stopped:
+            return
+        if failure is not None:
+            self._stop(failure, "a flush failed")
+            return
+        self._flushing = False
+        collected, self._collected = self._collected, []
+        try:
+            for group in collected:
+                self._run_isolated(group, self._synced)
+            if self._pending_groups or self._uncollected:
+                self._turn()
+            elif self._outbox.messages:
+                self._outbox.send()
+        except Exception as error:
+            self._stop(error, "a turn failed")
 
     def _synced(self, group: Group) -> None:
-        self._outbox.post(group, group.synced())
-        if group.core.has_work:  # the next turn follows immediately
-            self._pending_groups[group.group_id] = group
+        if messages := group.synced():
+            self._outbox.post(group, messages)
+        core = group.core
+        if (core.has_committed and not group.postpones_apply) or core.has_output:
+            self._pending_groups[group.group_id] = group  # the next turn follows immediately
             self._awake[group.group_id] = group
 
     # --- timers ----------------------------------------------------------------------------------
@@ -431,12 +458,15 @@ class Host:
                 await asyncio.sleep(0)
         if self._pending_groups:
             self._turn()
+        if self._open_bytes:
+            self._write_open_batch()
         self.checkpointer.tick(self.groups)
         if self._ticks % self.options.beat_ticks == 0:
             self._outbox.send(beat=True)
 
     def _tick_group(self, group: Group) -> None:
         self.checkpointer.consider(group)
+        group.apply_soon()
         if self._clocks.tick(group):
             self._pending_groups[group.group_id] = group
 

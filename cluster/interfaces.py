@@ -16,7 +16,7 @@ All of them are used from one event loop on one thread. Only `async` methods sus
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -27,6 +27,7 @@ from cluster.raft.messages import Entry as Entry
 from cluster.raft.messages import EntryKind as EntryKind
 from cluster.raft.messages import HardState as HardState
 from cluster.raft.messages import Message
+from cluster.raft.messages import data_bytes as data_bytes
 
 
 class StorageError(Exception):
@@ -100,6 +101,13 @@ class Engine(EngineReader, Protocol):
         the process must stop.
         """
 
+    def open_batch(self) -> WriteBatch:
+        """Returns the batch that the engine itself writes before its next read, write or sync.
+
+        Its rows count as written, so rows that need no sync can share the cost of a later write.
+        The batch is valid only until the next call of the engine.
+        """
+
     @property
     def pressure(self) -> float:
         """The backlog of flushes and compactions. At 1.0 or more, callers must stop appending until
@@ -114,6 +122,12 @@ class Engine(EngineReader, Protocol):
         """Makes earlier writes durable. Calls must not overlap, which is asserted.
 
         Raises StorageError, after which the process must stop.
+        """
+
+    def start_sync(self, done: Callable[[StorageError | None], None]) -> None:
+        """Works like `sync`, but calls `done` from the event loop with the error, if any.
+
+        It needs no task, which saves two iterations of the loop. It may also raise StorageError.
         """
 
     async def compact_range(
@@ -313,6 +327,11 @@ class Machine(Protocol):
         Returns one reply per entry, which is None for kinds other than COMMAND. Derived rows, such
         as a record index, are added to `batch`.
         """
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether anything waits for changes of this machine while its replica is a follower. If
+        not, the replica may apply entries some milliseconds later, in larger batches."""
 
     def freeze(self) -> FrozenState: ...
     def mark_all_changed(self) -> None:

@@ -12,8 +12,7 @@ from cluster.cluster_time import ClusterTime
 from cluster.group import Group
 from cluster.interfaces import Envelope, NodeBeat, Transport, WriteBatch
 from cluster.peers import Peers
-from cluster.raft.messages import AppendEntries, Message
-from cluster.wire import data_bytes
+from cluster.raft.messages import AppendEntries, Message, data_bytes
 
 # (key, value, None) is a put, (key, None, None) a delete, and (begin, None, end) a range delete.
 _Write = tuple[bytes, bytes | None, bytes | None]
@@ -77,12 +76,8 @@ class Outbox:
         self._transport = transport
         self._time = time
         self._posted_bytes_max = posted_bytes_max
-        self._messages: dict[int, list[tuple[int, Message]]] = {}  # by node id
+        self.messages: dict[int, list[tuple[int, Message]]] = {}  # by node id
         self._posted_bytes: dict[int, int] = {}  # entry bytes in those messages
-
-    @property
-    def is_empty(self) -> bool:
-        return not self._messages
 
     def post(self, group: Group, messages: list[Message]) -> None:
         held: dict[int, None] = {}  # replicas whose remaining appends are dropped
@@ -90,7 +85,7 @@ class Outbox:
             node_id = self._peers.node_of(message.to)
             if not node_id:
                 continue  # the replica's node is not known yet; Raft will resend
-            if isinstance(message, AppendEntries) and (size := data_bytes(message)):
+            if type(message) is AppendEntries and (size := data_bytes(message.entries)):
                 if message.to in held:
                     continue
                 posted = self._posted_bytes.get(node_id, 0)
@@ -100,12 +95,12 @@ class Outbox:
                     held[message.to] = None
                     continue
                 self._posted_bytes[node_id] = posted + size
-            self._messages.setdefault(node_id, []).append((group.group_id, message))
+            self.messages.setdefault(node_id, []).append((group.group_id, message))
 
     def send(self, *, beat: bool = False) -> None:
-        outbox, self._messages, self._posted_bytes = self._messages, {}, {}
+        outbox, self.messages, self._posted_bytes = self.messages, {}, {}
         includes_beat = beat or self._peers.leads_unsent()
-        for node_id in self._peers.nodes if includes_beat else list(outbox):
+        for node_id in self._peers.nodes if includes_beat else outbox:
             messages = outbox.get(node_id, [])
             node_beat = None
             if includes_beat:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from operator import attrgetter
 from typing import Any
 
@@ -45,6 +46,7 @@ from cluster.raft.messages import (
     RequestVote,
     RequestVoteReply,
     TimeoutNow,
+    data_bytes,
 )
 from cluster.v1 import peer_pb2 as pb
 
@@ -97,7 +99,6 @@ _ENTRY_TAG = bytes((12 << 3 | 2,))  # GroupMessage.entries
 _INDEX_MAX = (1 << 64) - 1
 _PIECE_BYTES_MAX = 1 << 20
 _JOINED_BYTES_MAX = 16 << 10  # below this, copying is faster than sending a separate buffer
-_SMALL_VARINTS = [bytes((number,)) for number in range(0x80)]
 
 _SHAPE_OF_MESSAGE = {shape.message: shape for shape in _SHAPES}
 _SHAPE_OF_KIND = {int(shape.kind): shape for shape in _SHAPES}
@@ -115,7 +116,7 @@ def encode_envelope(envelope: Envelope) -> list[bytes]:
     parts: list[bytes] = [b""]  # reserved for the beat and the heartbeat columns
     head = None if envelope.beat is None else pb.Envelope(beat=_encode_beat(envelope.beat))
     messages = envelope.messages
-    if len(messages) == 1 and type(messages[0][1]) not in _COLUMNS:
+    if len(messages) == 1:  # even a heartbeat, for which columns would cost more
         _put_message(parts, *messages[0])
     elif messages:
         head = pb.Envelope() if head is None else head
@@ -150,7 +151,7 @@ def encode_envelopes(envelope: Envelope) -> list[list[bytes]]:
     pieces: list[list[bytes]] = []
     piece, size = list[tuple[int, Message]](), 0
     for group_id, message in envelope.messages:
-        message_bytes = data_bytes(message)
+        message_bytes = data_bytes(message.entries) if type(message) is AppendEntries else 0
         if piece and size + message_bytes > _PIECE_BYTES_MAX:
             pieces.append(encode_envelope(Envelope(None, piece)))
             piece, size = [], 0
@@ -160,13 +161,6 @@ def encode_envelopes(envelope: Envelope) -> list[list[bytes]]:
     return pieces
 
 
-def data_bytes(message: Message) -> int:
-    """Returns the size of the data of the entries in a message."""
-    if type(message) is not AppendEntries:
-        return 0
-    return sum([entry.size for entry in message.entries])
-
-
 def decode_stream_request(data: bytes) -> list[Envelope]:
     """Decodes a StreamRequest. Raises ValueError."""
     try:
@@ -174,7 +168,8 @@ def decode_stream_request(data: bytes) -> list[Envelope]:
     except DecodeError as error:
         raise ValueError(f"not a StreamRequest: {error}") from error
     envelopes = []
-    for wire in request.envelopes:
+    # Slicing a repeated field is faster than iterating it, which ends by raising IndexError.
+    for wire in request.envelopes[:]:
         messages: list[tuple[int, Message]] = []
         if wire.HasField("heartbeats"):
             for group_id, sender, to, term, commit, read_round, quiesce in _rows(wire.heartbeats):
@@ -185,7 +180,7 @@ def decode_stream_request(data: bytes) -> list[Envelope]:
             for group_id, sender, to, term, last, read_round, quiesced in rows:
                 reply = HeartbeatReply(sender, to, term, read_round, quiesced, last)
                 messages.append((group_id, reply))
-        for wire_message in wire.messages:
+        for wire_message in wire.messages[:]:
             messages.append((wire_message.group_id, _decode_message(wire_message)))
         for group_id, message in messages:
             if not (message.sender and message.to):
@@ -300,24 +295,48 @@ def _put_messages(
 
 
 def _put_message(parts: list[bytes], group_id: int, message: Message) -> None:
-    shape = _SHAPE_OF_MESSAGE[type(message)]
-    fields = dict(zip(shape.names, shape.read_message(message), strict=True))
-    fixed = pb.GroupMessage(group_id=group_id, kind=shape.kind, **fields).SerializeToString()
-    if type(message) is not AppendEntries or not message.entries:
-        parts += (_MESSAGE_TAG, _varint(len(fixed)), fixed)
-        return
+    """Appends the message as a field of an Envelope.
+
+    Concatenated protobuf encodings merge, so the fields that stay the same for a whole term are
+    encoded only once. The two frequent kinds name the rest of their fields directly.
+    """
+    fixed = _encode_address(group_id, type(message), message.sender, message.to, message.term)
     entries: list[bytes] = []
-    for entry in message.entries:
-        entries += (_ENTRY_TAG, _varint(len(entry.encoded)), entry.encoded)
-    size = len(fixed) + sum(map(len, entries))
-    parts += (_MESSAGE_TAG, _varint(size), fixed, *entries)
+    if type(message) is AppendEntries:
+        fixed += _encode_position(
+            message.prev_log_index, message.prev_log_term, message.leader_commit
+        )
+        for entry in message.entries:
+            entries += (_ENTRY_TAG, _varint(len(entry.encoded)), entry.encoded)
+    elif type(message) is AppendEntriesReply and not (
+        message.conflict_index or message.conflict_term
+    ):
+        body = pb.GroupMessage(flag=message.success, index=message.match_index)
+        fixed += body.SerializeToString()
+    else:
+        shape = _SHAPE_OF_MESSAGE[type(message)]
+        fields = zip(shape.names[3:], shape.read_message(message)[3:], strict=True)
+        fixed += pb.GroupMessage(**dict(fields)).SerializeToString()
+    parts += (_MESSAGE_TAG, _varint(len(fixed) + sum(map(len, entries))), fixed, *entries)
 
 
+@lru_cache(maxsize=4096)
+def _encode_address(
+    group_id: int, message: type[Message], sender: int, to: int, term: int
+) -> bytes:
+    kind = _SHAPE_OF_MESSAGE[message].kind
+    address = pb.GroupMessage(group_id=group_id, kind=kind, sender=sender, recipient=to, term=term)
+    return address.SerializeToString()
+
+
+@lru_cache(maxsize=256)  # a group's followers usually receive the same append in one turn
+def _encode_position(index: int, log_term: int, leader_commit: int) -> bytes:
+    position = pb.GroupMessage(index=index, log_term=log_term, leader_commit=leader_commit)
+    return position.SerializeToString()
+
+
+@lru_cache(maxsize=1024)
 def _varint(number: int) -> bytes:
-    if number < 0x80:
-        return _SMALL_VARINTS[number]
-    if number < 0x4000:
-        return bytes((number & 0x7F | 0x80, number >> 7))
     encoded = bytearray()
     while number >= 0x80:
         encoded.append(number & 0x7F | 0x80)
@@ -354,13 +373,13 @@ def _decode_message(wire: pb.GroupMessage) -> Message:
     if shape is None:
         raise ValueError(f"unknown message kind {wire.kind}")
     message = shape.message(*shape.read_wire(wire))
-    if wire.entries:
+    if entries := wire.entries[:]:
         if type(message) is not AppendEntries:
             raise ValueError(f"{message} with entries")
         first = message.prev_log_index + 1
-        if message.prev_log_index + len(wire.entries) > _INDEX_MAX:
-            raise ValueError(f"{len(wire.entries)} entries from {first} on exceed the last index")
-        message.entries = [Entry.decode(first + at, data) for at, data in enumerate(wire.entries)]
+        if message.prev_log_index + len(entries) > _INDEX_MAX:
+            raise ValueError(f"{len(entries)} entries from {first} on exceed the last index")
+        message.entries = list(map(Entry.decode, itertools.count(first), entries))
     return message
 
 

@@ -89,6 +89,10 @@ class CatalogMachine:
     def finished_bytes(self, below: int) -> int:
         return 0
 
+    @property
+    def is_watched(self) -> bool:
+        return True
+
     def delete_stale_rows(self, batch: WriteBatch) -> None:
         pass
 

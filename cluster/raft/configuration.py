@@ -109,12 +109,11 @@ def quorum_index(configuration: Configuration, reached: Mapping[int, int]) -> in
     `reached` maps replica ids to match indexes for commitment, or to acknowledged rounds for
     ReadIndex.
     """
-    decided = [
-        sorted([reached[voter] for voter in voters])[(len(voters) - 1) // 2]
-        for voters in (configuration.voters, configuration.voters_outgoing)
-        if voters
-    ]
-    return min(decided, default=0)
+    decided = []
+    for voters in (configuration.voters, configuration.voters_outgoing):
+        if voters:
+            decided.append(sorted(map(reached.__getitem__, voters))[(len(voters) - 1) // 2])
+    return min(decided) if decided else 0
 
 
 def has_quorum(configuration: Configuration, replicas: Container[int]) -> bool:

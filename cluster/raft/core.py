@@ -144,18 +144,23 @@ class RaftCore(RaftState):
         return log.commit_index > handed and log.durable_index > handed
 
     @property
-    def has_work(self) -> bool:
-        """Whether there is anything to send, write, confirm or apply."""
+    def has_output(self) -> bool:
+        """Whether `ready` may return anything to send, write, confirm or fetch."""
         if (
-            self.outbox
+            self.log.unstable
+            or self.outbox
             or self.after_sync
-            or self.log.unstable
             or self.failed_reads
-            or self.has_committed
+            or self.install is not self._emitted_install
             or (self.term, self.voted_for) != self._emitted_hard_state
         ):
             return True
         return self.leadership is not None and leader.has_pending_work(self, self.leadership)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether there is any output, or anything to apply."""
+        return self.has_committed or self.has_output
 
     @property
     def leads_since_index(self) -> int:
@@ -175,7 +180,8 @@ class RaftCore(RaftState):
                 f"{lead.uncommitted_bytes} bytes wait for a quorum, at most "
                 f"{self.options.uncommitted_bytes_max}"
             )
-        self.wake()
+        if self.quiesced:
+            self.wake()
         return leader.append(self, lead, EntryKind.COMMAND, datas)
 
     def propose_learners(self, learners: Sequence[int]) -> int:

@@ -96,7 +96,7 @@ def on_append_entries(state: RaftState, message: AppendEntries) -> None:
             )
         )
         return
-    at = log.find_conflict(message.entries)
+    at = log.find_conflict(message.entries) if prev < log.last_index else 0
     if at < len(message.entries):
         state.append(message.entries[at:])
     last_new = prev + len(message.entries)

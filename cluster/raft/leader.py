@@ -18,11 +18,16 @@ from cluster.raft.messages import (
     InstallSnapshot,
     InstallSnapshotReply,
     TimeoutNow,
+    data_bytes,
 )
 from cluster.raft.progress import PROBING, REPLICATING, Progress, ProgressState
 from cluster.raft.state import LeaderState, RaftState, Role
 
 _LAG_ELECTION_TIMEOUTS = 10  # a replica that lags for this long has stayed behind
+_REPLICATE = ProgressState.REPLICATE
+
+# The content of an AppendEntries: prev_log_index, prev_log_term, the entries and their data bytes.
+_Append = tuple[int, int, list[Entry], int]
 
 
 def become_leader(state: RaftState) -> None:
@@ -417,11 +422,13 @@ def _step_down_after_removal(state: RaftState) -> None:
 def collect(state: RaftState, lead: LeaderState) -> list[tuple[object, int]]:
     """Adds this turn's messages to the outbox and returns the reads that are now confirmed."""
     confirmed = _confirm_reads(state, lead) if lead.reads or lead.new_reads else []
-    for member, progress in lead.progress.items():
-        if member == state.replica_id:
-            continue
+    last_index = state.log.last_index
+    previous: _Append | None = None
+    for member in _recipients(state, lead):
+        progress = lead.progress[member]
         for _ in range(state.options.turn_appends_max):
-            if not _may_send(state, progress) or not _send_append(state, member, progress):
+            previous = _send_append(state, member, progress, previous)
+            if progress.next_index > last_index or not _may_send(state, progress):
                 break
     if lead.heartbeat_elapsed >= state.options.heartbeat_ticks and not state.quiesced:
         _send_heartbeats(state)
@@ -432,16 +439,23 @@ def has_pending_work(state: RaftState, lead: LeaderState) -> bool:
     """Returns whether `collect` may have anything to do."""
     if lead.reads or lead.new_reads or lead.heartbeat_elapsed >= state.options.heartbeat_ticks:
         return True
-    for member, progress in lead.progress.items():  # runs for every reply, so it avoids a generator
-        if member != state.replica_id and _may_send(state, progress):
-            return True
-    return False
+    return bool(_recipients(state, lead))
+
+
+def _recipients(state: RaftState, lead: LeaderState) -> list[int]:
+    """Returns the replicas to which an append may be sent now."""
+    recipients, last_index = [], state.log.last_index
+    for member, progress in lead.progress.items():
+        has_all = progress.next_index > last_index and progress.state is _REPLICATE
+        if not has_all and member != state.replica_id and _may_send(state, progress):
+            recipients.append(member)
+    return recipients
 
 
 def _may_send(state: RaftState, progress: Progress) -> bool:
     """Returns whether the replica lacks entries and flow control allows sending some."""
     options, last_index = state.options, state.log.last_index
-    if progress.state is ProgressState.REPLICATE:
+    if progress.state is _REPLICATE:
         return (
             progress.next_index <= last_index
             and len(progress.inflight) < options.inflight_messages_max
@@ -469,27 +483,41 @@ def _confirm_reads(state: RaftState, lead: LeaderState) -> list[tuple[object, in
     return confirmed
 
 
-def _send_append(state: RaftState, member: int, progress: Progress) -> bool:
+def _send_append(
+    state: RaftState, member: int, progress: Progress, append: _Append | None
+) -> _Append | None:
+    """Sends the replica its next entries and returns them, or sends it to a checkpoint.
+
+    `append` is the previous result in this turn. Followers that keep up all need the same entries.
+    """
     log = state.log
-    prev = progress.next_index - 1
-    try:
-        prev_term = log.term(prev)
-        entries: list[Entry] = []
-        # A probe carries entries too. Most probes succeed, so this saves a round trip.
-        if progress.next_index <= log.last_index:
-            last = min(log.last_index, prev + state.options.entries_max)
-            entries = log.entries(progress.next_index, last, state.options.append_bytes_max)
-    except Compacted:
-        progress.become_snapshot(log.first_index - 1)
-        _send_install(state, member, progress)
-        return False
+    if append is None or append[0] != progress.next_index - 1:
+        try:
+            append = _read_append(state, progress.next_index - 1)
+        except Compacted:
+            progress.become_snapshot(log.first_index - 1)
+            _send_install(state, member, progress)
+            return None
+    prev, prev_term, entries, size = append
     state.outbox.append(
         AppendEntries(
             state.replica_id, member, state.term, prev, prev_term, log.commit_index, entries
         )
     )
-    progress.sent(prev + len(entries), sum([entry.size for entry in entries]))
-    return True
+    progress.sent(prev + len(entries), size)
+    return append
+
+
+def _read_append(state: RaftState, prev: int) -> _Append:
+    """Reads the entries after `prev` that fit in one message. Raises Compacted."""
+    log = state.log
+    prev_term = log.term(prev)
+    entries: list[Entry] = []
+    # A probe carries entries too. Most probes succeed, so this saves a round trip.
+    if prev < log.last_index:
+        last = min(log.last_index, prev + state.options.entries_max)
+        entries = log.entries(prev + 1, last, state.options.append_bytes_max)
+    return prev, prev_term, entries, data_bytes(entries)
 
 
 def _send_install(state: RaftState, member: int, progress: Progress) -> None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from cluster.raft.messages import Entry
+from cluster.raft.messages import Entry, data_bytes
 
 
 class LogReader(Protocol):
@@ -35,6 +35,7 @@ class Log:
         self.unstable: list[Entry] = []
         self.unstable_first = store.last_index + 1  # index of unstable[0], or where it would be
         self.last_index = store.last_index
+        self._last_term = 0  # the term of the last entry, or 0 if only the store knows it
         self.durable_index = store.last_index
         self.commit_index = max(commit_index, applied_index)
         self.applied_index = applied_index
@@ -56,6 +57,8 @@ class Log:
     def term(self, index: int) -> int:
         """Returns an entry's term. Raises Compacted below first_index - 1 and IndexError above
         last_index."""
+        if index == self.last_index and self._last_term:
+            return self._last_term
         at = index - self.unstable_first
         if at >= 0:
             return self.unstable[at].term
@@ -63,7 +66,7 @@ class Log:
 
     def matches(self, index: int, term: int) -> bool:
         """Returns whether the log has an entry, or its compaction point, at (index, term)."""
-        if index > self.last_index or index < self.store.first_index - 1:
+        if index != self.last_index and not self.first_index - 1 <= index < self.last_index:
             return False
         return self.term(index) == term
 
@@ -75,12 +78,13 @@ class Log:
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
         """Returns the entries in [low, high] that fit in `bytes_max`, but at least one. Raises
         Compacted."""
-        first, found, bytes_left = self.unstable_first, list[Entry](), bytes_max
+        first, bytes_left = self.unstable_first, bytes_max
+        found: list[Entry] = []
         if low < first:
             found = self.store.entries(low, min(high, first - 1), bytes_max)
             if high < first or found[-1].index < first - 1:
                 return found
-            bytes_left, low = bytes_max - sum([entry.size for entry in found]), first
+            bytes_left, low = bytes_max - data_bytes(found), first
         for entry in self.unstable[low - first : high + 1 - first]:
             bytes_left -= entry.size
             if bytes_left < 0 and found:
@@ -97,7 +101,7 @@ class Log:
         if first <= self.last_index:
             self._truncate(first)
         self.unstable.extend(entries)
-        self.last_index = entries[-1].index
+        self.last_index, self._last_term = entries[-1].index, entries[-1].term
 
     def _truncate(self, first: int) -> None:
         if first >= self.unstable_first:
@@ -151,4 +155,5 @@ class Log:
         self.unstable.clear()
         self.unstable_first = index + 1
         self._pending_writes.clear()
+        self._last_term = 0
         self.last_index = self.commit_index = self.applied_index = self.durable_index = index

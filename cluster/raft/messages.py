@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import struct
 import zlib
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Any
+from operator import attrgetter
+from typing import Any, NamedTuple
 
 _HEADER = struct.Struct("<BIQ")  # kind, crc, term
 _CRC_PREFIX = struct.Struct("<BQQ")  # kind, term, index
@@ -87,8 +89,15 @@ class Entry:
         return self.index == other.index and self.encoded == other.encoded
 
 
-@dataclass(frozen=True, slots=True)
-class HardState:
+_size_of = attrgetter("size")
+
+
+def data_bytes(entries: Iterable[Entry]) -> int:
+    """Returns the total size of the entries' data."""
+    return sum(map(_size_of, entries))
+
+
+class HardState(NamedTuple):
     """The state that must be durable before a replica answers a vote request or an append.
 
     `commit_index` is only a hint that speeds up a restart. Losing it is safe.

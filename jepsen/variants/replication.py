@@ -44,6 +44,7 @@ REPLICATION = (
                 "node/storage/durability.py",
                 '            failure = self._attempt(self._flush, "flush")\n',
                 "            _answer(request, None)\n"
+                "            request.done = lambda _: None\n"
                 '            failure = self._attempt(self._flush, "flush")\n',
             ),
         ),
@@ -62,12 +63,12 @@ REPLICATION = (
             *_APPLY_WITHOUT_DISK,
             Change(  # our disks let nobody write to a file while they flush it
                 "cluster/host.py",
-                "            self.engine.write(batch)\n",
+                "            turn.move_to(self.engine.open_batch())\n",
                 "            if must_sync:\n"
-                "                self.engine.write(batch)\n"
+                "                turn.move_to(self.engine.open_batch())\n"
                 "            else:\n"
-                "                loop = asyncio.get_running_loop()\n"
-                "                loop.call_later(0.01, self.engine.write, batch)\n",
+                "                turn.move_to(batch := self.engine.new_batch())\n"
+                "                self._loop.call_later(0.01, self.engine.write, batch)\n",
             ),
         ),
     ),

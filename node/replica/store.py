@@ -200,6 +200,10 @@ class PartitionStore:
             self._notify_listeners()
         return replies
 
+    @property
+    def is_watched(self) -> bool:
+        return bool(self.listeners)
+
     def freeze(self) -> FrozenState:
         frozen = self.machine.freeze()
         frozen.live_index = self.live_index()

@@ -26,6 +26,7 @@ import time
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from cluster.interfaces import StorageError
@@ -68,7 +69,7 @@ class FlushStatistics:
 class _SyncRequest:
     number: int
     loop: asyncio.AbstractEventLoop
-    waiter: asyncio.Future[None]
+    done: Callable[[StorageError | None], None]
 
 
 class Flusher:
@@ -87,14 +88,21 @@ class Flusher:
         self._thread = threading.Thread(target=self._run, name="storage-writer", daemon=True)
         self._thread.start()
 
+    def start_sync(self, number: int, done: Callable[[StorageError | None], None]) -> None:
+        """Calls `done` from the event loop once batch `number` is durable, or with the error."""
+        loop = asyncio.get_running_loop()
+        if self.durable_number == number:
+            loop.call_soon(done, None)
+        else:
+            self._requests.put(_SyncRequest(number, loop, done))
+
     async def sync(self, number: int) -> None:
         """Waits until batch `number` is durable. Calls must not overlap. Raises StorageError."""
         assert self._waiter is None, "a sync is under way"
         if self.durable_number == number:
             return
-        loop = asyncio.get_running_loop()
-        self._waiter = loop.create_future()
-        self._requests.put(_SyncRequest(number, loop, self._waiter))
+        self._waiter = asyncio.get_running_loop().create_future()
+        self.start_sync(number, partial(_resolve, self._waiter))
         try:
             await self._waiter
         finally:
@@ -129,7 +137,7 @@ class Flusher:
 
 def _answer(request: _SyncRequest, failure: StorageError | None) -> None:
     try:
-        request.loop.call_soon_threadsafe(_resolve, request.waiter, failure)
+        request.loop.call_soon_threadsafe(request.done, failure)
     except RuntimeError:
         _log.debug("a sync ended after its loop was closed")
 

@@ -95,6 +95,7 @@ class RocksEngine:
         self._mark = mark
         self._path = path
         self._commit_number = mark.number
+        self._open_batch: _Batch | None = None
         self._poison: StorageError | None = None
         self._closed = False
         self._range_tombstones = 0  # written since the last flush that they caused
@@ -154,7 +155,7 @@ class RocksEngine:
     # Reading
 
     def get(self, key: bytes) -> bytes | None:
-        self._check()
+        self._write_open_batch()
         try:
             value: bytes | None = self._database.get(key)
         except Exception as error:
@@ -165,7 +166,7 @@ class RocksEngine:
         self, begin: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterates over the range as it is at the time of the call."""
-        self._check()
+        self._write_open_batch()
         options = rocksdict.ReadOptions()
         options.set_iterate_upper_bound(end)
         iterator = self._database.iter(options)
@@ -173,7 +174,7 @@ class RocksEngine:
 
     def snapshot(self) -> PinnedIterator:
         """Returns a snapshot. Close it soon, because it pins the current memtables and files."""
-        self._check()
+        self._write_open_batch()
         return PinnedIterator(self._database.iter())
 
     # Writing
@@ -195,9 +196,29 @@ class RocksEngine:
     def new_batch(self) -> WriteBatch:
         return _Batch()
 
+    def open_batch(self) -> WriteBatch:
+        if self._open_batch is None:
+            self._open_batch = _Batch()
+        return self._open_batch
+
     def write(self, batch: WriteBatch) -> None:
-        self._check()
         assert isinstance(batch, _Batch), f"not a batch of this engine: {batch!r}"
+        is_open_batch = batch is self._open_batch
+        self._write_open_batch()
+        if not is_open_batch:
+            self._write(batch)
+
+    def _write_open_batch(self) -> None:
+        """Precedes every use of the database. Raises StorageError if the engine is unusable."""
+        if self._poison is not None:
+            raise type(self._poison)(f"the engine has failed: {self._poison}") from self._poison
+        if self._closed:
+            raise StorageError("the engine is closed")
+        if (batch := self._open_batch) is not None:
+            self._open_batch = None
+            self._write(batch)
+
+    def _write(self, batch: _Batch) -> None:
         number = self._commit_number + 1
         try:
             batch.put(COMMIT_NUMBER, number.to_bytes(8, "big"))
@@ -223,8 +244,12 @@ class RocksEngine:
 
     async def sync(self) -> None:
         """Makes all written batches durable. Returns at once if they already are."""
-        self._check()
+        self._write_open_batch()
         await self._flusher.sync(self._commit_number)
+
+    def start_sync(self, done: Callable[[StorageError | None], None]) -> None:
+        self._write_open_batch()
+        self._flusher.start_sync(self._commit_number, done)
 
     @property
     def pressure(self) -> float:
@@ -258,7 +283,7 @@ class RocksEngine:
 
         Compactions run one at a time in a thread, and may take minutes. Raises StorageError.
         """
-        self._check()
+        self._write_open_batch()
         await self._compactor.compact(begin, end, rewritten_bytes_max)
 
     async def collect_garbage(self, is_due: bool) -> None:
@@ -310,12 +335,6 @@ class RocksEngine:
             _log.info("closing the engine in %s: %s", self._path, error)
         del self._database  # Dropping the last reference releases what `close` could not.
         self._mark.close()
-
-    def _check(self) -> None:
-        if self._poison is not None:
-            raise type(self._poison)(f"the engine has failed: {self._poison}") from self._poison
-        if self._closed:
-            raise StorageError("the engine is closed")
 
     def _poisoned(self, message: str) -> StorageError:
         # A compaction that reads a corrupt file stops all writes, and would do so after a restart.

@@ -72,8 +72,7 @@ class LogMeta:
 
 
 def encode_hard_state(hard_state: HardState) -> bytes:
-    state = hard_state
-    return seal(_HARD_STATE.pack(_VERSION, state.term, state.voted_for, state.commit_index))
+    return seal(_HARD_STATE.pack(_VERSION, *hard_state))
 
 
 def decode_hard_state(data: bytes) -> HardState:

@@ -33,6 +33,7 @@ from cluster.interfaces import (
     EntryKind,
     HardState,
     WriteBatch,
+    data_bytes,
 )
 from node.storage import keys, log_meta
 from node.storage.deleting import POINT_DELETES_MAX, delete_all
@@ -148,7 +149,7 @@ class RaftLog:
         stored_high = min(high, cached_from - 1)
         found = self._read_tail(low, stored_high, bytes_max)
         if high > stored_high and found[-1].index == stored_high:
-            left_bytes = bytes_max - sum([entry.size for entry in found])
+            left_bytes = bytes_max - data_bytes(found)
             found += self._cache.entries(stored_high + 1, high, left_bytes)
         return found
 
@@ -492,4 +493,4 @@ class RaftLog:
 
 
 def _stored_bytes(entries: Sequence[Entry]) -> int:
-    return sum([entry.size for entry in entries]) + len(entries) * STORED_OVERHEAD_BYTES
+    return data_bytes(entries) + len(entries) * STORED_OVERHEAD_BYTES

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster.interfaces import Entry, WriteBatch
+from cluster.interfaces import Entry, WriteBatch, data_bytes
 
 # The memory of an Entry and its four objects, excluding its data.
 ENTRY_OVERHEAD_BYTES = 200
@@ -79,8 +79,9 @@ class TailCache:
         """Appends the entries, replacing any from `entries[0].index` on."""
         first, budget = entries[0].index, self._budget
         budget.begin(batch)
-        self.truncate(first)
-        assert first == self.next_index, f"cache ends at {self.next_index}, got {first}"
+        if first != self.next_index:
+            self.truncate(first)
+            assert first == self.next_index, f"cache ends at {self.next_index}, got {first}"
         if self._batch_number != budget.batch_number:
             self._batch_number = budget.batch_number
             self._batch_from = first
@@ -148,4 +149,4 @@ class TailCache:
 
 
 def _size(entries: Sequence[Entry]) -> int:
-    return sum([entry.size for entry in entries]) + len(entries) * ENTRY_OVERHEAD_BYTES
+    return data_bytes(entries) + len(entries) * ENTRY_OVERHEAD_BYTES

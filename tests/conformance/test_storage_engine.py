@@ -160,6 +160,42 @@ async def test_sync_covers_what_was_written_before_it(backend: Backend) -> None:
     assert backend.engine.get(b"a") == b"1"
 
 
+@pytest.mark.parametrize("reader", ["get", "scan", "snapshot"])
+def test_rows_of_the_open_batch_are_read_like_written_ones(backend: Backend, reader: str) -> None:
+    engine = backend.engine
+    engine.open_batch().put(b"a", b"1")
+    if reader == "get":
+        assert engine.get(b"a") == b"1"
+    elif reader == "scan":
+        assert list(engine.scan(b"a", b"b")) == [(b"a", b"1")]
+    else:
+        snapshot = engine.snapshot()
+        assert snapshot.get(b"a") == b"1"
+        snapshot.close()
+
+
+def test_the_open_batch_precedes_a_later_write(backend: Backend) -> None:
+    engine, later = backend.engine, backend.engine.new_batch()
+    later.put(b"a", b"later")
+    engine.open_batch().put(b"a", b"earlier")
+    engine.open_batch().put(b"b", b"earlier")
+    before = engine.commit_number
+    engine.write(later)
+    assert (engine.get(b"a"), engine.get(b"b")) == (b"later", b"earlier")
+    assert engine.commit_number == before + 2
+
+
+async def test_a_started_sync_covers_the_open_batch(backend: Backend) -> None:
+    engine, before = backend.engine, backend.engine.commit_number
+    engine.open_batch().put(b"a", b"1")
+    for _ in range(2):  # the second sync has nothing to do
+        done = asyncio.get_running_loop().create_future()
+        engine.start_sync(done.set_result)
+        assert not done.done()
+        assert await done is None
+        assert engine.durable_number == engine.commit_number == before + 1
+
+
 async def test_one_sync_at_a_time(backend: Backend) -> None:
     put(backend.engine, [(b"a", b"1")])
     first = asyncio.ensure_future(backend.engine.sync())

@@ -199,29 +199,46 @@ class MemoryEngine:
         self._failure: StorageError | None = None
         self._next_sync_fails = self._next_write_fails = False
         self._syncing = False
+        self._open_batch: MemoryBatch | None = None
         self._bad_blocks: dict[bytes, None] = {}  # a key in each
 
     # cluster.interfaces.Engine
 
     def get(self, key: bytes) -> bytes | None:
-        self._check()
+        self._write_open_batch()
         return self._rows.get(key)
 
     def scan(self, begin: bytes, end: bytes, *, reverse: bool = False) -> Iterator[Row]:
-        self._check()
+        self._write_open_batch()
         rows = self._rows.scan(begin, end, reverse=reverse)
         return self._until_damage(rows) if self._bad_blocks else rows
 
     def snapshot(self) -> MemorySnapshot:
-        self._check()
+        self._write_open_batch()
         return MemorySnapshot(self._rows.copy())
 
     def new_batch(self) -> WriteBatch:
         return MemoryBatch()
 
+    def open_batch(self) -> WriteBatch:
+        if self._open_batch is None:
+            self._open_batch = MemoryBatch()
+        return self._open_batch
+
     def write(self, batch: WriteBatch) -> None:
-        self._check()
         assert isinstance(batch, MemoryBatch), f"not a batch of this engine: {batch!r}"
+        is_open_batch = batch is self._open_batch
+        self._write_open_batch()
+        if not is_open_batch:
+            self._write(batch)
+
+    def _write_open_batch(self) -> None:
+        self._check()
+        if (batch := self._open_batch) is not None:
+            self._open_batch = None
+            self._write(batch)
+
+    def _write(self, batch: MemoryBatch) -> None:
         if self._next_write_fails:
             raise self._failed("a write failed, as the test asked")
         self._rows.will_change()
@@ -242,21 +259,44 @@ class MemoryEngine:
             raise self._failed("no space left on device")
 
     async def sync(self) -> None:
-        self._check()
+        self._write_open_batch()
         assert not self._syncing, "a sync is under way"
         number = self.commit_number
         if number == self.durable_number:
             return
         self._syncing = True
         try:
-            hangs_s, self.hangs_s = self.hangs_s, 0.0
-            await asyncio.sleep(self._sync_delay_s() + hangs_s)
+            await asyncio.sleep(self._next_sync_s())
         finally:
             self._syncing = False
+        self._end_sync(number)
+
+    def start_sync(self, done: Callable[[StorageError | None], None]) -> None:
+        self._write_open_batch()
+        loop, number = asyncio.get_running_loop(), self.commit_number
+        if number == self.durable_number:
+            loop.call_soon(done, None)
+            return
+
+        def end() -> None:
+            try:
+                self._end_sync(number)
+            except StorageError as error:
+                done(error)
+            else:
+                done(None)
+
+        loop.call_later(self._next_sync_s(), end)
+
+    def _next_sync_s(self) -> float:
+        hangs_s, self.hangs_s = self.hangs_s, 0.0
+        return self._sync_delay_s() + hangs_s
+
+    def _end_sync(self, number: int) -> None:
         self._check()
         if self._next_sync_fails:
             raise self._failed("a sync failed, as the test asked")
-        self.durable_number = number
+        self.durable_number = max(self.durable_number, number)
         self.syncs += 1
         keep = number - self._remember_synced
         while self._undo and self._undo[0][0] <= keep:
@@ -321,6 +361,8 @@ class MemoryEngine:
 
     def flip_bit(self, key: bytes, bit: int) -> None:
         """In the stored value of `key`; `bit` counts from its start and wraps."""
+        if self._failure is None:
+            self._write_open_batch()
         value = self._rows.get(key)
         assert value, f"nothing is stored under {key.hex()}"
         changed = bytearray(value)

@@ -60,6 +60,10 @@ class ListMachine:
     def finished_bytes(self, below: int) -> int:
         return 0
 
+    @property
+    def is_watched(self) -> bool:
+        return True
+
     def delete_stale_rows(self, batch: WriteBatch) -> None:
         pass
 

@@ -58,3 +58,36 @@ def test_a_busy_partition_announces_nothing(pause_s: float) -> None:
         await cluster.close()
 
     run_simulation(scenario, seed=1)
+
+
+def test_only_followers_without_readers_apply_in_batches() -> None:
+    async def scenario(random: Random) -> None:
+        cluster, group_id = await with_leader(random)
+        leader = cluster.leader(group_id)
+        assert leader is not None
+        watched, unwatched = (r for r in cluster.replicas(group_id) if r is not leader)
+        watched.store.listeners.append(lambda: None)
+        lags = {watched.group: 0, unwatched.group: 0}
+        for producer_id in range(1, 61):
+            await Writer(cluster, group_id, producer_id).write(1)
+            for group, lag in lags.items():
+                lags[group] = max(lag, group.commit_index - group.applied_index)
+        assert lags[watched.group] <= 2
+        assert 5 < lags[unwatched.group] <= 34
+        await asyncio.sleep((5.0 + 3 * HOP_MS_MAX) / 1000)
+        assert {group.applied_index for group in lags} == {leader.group.applied_index}
+        await cluster.close()
+
+    run_simulation(scenario, seed=1)
+
+
+def test_an_entry_costs_each_replica_one_write() -> None:
+    async def scenario(random: Random) -> None:
+        cluster, group_id = await with_leader(random)
+        before = {node.engine: node.engine.commit_number for node in cluster.nodes.values()}
+        for producer_id in range(1, 61):
+            await Writer(cluster, group_id, producer_id).write(1)
+        assert max(engine.commit_number - number for engine, number in before.items()) < 70
+        await cluster.close()
+
+    run_simulation(scenario, seed=1)
