@@ -125,9 +125,21 @@ class GroupClocks:
         for group in self._groups.values():
             for member in group.core.progress if group.failure is None else ():
                 if self._peers.node_of(member) == node_id:
-                    group.core.member_back(member)
-                    if not group.core.quiesced:
-                        self.awake[group.group_id] = group
+                    self._member_back(group, member)
+
+    def node_restarted(self, node_id: int) -> None:
+        """Handles a node that runs a new process. A learner that was added while the node was down
+        has no log yet, so it cannot look for its leader, which must wake instead."""
+        self.node_gone(node_id)
+        for group in self._groups.values():
+            for learner in group.configuration.learners if group.failure is None else ():
+                if self._peers.node_of(learner) == node_id:
+                    self._member_back(group, learner)
+
+    def _member_back(self, group: Group, member: int) -> None:
+        group.core.member_back(member)
+        if not group.core.quiesced:
+            self.awake[group.group_id] = group
 
     def node_leads(self, node_id: int, leads: Leads) -> None:
         """Starts elections in quiesced groups that a node reports it no longer leads. A leader

@@ -449,7 +449,7 @@ class Host:
         if envelope.beat is not None:
             self.time.heard(peer.node_id, envelope.beat)
         if heard is News.ANOTHER_PROCESS:
-            self._clocks.node_gone(peer.node_id)  # it restarted, so its groups have no leader
+            self._clocks.node_restarted(peer.node_id)
         elif heard is News.BACK:
             self._clocks.node_back(peer.node_id)
         for group_id, message in envelope.messages:

@@ -86,7 +86,6 @@ def shop(
         def test() -> None:
             run_simulation(main, seed=1, until_s=3_600)
 
-        test.__name__ = scenario.__name__
         return test
 
     return decorate

@@ -161,3 +161,22 @@ def test_a_first_start_takes_less_than_a_second() -> None:
         await cluster.until(lambda: cluster.nodes[1].cluster_id, "a cluster", within_s=0.7)
 
     play(scenario, nodes=1)
+
+
+@pytest.mark.longer
+def test_a_partition_that_quiesced_before_the_node_was_heard_is_rebuilt() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        await create(cluster, 1, "t")
+        first = await lose_first_disk(cluster)
+        first.start()
+        catalog = cluster.nodes[2].broker.catalog
+        await cluster.until(lambda: catalog.member(1).incarnation == first.incarnation, "its join")
+        cluster.network.isolate(1, cluster.nodes)
+        await first.crash()
+        await asyncio.sleep(2.5)
+        cluster.network.heal()
+        first.start()
+        await asyncio.sleep(10)
+        assert problems_of(await view(cluster, 2)) == []
+
+    play(scenario, nodes=1)
