@@ -239,6 +239,12 @@ def _occupant_problem(node: pb.NodeInfo) -> str:
 def warnings_of(cluster: pb.GetClusterResponse) -> list[str]:
     """Returns the risks of a cluster that may be working as configured, one line each."""
     warnings = [_clock_jump(cluster)] if cluster.clock_jump_may_be_downtime else []
+    dead = sum(node.state == pb.NODE_STATE_DEAD for node in cluster.nodes)
+    if dead and not cluster.HasField("controller"):
+        warnings.append(
+            "start the missing nodes. If they are lost for good, see"
+            " `quorumq cluster recover --all --dry-run`"
+        )
     if count := cluster.fragile_topic_count:
         names = list(cluster.fragile_topics)
         if names and count > len(names):

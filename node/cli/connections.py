@@ -98,6 +98,8 @@ def list_consumers(ctx: click.Context, /, **given: Any) -> None:
     output = Output(settings_of(ctx).output)
     found = run(ctx, lambda client: client.admin.list_consumers(**_arguments(output, given)))
     _show_consumers(output, found)
+    if not found.consumers and output.form == "table":
+        failures.warn("no consumer matches; names are not checked, so look for a misspelling")
 
 
 @command.command("describe")

@@ -43,7 +43,7 @@ def command() -> None:
     type=click.Choice(list(EXCHANGE_TYPES)),
     default="direct",
     show_default=True,
-    help="How bindings are matched.",
+    help="How bindings are matched. For AMQP's x-delayed-message, add --delayed.",
 )
 @click.option(
     "--durable/--transient",

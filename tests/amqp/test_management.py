@@ -192,3 +192,16 @@ async def test_permissive_logins_listed_virtual_hosts_and_the_audit_log(tmp_path
         assert await guest.status("POST", "definitions", {"queues": [{"name": "q"}]}) == 204
         assert await guest.status("GET", "health/checks/ready-to-serve-clients") == 503
     assert "DeclareQueue" in audit.read_text()
+
+
+@pytest.mark.exhaustive
+async def test_totals_are_left_out_while_a_queue_has_no_leader() -> None:
+    async with LocalCluster(3, http=True, amqp=True) as cluster:
+        api = ManagementCaller(cluster.nodes[1])
+        await api.send("PUT", "queues/%2F/q", {"durable": True})
+        cluster.kill(2)
+        cluster.kill(3)
+        async with asyncio.timeout(PATIENCE_S):
+            while (await api.get("overview"))["queue_totals"]:  # noqa: ASYNC110
+                await asyncio.sleep(0.5)
+        assert "messages" not in await api.get("vhosts/%2F")

@@ -115,7 +115,7 @@ export function* nodeProblems(node, sample) {
     return;
   }
   if (node.state === "NODE_STATE_DEAD") {
-    const advice = `It has been silent for ${duration(node.silent_ms)}. Start it again, or remove it if its disk is lost.`;
+    const advice = `It has been silent for ${duration(node.silent_ms)}. Start it again. If its disk is lost and most nodes are running, remove it.`;
     yield problem("critical", `${name} is down`, advice);
     return;
   }

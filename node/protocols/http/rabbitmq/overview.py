@@ -99,10 +99,11 @@ async def who_am_i(call: ManagementCall) -> JsonReply:
 
 
 async def _overview_totals(call: ManagementCall) -> JsonObject:
-    queues, connections = await _sampled_queues(call), await all_connections(call)
+    queues, connections = await all_queues(call), await all_connections(call)
+    uncounted = await _add_sampled_counts(call, queues)
     rates = [connection.rates for connection in connections]
     return {
-        "queue_totals": totals_of(queues),
+        "queue_totals": {} if uncounted else totals_of(queues),
         "message_stats": {
             "publish_details": {"rate": sum((one.published_messages for one in rates), 0.0)},
             "deliver_get_details": {"rate": sum((one.delivered_messages for one in rates), 0.0)},
@@ -117,9 +118,12 @@ async def _overview_totals(call: ManagementCall) -> JsonObject:
     }
 
 
-async def _sampled_queues(call: ManagementCall) -> list[QueueInfo]:
-    """Takes counts from the cluster's shared sample, because probes must not wake every queue."""
-    queues = await all_queues(call)
+async def _add_sampled_counts(call: ManagementCall, queues: list[QueueInfo]) -> set[str]:
+    """Takes counts from the cluster's shared sample, because probes must not wake every queue.
+
+    Returns the namespaces that have a queue whose counts are unknown.
+    """
+    uncounted = set()
     by_place = {(queue.topic, queue.subscription): queue for queue in queues if queue.topic}
     topics = sorted({topic for topic, _ in by_place})
     for first in range(0, len(topics), _TOPICS_PER_CALL):
@@ -130,14 +134,18 @@ async def _sampled_queues(call: ManagementCall) -> list[QueueInfo]:
             if (queue := by_place.get((one.topic, one.name))) is not None:
                 queue.ready_messages = one.backlog_records
                 queue.unacknowledged_messages = one.leased_records
-    return queues
+                if one.is_unknown:
+                    uncounted.add(queue.namespace)
+    return uncounted
 
 
 async def _vhosts(call: ManagementCall) -> list[JsonObject]:
     """Every virtual host exists, so a list has those that are configured or in use."""
     with_counts = _wants_counts(call, *TOTALS)
     queues: dict[str, list[QueueInfo]] = defaultdict(list)
-    for queue in await (_sampled_queues(call) if with_counts else all_queues(call)):
+    listed = await all_queues(call)
+    uncounted = await _add_sampled_counts(call, listed) if with_counts else set()
+    for queue in listed:
         queues[queue.namespace].append(queue)
     namespaces = {call.namespace}
     if not call.namespace:
@@ -150,7 +158,7 @@ async def _vhosts(call: ManagementCall) -> list[JsonObject]:
     for namespace in namespaces:
         item: JsonObject = {"name": vhost_of(namespace), "default_queue_type": "classic"}
         item |= {"description": "", "tags": [], "tracing": False}
-        if with_counts:
+        if with_counts and namespace not in uncounted:
             item |= totals_of(queues[namespace])
         items.append(item)
     return items
