@@ -21,6 +21,7 @@ WINDOW_RECORDS_MAX, WINDOW_BYTES = 100_000, 64 << 20
 SESSION_TIMEOUT_MS_MIN, SESSION_TIMEOUT_MS_MAX = 5_000, 3_600_000
 _OUT_BYTES_MAX = 1 << 20  # of buffered deliveries
 _OUT_MESSAGES_MAX = 1_000  # other buffered messages
+_MERGED_MAX, _MERGED_BYTES_MAX = 64, 512  # Together they fit into the smallest message.
 
 
 class SessionRequest(NamedTuple):
@@ -38,7 +39,7 @@ class ConsumerStream:
 
     `count_error` receives the reason of each partition error. `hold_ms` is how long the consumer
     keeps its records without a heartbeat. A Settled shares the message of the next delivery if both
-    fit into `attach_within_bytes`.
+    fit into `attach_within_bytes`. With `merges_settled`, consecutive small ones share a message.
     """
 
     def __init__(
@@ -53,7 +54,9 @@ class ConsumerStream:
         partitions: Sequence[int],
         lacks_leader: Callable[[int], bool],
         attach_within_bytes: int = 0,
+        merges_settled: bool = False,
     ) -> None:
+        self._merges_settled = merges_settled
         self._attach_within_bytes = attach_within_bytes
         self._call = call
         self._write = write
@@ -85,12 +88,25 @@ class ConsumerStream:
         response = wire.ConsumeResponse(**event)
         if self._out and "delivery" in event and self._out[-1].HasField("settled"):
             limit = self._attach_within_bytes
-            if limit and self._out[-1].ByteSize() + response.ByteSize() <= limit:
+            is_single = limit and not self._out[-1].more_settled
+            if is_single and self._out[-1].ByteSize() + response.ByteSize() <= limit:
                 self._count(self._out[-1], -1)
                 response.attached_settled.CopyFrom(self._out.pop().settled)
         self._count(response, 1)
         self._out.append(response)
         self._woken.set()
+
+    def send_settled(self, settled: pb.Settled) -> None:
+        last = self._out[-1] if self._merges_settled and self._out else None
+        if (
+            last is not None
+            and last.HasField("settled")
+            and len(last.more_settled) < _MERGED_MAX
+            and max(last.settled.ByteSize(), settled.ByteSize()) <= _MERGED_BYTES_MAX
+        ):
+            last.more_settled.append(settled)
+        else:
+            self.send(settled=settled)
 
     def send_opened(self, consumer: own.OpenConsumer, *, topic_id: str, node_id: int) -> None:
         self.send(

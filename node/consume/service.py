@@ -101,7 +101,9 @@ class ConsumeService:
         IdleSubscriptions(router, access, self.dispatchers, tasks)
         self._reading = reading
         self.positions = PositionService(router=router, access=access)
-        self.sources = ReplicatedSources(self._shared_session, self._settings_of, tasks)
+        self.sources = ReplicatedSources(
+            self._shared_session, self._settings_of, platform.clock.wall_ms, tasks
+        )
 
     # --- services --------------------------------------------------------------------------------
 
@@ -159,6 +161,7 @@ class ConsumeService:
             partitions=request.partitions,
             lacks_leader=partial(self._router.lacks_leader, request.topic),
             attach_within_bytes=request.consumer.message_bytes_max if may_attach else 0,
+            merges_settled=request.opened.accept_more_settled,
         )
 
     @contextmanager

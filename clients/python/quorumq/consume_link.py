@@ -35,7 +35,7 @@ from quorumq.errors import (
 from quorumq.fetching import LEFT_NODE_AVOIDED_S, Patience, Responses, note_status
 from quorumq.inbox import Inbox
 from quorumq.loss_reporter import LossReporter
-from quorumq.settling import Settler
+from quorumq.settling import SMALL_WINDOW, Settler
 from quorumq.stream_positions import StreamPositions
 from quorumq.tasks import Tasks
 from quorumq.v1 import messaging_pb2
@@ -203,7 +203,7 @@ class ConsumeLink:
     def _opening_now(self) -> messaging_pb2.OpenSession:
         opening = messaging_pb2.OpenSession()
         opening.CopyFrom(self._opening)
-        opening.accept_attached_settled = True
+        opening.accept_attached_settled = opening.accept_more_settled = True
         if opening.session_id:
             opening.last_lease_ids.extend(self._inbox.last_leases())
             opening.last_offsets.extend(self.settler.positions.last_offsets())
@@ -235,7 +235,8 @@ class ConsumeLink:
                     self._queued[response.delivery.partition] = None
                 self._inbox.take(response.delivery, self.settler)
             elif event == "settled":
-                self.settler.answered(response.settled)
+                for settled in (response.settled, *response.more_settled):
+                    self.settler.answered(settled)
                 self._inbox.tell()
             elif event == "committed":
                 self.settler.committed(response.committed.result)
@@ -271,7 +272,8 @@ class ConsumeLink:
                 raise ConnectionLost(text, reason="NO_LEADER")
             if self._is_closing:
                 self._wake_writer()  # it waits for the last answer
-            await asyncio.sleep(0)  # the program has the records before more is asked for
+            if self.settler.window_records > SMALL_WINDOW:
+                await asyncio.sleep(0)  # The program has the records before more is asked for.
 
     def _tell_damage(self, status: messaging_pb2.PartitionStatus) -> None:
         """Once: its leader says it again and again, until an operator cancels the record."""

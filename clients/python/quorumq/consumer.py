@@ -82,7 +82,7 @@ class Consumer:
         self.closed = False
         self._connection = connection
         self._is_adaptive = window_records is None
-        self._is_stuck = False
+        self._is_started = self._is_stuck = False
         self._has_handler = False
         self._suspect_timer: asyncio.TimerHandle | None = None
         self._max_processing_s = seconds("max_processing_ms", max_processing_ms)
@@ -128,6 +128,7 @@ class Consumer:
             self._inbox.raise_next()  # what makes it take so long
             await self._inbox.changed.wait()
         self._window.session_opened()
+        self._is_started = True
         return self
 
     def __aiter__(self) -> Self:
@@ -261,7 +262,7 @@ class Consumer:
 
     async def _next(self) -> ConsumedRecord:
         inbox = self._inbox
-        if not inbox.is_stopped:
+        if not inbox.is_stopped and (self.closed or not self._is_started):
             await self.start()
         while True:
             if self._now() >= self._give_way_at:

@@ -86,7 +86,7 @@ class ReadBatch:
         self._has_delays = bool(columns.deliver_at_ms or columns.delay_ms)
         self._has_expiries = bool(columns.expires_at_ms or columns.ttl_ms)
         has_others = columns.headers or self._has_delays or self._has_expiries
-        if has_others or any(length not in (0, count) for length in lengths):
+        if has_others or not {0, count}.issuperset(lengths):
             if plain:
                 self._records = _parse(records_pb2.RecordList, plain).records
             else:

@@ -12,18 +12,20 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import chain, groupby
 from typing import NamedTuple
 
 from quorumq.consumed import (
     ACK,
+    ACKED,
     HELD,
     LOST,
     NOT_HELD,
     OTHERWISE,
     RELEASE,
+    RELEASED,
     SETTLED,
     TOLD,
     Action,
@@ -47,7 +49,7 @@ UNANSWERED_MAX = 32  # requests
 SLOW_S = 0.2  # without an answer: some partition of the request holds up the others
 TOLD_AGAIN_S = 0.5  # what a partition could not do just now
 
-_RUNS = ((re.compile(rb"\x02+"), ACK), (re.compile(rb"\x03+"), RELEASE))
+_RUNS = ((ACKED, re.compile(rb"\x02+"), ACK), (RELEASED, re.compile(rb"\x03+"), RELEASE))
 _ENDED = bytes(LOST if NOT_HELD < state < SETTLED else state for state in range(256))
 DONE = (
     messaging_pb2.SETTLEMENT_OUTCOME_SETTLED,
@@ -301,7 +303,8 @@ class Settler:
         loop = asyncio.get_running_loop()
         now = loop.time()
         self._find_slow(now)
-        if self._under_way < UNANSWERED_MAX and (request := self._gathered(now)):
+        has_room = len(self._unanswered) < UNANSWERED_MAX or self._under_way < UNANSWERED_MAX
+        if has_room and (request := self._gathered(now)):
             return request
         alone = [told.partition for told in self._unanswered.values()]
         for partition, told_from in self._slow.items():
@@ -352,7 +355,7 @@ class Settler:
                 continue
             held.is_waiting = False
             if held.lease_id:
-                parts += _collect(settle, held)
+                _collect(settle, held, parts)
         if not parts:
             return None
         self._last_id += 1
@@ -424,7 +427,8 @@ class Settler:
         held.left -= count
         if not held.left:
             self.held.pop(held, None)
-        held.tell_waiters()
+        if held.waiters:
+            held.tell_waiters()
 
 
 def _is_latest_extension(held: HeldRecords, action: Action) -> bool:
@@ -434,14 +438,15 @@ def _is_latest_extension(held: HeldRecords, action: Action) -> bool:
     return latest is not None and action is latest[1]
 
 
-def _collect(settle: messaging_pb2.Settle, held: HeldRecords) -> Iterator[_Part]:
-    """What is to be told of one delivery."""
-    for pattern, action in _RUNS:
-        spans = [run.span() for run in pattern.finditer(held.states)]
-        if spans:
-            base = held.first_offset
-            runs = [(begin + base, end + base - 1) for begin, end in spans]
-            yield from _tell(settle, held, action, runs)
+def _collect(settle: messaging_pb2.Settle, held: HeldRecords, parts: list[_Part]) -> None:
+    """Adds the unsent settlements of one delivery to the request and to `parts`."""
+    base = held.first_offset
+    for state, pattern, action in _RUNS:
+        if state in held.states:
+            runs = [
+                (run.start() + base, run.end() + base - 1) for run in pattern.finditer(held.states)
+            ]
+            _tell(settle, held, action, runs, parts)
     if not held.actions:
         return
     # Other threads may add to it meanwhile, see blocking.py.
@@ -452,7 +457,7 @@ def _collect(settle: messaging_pb2.Settle, held: HeldRecords) -> Iterator[_Part]
     )
     for _, places in alike:
         offsets = [offset for _, offset in places]
-        yield from _tell(settle, held, actions[offsets[0]], [(offsets[0], offsets[-1])])
+        _tell(settle, held, actions[offsets[0]], [(offsets[0], offsets[-1])], parts)
 
 
 def _tell(
@@ -460,12 +465,13 @@ def _tell(
     held: HeldRecords,
     action: Action,
     runs: list[tuple[int, int]],
-) -> Iterator[_Part]:
+    parts: list[_Part],
+) -> None:
     settlement = _add(settle, held, action)
     for first, last in runs:
         settlement.ranges.add(first=first, last=last)
         held.set_states(first, last, TOLD)
-        yield _Part(held, first, last, action)
+        parts.append(_Part(held, first, last, action))
 
 
 def _add(

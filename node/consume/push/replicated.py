@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from node.consume.push.lease_ahead import TICK_S, LeaseAhead, may_lease_ahead
 from node.consume.push.roster import ConsumerRoster
 from node.consume.push.shared_session import BUFFER_BYTES_MAX, SharedSession
 from node.consume.push.source import Disposition, PushReceiver, SourcedMessage
+from node.consume.queue.scheduling.lease_ahead import TICK_S, LeaseAhead, TickTimer, may_lease_ahead
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.rpc.call import HOLD_S
 from node.rpc.errors import RequestRefused
@@ -21,6 +22,9 @@ _CONSUMER_RECORDS_MAX, _CONSUMER_BYTES_MAX, _DEMAND_RECORDS_MAX = 1_000, 1 << 20
 _UNKNOWN_RECORD_BYTES = 64 << 10
 _TAKE_S, _TAKE_ATTEMPTS = 0.25, 8
 _QUIESCE_S = 1.0
+_RECOUNT_S = 0.25
+# A caller of `take` is fast if it returns this many times in a row within this time.
+_PROMPT_TAKES_MIN, _PROMPT_S = 8, 0.02
 
 
 class ReplicatedSource:
@@ -34,13 +38,15 @@ class ReplicatedSource:
         self,
         settings: Callable[[], QueueSettings | None],
         count_ready: Callable[[], Awaitable[int]],
+        wall_ms: Callable[[], int],
         *,
         priority: int,
     ) -> None:
         self.roster = ConsumerRoster()
         self.failure: RequestRefused | None = None
         self.uses = 0  # The owner compares this to find out whether the source is idle.
-        self._settings = settings
+        self.settings = settings
+        self._wall_ms = wall_ms
         self._count_ready = count_ready
         self._priority = priority
         self._rotation = self.roster.rotation
@@ -48,10 +54,14 @@ class ReplicatedSource:
         self._ahead = LeaseAhead()
         self._takers: deque[asyncio.Future[SourcedMessage]] = deque()
         self._calls = 0  # of `take`
+        self._is_polled = False  # Records are leased ahead for `take`.
+        self._ready = 0  # an estimate for `take`, which includes the buffer
+        self._recount_at = self._taken_at = 0.0
+        self._prompt_takes = 0
         self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
         self._loop = asyncio.get_running_loop()
         self._is_turn_due = self._is_urgent = False
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer = TickTimer(self._tick)
 
     # --- consumers -------------------------------------------------------------------------------
 
@@ -79,11 +89,13 @@ class ReplicatedSource:
     async def take(self) -> tuple[SourcedMessage | None, int]:
         self.uses += 1
         self._calls += 1
+        if self._loop.time() > self._taken_at + _PROMPT_S:
+            self._prompt_takes = 0
         try:
-            await self.quiesce()
-            ready = await self._count_ready()
-            may_take = ready and not self.roster.is_reserved
-            return (await self._take_one() if may_take else None), max(0, ready - 1)
+            if (message := await self._take_ahead() or await self._take_counted()) is not None:
+                self._count_take()
+            self._ready = max(0, self._ready - 1)
+            return message, self._ready
         finally:
             self._calls -= 1
 
@@ -98,11 +110,13 @@ class ReplicatedSource:
             self._give_back(shared)  # These messages come before the buffered ones.
             if self._rotation.is_single_active:
                 shared.return_arrivals()
-        else:
+        elif self._rotation:
             self._ahead.acks += len(receipts)
         self.changed()
 
     async def flush(self) -> None:
+        if self._is_polled and self._shared is not None and not self._rotation:
+            self._give_back(self._shared)
         due = self._shared.settlements() if self._shared is not None else []
         roster, version = self.roster, self.roster.version
         self._is_urgent = True
@@ -117,7 +131,10 @@ class ReplicatedSource:
 
     async def quiesce(self) -> None:
         """Returns when the leaders count as ready all that no consumer of this node has got."""
-        self._ahead.stop()
+        self._stop_leasing_ahead()
+        await self._settle_all()
+
+    async def _settle_all(self) -> None:
         if (shared := self._shared) is not None:
             self._turn()
             shared.give_back()
@@ -144,7 +161,7 @@ class ReplicatedSource:
         if self._shared is not None:
             self._shared.end()
         self._shared = shared
-        self._ahead.stop()
+        self._stop_leasing_ahead()
         self.roster.use_session(shared.session if shared else None)
         self.changed()
 
@@ -164,9 +181,11 @@ class ReplicatedSource:
     def _turn(self) -> None:
         self._is_turn_due = False
         if (shared := self._shared) is not None:
-            if shared.buffer:
+            if shared.buffer and not self._give_back_overdue(shared):
                 self._deliver(shared)
-            if shared.buffer and (shared.is_node_full or not self._rotation):
+                shared.note_waiting()
+            is_wanted = self._is_polled or self._rotation
+            if shared.buffer and (shared.is_node_full or not (is_wanted and shared.waits_until_ms)):
                 self._give_back(shared)
             # The window comes first, because it decides whether acknowledgements renew credit.
             shared.request(self._demand(shared))
@@ -176,9 +195,8 @@ class ReplicatedSource:
             if 2 * shared.unsent >= self._ahead.records or self._is_urgent:
                 shared.send_settlements()
                 self._is_urgent = self._is_urgent and shared.unsent > 0
-            is_busy = self._ahead.acks or self._ahead.records or shared.buffer or shared.paused
-            if is_busy and self._timer is None:
-                self._timer = self._loop.call_later(TICK_S, self._tick, self._loop.time())
+            if self._ahead.acks or self._ahead.records or shared.buffer or shared.paused:
+                self._timer.start()
         # The next single active consumer must not start before this one's messages are back.
         is_leaving = self._rotation.is_single_active and not self.roster.count
         if not (is_leaving and shared is not None and shared.paused):
@@ -206,34 +224,97 @@ class ReplicatedSource:
         size = shared.record_bytes or _UNKNOWN_RECORD_BYTES
         each_max = max(1, min(_CONSUMER_RECORDS_MAX, _CONSUMER_BYTES_MAX // size))
         room = self._rotation.room(each_max, _DEMAND_RECORDS_MAX)
-        return room + len(self._takers) + (self._ahead.records if self._rotation else 0)
+        ahead = self._ahead.records if self._is_polled or self._rotation else 0
+        if self._is_polled and ahead:
+            # Otherwise each message would raise the window, and its acknowledgement lower it.
+            ahead -= shared.delivered % (ahead // 2)
+        return room + len(self._takers) + ahead
 
-    def _tick(self, began_at: float | None) -> None:
-        self._timer = None
+    def _tick(self) -> None:
         if (shared := self._shared) is None:
-            return
-        if began_at is not None and self._loop.time() - began_at > 1.5 * TICK_S:
-            # This node has stalled, and has yet to read what its consumers sent meanwhile.
-            self._timer = self._loop.call_later(TICK_S / 2, self._tick, None)
             return
         records_max = BUFFER_BYTES_MAX // 2 // (shared.record_bytes or _UNKNOWN_RECORD_BYTES)
         self._ahead.tick(records_max if self._follow_settings() else 0)
+        self._is_polled &= self._ahead.records > 0
         if shared.tick():
             self._give_back(shared)
         self._is_urgent = True
         self._turn()
 
     def _give_back(self, shared: SharedSession) -> None:
-        self._ahead.stop()
+        self._stop_leasing_ahead()
         shared.request(self._demand(shared))
         shared.give_back()
 
+    def _give_back_overdue(self, shared: SharedSession) -> bool:
+        """Gives the buffer back if a record may have expired there, and returns whether it did."""
+        if (
+            is_overdue := shared.waits_until_ms < math.inf
+            and shared.waits_until_ms <= self._wall_ms()
+        ):
+            self._give_back(shared)
+        return is_overdue
+
+    def _stop_leasing_ahead(self) -> None:
+        self._ahead.stop()
+        self._is_polled, self._prompt_takes = False, 0
+
     def _follow_settings(self) -> bool:
         """Returns whether records may be leased ahead."""
-        if (settings := self._settings()) is None:
+        if (settings := self.settings()) is None:
             return False
         self._rotation.is_single_active = settings.single_active_consumer
         return not self._priority and may_lease_ahead(settings)
+
+    # --- polling ---------------------------------------------------------------------------------
+
+    def _count_take(self) -> None:
+        """Starts leasing ahead for a prompt caller, whose rate the Raft rounds have kept low."""
+        self._taken_at = self._loop.time()
+        self._ahead.acks += 1
+        self._prompt_takes += 1
+        is_prompt = self._prompt_takes >= _PROMPT_TAKES_MIN
+        if is_prompt and not self._ahead.records and self._follow_settings():
+            self._ahead.start()
+        self.changed()
+
+    async def _take_ahead(self) -> SourcedMessage | None:
+        """Returns a record that is leased ahead. The last one of a queue is counted instead."""
+        shared = self._shared
+        if shared is None or not self._ahead.records or self._ready <= 1:
+            return None
+        self._is_polled = True
+        if self._loop.time() >= self._recount_at:
+            await self._recount()
+        if not (shared.buffer or self._rotation):
+            with suppress(RequestRefused):
+                await self._until(lambda: bool(shared.buffer), TICK_S)
+        shared.note_waiting()
+        if not shared.buffer or self._ready <= 1 or self.roster.is_reserved:
+            return None
+        return None if self._give_back_overdue(shared) else shared.pop()
+
+    async def _take_counted(self) -> SourcedMessage | None:
+        """Counts the queue exactly, and leases a record if it has one."""
+        while True:
+            if self._ahead.records:
+                self._stop_leasing_ahead()
+            await self._settle_all()
+            if ready := await self._recount():
+                break
+            if not self._is_polled:  # Otherwise another call has begun to lease ahead.
+                return None
+        if self.roster.is_reserved:
+            return None
+        message = await self._take_one()
+        self._ready = ready
+        return message
+
+    async def _recount(self) -> int:
+        self._recount_at = self._loop.time() + _RECOUNT_S
+        ready = await self._count_ready()
+        self._ready = ready + (len(self._shared.buffer) if self._shared is not None else 0)
+        return self._ready
 
     async def _take_one(self) -> SourcedMessage | None:
         """Waits for a record as long as some are ready, since other consumers compete for them."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -10,8 +11,9 @@ from typing import Any
 
 from node.consume.push.holdings import PartitionHoldings
 from node.consume.push.source import Disposition, SourcedMessage
+from node.consume.queue.scheduling.lease_ahead import WaitingTime, waits_until_ms
 from node.consume.queue.session.session import ConsumeSession
-from node.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
+from node.metadata.topics.subscription_settings import LEASED_RECORDS_MAX, QueueSettings
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
@@ -37,7 +39,11 @@ class SharedSession:
     """
 
     def __init__(
-        self, session: ConsumeSession, node_bytes: BufferedBytes, changed: Callable[[], None]
+        self,
+        session: ConsumeSession,
+        node_bytes: BufferedBytes,
+        changed: Callable[[], None],
+        settings: Callable[[], QueueSettings | None],
     ) -> None:
         self.session = session
         self.buffer: deque[SourcedMessage] = deque()
@@ -45,6 +51,7 @@ class SharedSession:
         self.record_bytes = 0  # the recent average size of a record
         self.delivered = 0  # and not settled yet
         self.unsent = 0  # settlements
+        self.waits_until_ms = math.inf  # the wall time at which the buffer must be given back
         self.paused: dict[int, PartitionHoldings] = {}
         self._node_bytes = node_bytes
         self._changed = changed
@@ -52,8 +59,9 @@ class SharedSession:
         self._window = 0
         self._may_have_surplus = False  # The window has shrunk since the last `give_back`.
         self._has_room = asyncio.Event()
-        self._taken = self._taken_at_tick = 0
-        self._arrived_at_ticks = 0, 0
+        self._settings = settings
+        self._waiting_time = WaitingTime()
+        self._arrivals: list[tuple[wire.Delivery, list[SourcedMessage]]] = []
 
     async def receive(self, event: wire.ConsumeResponse) -> None:
         """Takes an event of the session. It blocks the leaders' links while the buffer is full."""
@@ -74,7 +82,7 @@ class SharedSession:
         lease = message.receipt[0]
         lease.holdings.delivered += 1
         self.delivered += 1
-        self._taken += 1
+        self._waiting_time.taken += 1
         self.buffered_bytes -= lease.record_bytes
         self._node_bytes.total -= lease.record_bytes
         return message
@@ -99,9 +107,21 @@ class SharedSession:
             self._pause(self._holdings(partition))
         self._may_have_surplus = False
         messages, self.buffer = self.buffer, deque()
-        self._taken += len(messages)
+        self._waiting_time.taken += len(messages)
+        self.note_waiting()
         self._count(-self.buffered_bytes)
         self._return(messages)
+
+    def note_waiting(self) -> None:
+        """Updates `waits_until_ms` for the new records that no consumer has taken at once."""
+        if not self.buffer:
+            self.waits_until_ms = math.inf
+        elif self._arrivals and (settings := self._settings()) is not None:
+            for delivery, messages in self._arrivals:
+                records = [message.record for message in messages]
+                until_ms = waits_until_ms(delivery, records, settings)
+                self.waits_until_ms = min(self.waits_until_ms, until_ms)
+        self._arrivals.clear()
 
     def return_arrivals(self) -> None:
         """Gives back the records that are on their way from paused partitions, too."""
@@ -140,11 +160,7 @@ class SharedSession:
         """Returns whether records have waited for two ticks, or for one in which none was taken."""
         for holdings in self.paused.values():
             holdings.paused_ticks = (holdings.paused_ticks or 0) + 1 if holdings.awaits_quiet else 0
-        earlier, last = self._arrived_at_ticks
-        is_stale = self._taken < earlier or self._taken_at_tick == self._taken < last
-        self._arrived_at_ticks = last, self._taken + len(self.buffer)
-        self._taken_at_tick = self._taken
-        return is_stale
+        return self._waiting_time.tick(len(self.buffer))
 
     def settlements(self) -> list[tuple[PartitionHoldings, int]]:
         """Returns the partitions with unconfirmed settlements, and the count each must reach."""
@@ -178,6 +194,7 @@ class SharedSession:
             self._return(messages)
         else:
             self.buffer += messages
+            self._arrivals.append((delivery, messages))
             self._count(record_bytes * len(messages))
 
     def _settled(self, settled: pb.Settled) -> None:

@@ -56,11 +56,13 @@ class ReplicatedSources:
         self,
         open_session: OpenShared,
         settings_of: Callable[[str], QueueSettings | None],
+        wall_ms: Callable[[], int],
         tasks: TaskGroup,
     ) -> None:
         self.buffered = BufferedBytes()
         self._open_session = open_session
         self._settings_of = settings_of
+        self._wall_ms = wall_ms
         self._tasks = tasks
         self._sources: dict[str, dict[int, ReplicatedSource]] = {}  # by subscription and priority
 
@@ -73,7 +75,7 @@ class ReplicatedSources:
         is_single_active = (now := settings()) is not None and now.single_active_consumer
         priority = 0 if is_single_active else max(0, min(priority, PRIORITY_MAX))
         if (source := self._sources.get(subscription_id, {}).get(priority)) is None:
-            source = ReplicatedSource(settings, count_ready, priority=priority)
+            source = ReplicatedSource(settings, count_ready, self._wall_ms, priority=priority)
             request = pb.OpenSession(
                 topic=queue.topic,
                 topic_id=queue.topic_id,
@@ -122,7 +124,7 @@ class ReplicatedSources:
 
         try:
             async with self._open_session(request, receive) as session:
-                shared = SharedSession(session, self.buffered, source.changed)
+                shared = SharedSession(session, self.buffered, source.changed, source.settings)
                 session.on_change = source.changed
                 try:
                     await session.run(self._keep_alive(source, request))

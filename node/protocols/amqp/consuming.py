@@ -67,6 +67,7 @@ class ChannelConsuming:
         self._slices_done = asyncio.Event()
         self._watched: dict[ChannelConsumer, None] = {}
         self._is_closed = self._has_new_prefetch = False
+        self._last_polled: tuple[str, MessageSource | None] = "", None
         self._head_starts = 0
         self._next_head_start_at = 0.0
 
@@ -382,13 +383,16 @@ class ChannelConsuming:
     async def _get(self, method: m.BasicGet) -> None:
         connection, name = self.channel.connection, self.channel.queue_name(method.queue)
         queue = await find_queue(self._parts.api, connection, name)
-        await self._flush()
+        polled = {self._last_polled[1]} if self._last_polled[0] == name else set()
+        if self._slices or self._unflushed.keys() - polled:  # `take` flushes its own source.
+            await self._flush()
         try:
             source, message, ready = await self._parts.api.consuming.take(
                 queue, connection.new_context()
             )
         except RequestRefused as refused:
             raise self._error(refused, name) from None
+        self._last_polled = name, source
         if message is None:
             self.channel.send_method(m.BasicGetEmpty())
         elif self._is_closed:

@@ -182,8 +182,8 @@ class QueueViews:
 
 def _counts(leader: QueueLeader) -> pb.QueueInfo:
     return pb.QueueInfo(
-        ready_messages=leader.scheduler.ready_records,
-        unacknowledged_messages=leader.queue.leased_records,
+        ready_messages=leader.scheduler.ready_records + leader.reserves.records,
+        unacknowledged_messages=leader.queue.leased_records - leader.reserves.records,
         delayed_messages=leader.queue.delayed_records - leader.scheduler.backlog.due_retry_records,
         consumers=leader.consumers.census.consumers,
         activity=leader.activity.report(),

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from node.auth.options import AuthMode, SecurityOptions
-from node.consume.push import lease_ahead
+from node.consume.queue.scheduling import lease_ahead
 from node.protocols.amqp import methods as m
 from quorumq.v1 import admin_pb2 as admin
 from quorumq.v1.records_pb2 import Record
@@ -69,9 +69,10 @@ def test_records_leased_ahead_are_never_hidden_counted_or_reordered():
 
 def test_nothing_is_leased_ahead_where_a_setting_would_notice():
     async def scenario(cluster):
-        for argument in ("x-max-priority", "x-max-length", "x-delivery-limit"):
+        values = {"x-max-priority": 100, "x-max-length": 100, "x-delivery-limit": 0}
+        for argument, value in values.items():
             worker, remote = await cluster.channel(1), await cluster.channel(2)
-            await fill(worker, argument, 60, arguments={argument: 100})
+            await fill(worker, argument, 60, arguments={argument: value})
             await qos(worker, 1)
             await worker.consume(argument)
             began = asyncio.get_running_loop().time()

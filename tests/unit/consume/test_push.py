@@ -1,8 +1,8 @@
 """Checks the parts of pushed consumers that need no cluster."""
 
 from node.consume.push.holdings import PartitionHoldings
-from node.consume.push.lease_ahead import AHEAD_RECORDS_MAX, LeaseAhead
 from node.consume.push.source import Disposition
+from node.consume.queue.scheduling.lease_ahead import AHEAD_RECORDS_MAX, LeaseAhead
 from node.consume.queue.session.settlements import SETTLEMENTS_MAX
 from node.v1 import wire_pb2 as wire
 from quorumq.v1.records_pb2 import Record, RecordBatch, RecordList

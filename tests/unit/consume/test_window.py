@@ -44,7 +44,7 @@ class Leader:
             self.held += count
             consumer.propose(1, count, 10 * count)
             self.tell()
-        consumer.sync(1, self.held)
+        consumer.sync(1, self.held, {})
         consumer.set_backlog(bool(self.waiting) and not consumer.is_pooled)
         if consumer.is_pooled and self.reported != self.waiting:
             self.reported = self.waiting

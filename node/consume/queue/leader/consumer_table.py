@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from node.consume.queue.leader.census import ConsumerCensus
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.consumers import ConsumerSelector
+from node.consume.queue.scheduling.reserve import count_acknowledged
 from node.partition.queue import Queue
-from node.partition.queue_rows import within
 from node.read.request import ReceiveLimits
 
 _ENDED_PULLS_MAX = 1_000
@@ -158,17 +158,9 @@ class ConsumerTable:
         """
         counted: dict[int, int] = {}  # bits by lease
         for consumer, settled in acks:
-            records, numbers = 0, iter(settled)
-            for lease_id, first, count in zip(numbers, numbers, numbers, strict=True):
-                lease = self._queue.leases.get(lease_id)
-                if lease is None or lease.session != consumer.number:
-                    continue
-                bits = within(lease, first, count) if count else lease.bits
-                if count in (0, bits.bit_count()):
-                    before = counted.get(lease_id, 0)
-                    records += (bits & ~before).bit_count()
-                    counted[lease_id] = before | bits
-            if records:
+            if consumer.reserve is not None:
+                counted = consumer.reserve.replaced | counted
+            if records := count_acknowledged(self._queue.leases, consumer.number, settled, counted):
                 consumer.renew(index, records)
                 self.selector.in_flight[consumer] = None
 
@@ -176,20 +168,20 @@ class ConsumerTable:
         """Updates how many records the consumers hold, where that may have changed."""
         in_flight, held_by = self.selector.in_flight, self._queue.held_by
         for consumer in list(in_flight):
-            consumer.sync(applied_index, held_by.get(consumer.number, 0))
+            consumer.sync(applied_index, held_by.get(consumer.number, 0), self._queue.leases)
             if not consumer.is_in_flight:
                 del in_flight[consumer]
         if self._withdrawals != self._queue.withdrawals:
             self._withdrawals = self._queue.withdrawals
             for consumer in self:
-                consumer.sync(applied_index, held_by.get(consumer.number, 0))
+                consumer.sync(applied_index, held_by.get(consumer.number, 0), self._queue.leases)
 
     def give(self, lease_id: int, session: int, applied_index: int) -> None:
         """Queues a committed lease for sending, if its session has a consumer here."""
         consumer = self._by_id.get(self._queue.sessions[session].session_id)
         if consumer is not None and consumer.number:
             consumer.give(lease_id)
-            consumer.sync(applied_index, self._queue.held_by[session])
+            consumer.sync(applied_index, self._queue.held_by[session], self._queue.leases)
 
     def notify_backlog(
         self,
@@ -216,6 +208,7 @@ class ConsumerTable:
             if consumer.number:
                 group = self._groups[consumer.limits, consumer.is_pooled]
                 has_backlog = group.has_backlog or (has_suspects and consumer.awaits_suspect)
+                has_backlog |= consumer.has_inherited_leases
                 consumer.set_backlog(has_backlog and not consumer.is_standby)
 
     def _credit_changed(self, consumer: AttachedConsumer) -> None:

@@ -51,8 +51,12 @@ class LeaderLink:
         self._responses: deque[pb.ConsumeLinkResponse] = deque()
         self._woken = asyncio.Event()
         self._burst_messages = self._pending_acks = 0
+        self._was_renewed = False  # The last acknowledgement got its next lease without an entry.
 
     async def write(self, request: pb.ConsumeLinkRequest) -> None:
+        self.handle(request)
+
+    def handle(self, request: pb.ConsumeLinkRequest) -> None:
         """Handles a request. Raises RequestRefused unless the first one is `open`."""
         kind = request.WhichOneof("request")
         if self._consumer is None:
@@ -75,6 +79,7 @@ class LeaderLink:
                 # If the partition is detached, the serving node has been or will be notified.
                 if attached := self._attached.get(request.allow.partition):
                     attached.consumer.allow(request.allow)
+                    attached.leader.reserves.spend_credit(attached.consumer)
                     attached.leader.lifetime.renew()
             case "presence":
                 self._report_presence(request.presence.partition, request.presence)
@@ -119,7 +124,7 @@ class LeaderLink:
                 self._burst_messages = 1
                 self._woken.clear()
                 await self._woken.wait()
-                if self._pending_acks and not self._responses:
+                if self._pending_acks and not (self._responses or self._was_renewed):
                     # The result of an entry follows its leases by one iteration of the loop. If it
                     # is sent first, both can reach the consumer in one message.
                     await asyncio.sleep(0)
@@ -180,6 +185,7 @@ class LeaderLink:
             attached.leader.settle(
                 ack.request, attached.consumer, renews_credit=ack.renews_credit
             ).add_done_callback(answer)
+            self._was_renewed = bool(attached.consumer.unsent)
 
     def _watch(self, opened: pb.OpenConsumer, request: pb.WatchSupply) -> None:
         self._unwatch(request.partition)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.consume.queue.leader.consumer_table import ConsumerTable
 from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.leader.settle_calls import SettlementBatch
 from node.consume.queue.leader.supply import SupplyReporter
+from node.consume.queue.scheduling.attached import AttachedConsumer
+from node.consume.queue.scheduling.reserve import Reserve
 from node.consume.queue.scheduling.scheduler import LeaseScheduler
 from node.growth.order import QueueHold
 from node.metadata.topics.subscription_settings import QueueSettings
@@ -116,6 +118,7 @@ class LeasePlanner:
         *,
         index: int,
         requeues: bool,
+        reserves: Sequence[tuple[Reserve, AttachedConsumer]],
     ) -> None:
         """Adds leases, classifications and removals. `requeues` means that the turn may return
         records to the queue."""
@@ -130,6 +133,7 @@ class LeasePlanner:
             index=index,
             settled=batch.settled,
             late_acks=batch.late_acks,
+            reserves=reserves,
             is_reclaiming=any(one.row_id for one in batch.reclaimed),
         )
         plan.leased_rows.update((one.row_id, None) for one in batch.reclaimed if one.row_id)

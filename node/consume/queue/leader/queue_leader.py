@@ -25,6 +25,7 @@ from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.leader.lease_expiry import LeaseExpiry
 from node.consume.queue.leader.lifetime import QueueLifetime
 from node.consume.queue.leader.planner import LeasePlanner
+from node.consume.queue.leader.reserves import LeaseReserves
 from node.consume.queue.leader.sessions import QueueSessions
 from node.consume.queue.leader.settlements import QueueSettlements
 from node.consume.queue.leader.supply import SupplyReporter
@@ -89,7 +90,10 @@ class QueueLeader:
         self.dead_letters = DeadLetterProgress(context, scheduler)
         self.idle_mark = idle_mark
         self.lifetime = QueueLifetime(context, consumers.census, self.dead_letters, idle_mark)
-        self.sessions = QueueSessions(context, consumers, scheduler, isolation, self.lifetime)
+        self.reserves = LeaseReserves(context, consumers, scheduler, isolation)
+        self.sessions = QueueSessions(
+            context, consumers, scheduler, isolation, self.lifetime, self.reserves
+        )
         self.settlements = QueueSettlements(context, reader, self.sessions, random)
         self.planner = LeasePlanner(context, consumers, scheduler, self.supply, hold, on_damage)
         self._add_rows(sorted((*queue.leases, *queue.dead_letters)))
@@ -122,8 +126,14 @@ class QueueLeader:
         *,
         renews_credit: bool = False,
     ) -> asyncio.Future[bytes]:
-        """Returns the outcomes once they are durable. With `renews_credit`, the same entry may
-        lease `consumer` as many records as it acknowledges."""
+        """Returns the outcomes once they are durable. With `renews_credit`, `consumer` receives
+        as many records as it acknowledges: from its reserve at once, or else in the same entry."""
+        if renews_credit and consumer and self.reserves.acknowledged(consumer, request.settled):
+            if not self.reserves.may_linger(consumer):
+                self.settlements.acks.add(consumer.number)
+            return self.settlements.add(request, None)
+        if request.returned:
+            self.reserves.make_way_for(request.returned)
         outcomes = self.settlements.add(request, consumer if renews_credit else None)
         is_credit_needed = consumer is not None and not (renews_credit and consumer.records_left)
         if self.scheduler.is_caught_up and not is_credit_needed:
@@ -165,10 +175,11 @@ class QueueLeader:
 
     def sync_from_state(self) -> None:
         """Processes what has been applied since the last call."""
+        row_ids = self.reserves.collect(range(self._synced_below, self.queue.next_id))
+        self._synced_below = self.queue.next_id
         self.consumers.sync_from_state(self.reader.store.machine.applied_index)
-        if self._synced_below != self.queue.next_id:
-            self._add_rows(range(self._synced_below, self.queue.next_id))
-            self._synced_below = self.queue.next_id
+        if row_ids:
+            self._add_rows(row_ids)
 
     def _add_rows(self, row_ids: Iterable[int]) -> None:
         queue, applied_index = self.queue, self.reader.store.machine.applied_index
@@ -184,6 +195,8 @@ class QueueLeader:
         """Must follow a command that changes the queue outside a turn, such as a seek. It may have
         ended sessions and taken records from consumers."""
         self.scheduler.reoffer_oversized()
+        self.reserves.give_back_all()
+        self.sync_from_state()
         self.sessions.review_all()
         self.wake()
 
@@ -218,10 +231,21 @@ class QueueLeader:
         """
         settings = self.settings()
         turn = QueueTurn(self.queue.number, settings.failed_attempts_max)
-        batch = self.settlements.begin_turn(now, settings)
+        releases = self.reserves.begin_turn(self.sessions.closings.pending)
+        batch = self.settlements.begin_turn(now, settings, releases)
+        # A reserve may have arrived since these acknowledgements did.
+        batch.renewals = [ack for ack in batch.renewals if not self.reserves.renew(*ack)]
         self.lease_expiry.add_to(turn, now, batch)
         requeues = bool(batch.requeues or turn.expired or self.sessions.closings.pending)
-        self.planner.add_to(turn, now, settings, batch, index=index, requeues=requeues)
+        self.planner.add_to(
+            turn,
+            now,
+            settings,
+            batch,
+            index=index,
+            requeues=requeues,
+            reserves=self.reserves.to_fill(),
+        )
         self.sessions.add_to(turn, batch)
         self.settlements.add_to(turn, settings, batch, self.scheduler, requeues=requeues)
         self.dead_letters.add_to(turn)
@@ -229,6 +253,7 @@ class QueueLeader:
         if turn != QueueTurn(self.queue.number, settings.failed_attempts_max):
             return turn
         self.settlements.turn_ended(b"")
+        self.reserves.turn_ended(is_applied=True)
         return None
 
     def turn_ended(self, outcomes: bytes) -> None:
@@ -239,12 +264,14 @@ class QueueLeader:
         self.sessions.turn_ended()
         self.scheduler.turn_ended()
         self.sync_from_state()
+        self.reserves.turn_ended(is_applied=True)
         self.sessions.review_affected()
 
     def turn_failed(self, index: int) -> None:
         """Discards a turn that was not proposed at `index`. The next turn repeats its work."""
         self.consumers.selector.begin(index)
         self.settlements.turn_failed()
+        self.reserves.turn_ended(is_applied=False)
         self.scheduler.turn_ended()
         if not self.consumers:  # The queue may become idle before the next tick.
             self.activity.observe()
@@ -257,6 +284,7 @@ class QueueLeader:
         self.settlements.end(error)
         self.sessions.closings.end(error)
         self.dead_letters.end()
+        self.reserves.end()
         self.supply.end(refusal)
         for consumer in self.consumers:
             self.consumers.remove(consumer)

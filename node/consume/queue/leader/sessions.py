@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import islice
 
 from cluster import features
@@ -18,6 +19,7 @@ from node.consume.queue.leader.consumer_table import ConsumerTable
 from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.leader.lifetime import QueueLifetime, abandoned, is_only_partition
+from node.consume.queue.leader.reserves import LeaseReserves
 from node.consume.queue.leader.session_closings import SessionClosings
 from node.consume.queue.leader.settle_calls import SettlementBatch
 from node.consume.queue.scheduling.attached import AttachedConsumer
@@ -50,6 +52,7 @@ class QueueSessions:
         scheduler: LeaseScheduler,
         isolation: SuspectIsolation,
         lifetime: QueueLifetime,
+        reserves: LeaseReserves,
     ) -> None:
         self.closings = SessionClosings(context)
         self._queue, self._store, self._settings, self._wake = context
@@ -57,6 +60,7 @@ class QueueSessions:
         self._isolation = isolation
         self._scheduler = scheduler
         self._lifetime = lifetime
+        self._reserves = reserves
         self._affected: list[str] = []  # ids of sessions that may lose records in the latest turn
 
     def attach(self, consumer: AttachedConsumer, *, is_shared: bool) -> None:
@@ -76,7 +80,8 @@ class QueueSessions:
             )
             if is_older:
                 return
-            self._consumers.remove(former)
+            self._remove(former)
+        consumer.is_shared = is_shared
         self._consumers.add(consumer)
         self._bind(consumer)
         self._wake()
@@ -139,9 +144,13 @@ class QueueSessions:
 
     def detach(self, consumer: AttachedConsumer) -> None:
         """Removes the consumer. Its session stays open and keeps its leases."""
-        self._consumers.remove(consumer)
+        self._remove(consumer)
         if consumer.has_spare_credit:
             self._wake()  # Consumers of a lower priority may have waited for it.
+
+    def _remove(self, consumer: AttachedConsumer) -> None:
+        self._reserves.detach(consumer)
+        self._consumers.remove(consumer)
 
     def dismiss(self, session_id: str, message: str) -> None:
         """Detaches the session's consumer, if any, with SESSION_EXPIRED."""
@@ -214,7 +223,8 @@ class QueueSessions:
         queue, session = self._queue, consumer.session
         if consumer.number:
             if consumer.number in queue.sessions:
-                consumer.sync(self._store.machine.applied_index, queue.held_by[consumer.number])
+                held = queue.held_by[consumer.number]
+                consumer.sync(self._store.machine.applied_index, held, queue.leases)
             else:
                 self._reject(consumer, RequestRefused("SESSION_EXPIRED", _SESSION_ENDED))
         elif session.session_id in queue.session_numbers:
@@ -232,22 +242,20 @@ class QueueSessions:
                 self._reject(consumer, RequestRefused("SESSION_EXPIRED", _SESSION_ENDED))
             return
         self.closings.timeouts.record_heartbeat(number)
-        for lease_id in self._queue.leases_of[number]:
-            if lease_id > consumer.last_lease_id:
-                consumer.give(lease_id)
+        held = self._reserves.bind(consumer, number, partial(self._lease_bytes, consumer))
         self._consumers.opening.pop(consumer, None)
-        consumer.attached(number, self._queue.held_by[number], self._held_bytes(consumer, number))
+        consumer.attached(number, held, self._held_bytes(consumer, number, held))
         self._isolation.attach(consumer)
         self._scheduler.reoffer_oversized()
 
-    def _held_bytes(self, consumer: AttachedConsumer, number: int) -> int:
-        """Estimates the size of the session's records from its first leases."""
+    def _held_bytes(self, consumer: AttachedConsumer, number: int, held: int) -> int:
+        """Estimates the size of `held` records of the session from its first leases."""
         records = size = 0
         for lease_id in islice(self._queue.leases_of[number], _LEASES_SAMPLED):
             lease = self._queue.leases[lease_id]
             records += lease.bits.bit_count()
             size += self._lease_bytes(consumer, lease)
-        return self._queue.held_by[number] * size // max(1, records)
+        return held * size // max(1, records)
 
     def _lease_bytes(self, consumer: AttachedConsumer, lease: Lease) -> int:
         with contextlib.suppress(CorruptRow, CorruptEntry):  # repaired when the records are read

@@ -21,6 +21,16 @@ class SettleCall:
     result: asyncio.Future[bytes]
     renews: AttachedConsumer | None
     outcomes: bytearray = field(default_factory=bytearray)
+    counts: tuple[int, int, int, int] = field(init=False)  # the settlements in each column
+
+    def __post_init__(self) -> None:
+        request = self.request
+        self.counts = (
+            len(request.settled) // 3,
+            len(request.returned) // 5,
+            len(request.given_up),
+            len(request.extended) // 2,
+        )
 
     @property
     def has_whole_leases(self) -> bool:
@@ -33,16 +43,6 @@ class SettleCall:
         request = self.request
         given_up = (one.lease_id for one in request.given_up)
         return {*request.settled[::3], *request.returned[::5], *given_up}
-
-    def counts(self) -> tuple[int, int, int, int]:
-        """Returns the number of settlements in each column."""
-        request = self.request
-        return (
-            len(request.settled) // 3,
-            len(request.returned) // 5,
-            len(request.given_up),
-            len(request.extended) // 2,
-        )
 
 
 class Reclaim(NamedTuple):
@@ -75,26 +75,30 @@ class SettlementBatch:
         """Concatenates the calls' columns. A call renews credit only in its first batch."""
         batch = cls()
         for call in calls:
-            request, before = call.request, len(batch.returned) // 5
             if call.renews is not None:
-                batch.renewals.append((call.renews, request.settled))
+                batch.renewals.append((call.renews, call.request.settled))
                 call.renews = None
-            batch.settled += request.settled
-            batch.returned += request.returned
-            batch.reasons += [(before + one.entry, one.reason) for one in request.reasons]
-            batch.undelivered += [before + entry for entry in request.undelivered]
-            batch.given_up += [
-                GiveUp(one.lease_id, one.first, one.count, one.reason, one.headers)
-                for one in request.given_up
-            ]
-            if request.extended_ranges:
-                ranges = list(request.extended_ranges)
-                ranges[::3] = [len(batch.extended) // 2 + entry for entry in ranges[::3]]
-                batch.extended_ranges += ranges
-            if request.reclaims:
-                batch.reclaims += [len(batch.extended) // 2 + entry for entry in request.reclaims]
-            batch.extended += request.extended
+            batch.add(call.request)
         return batch
+
+    def add(self, request: pb.SettleRequest) -> None:
+        before = len(self.returned) // 5
+        self.settled += request.settled
+        if request.returned:
+            self.returned += request.returned
+            self.reasons += [(before + one.entry, one.reason) for one in request.reasons]
+            self.undelivered += [before + entry for entry in request.undelivered]
+        for one in request.given_up:
+            self.given_up.append(
+                GiveUp(one.lease_id, one.first, one.count, one.reason, one.headers)
+            )
+        if request.extended_ranges:
+            ranges = list(request.extended_ranges)
+            ranges[::3] = [len(self.extended) // 2 + entry for entry in ranges[::3]]
+            self.extended_ranges += ranges
+        if request.reclaims:
+            self.reclaims += [len(self.extended) // 2 + entry for entry in request.reclaims]
+        self.extended += request.extended
 
     @property
     def requeues(self) -> bool:

@@ -50,6 +50,7 @@ class QueueSettlements:
         self._random = random
         self._waiting: list[SettleCall] = []
         self._in_flight: Sequence[SettleCall] = ()
+        self._own_releases = 0  # in the latest turn
         self._error: Exception | None = None  # set once the leader has ended
 
     @property
@@ -66,14 +67,22 @@ class QueueSettlements:
             result.set_exception(self._error)
         return result
 
-    def begin_turn(self, now: Stamp, settings: QueueSettings) -> SettlementBatch:
-        """Takes the calls of the next turn, and redirects settlements whose lease has ended."""
+    def begin_turn(
+        self, now: Stamp, settings: QueueSettings, own: pb.SettleRequest | None
+    ) -> SettlementBatch:
+        """Takes the calls of the next turn, and redirects settlements whose lease has ended.
+
+        `own` has the leader's own settlements. They follow the calls, and have no caller.
+        """
         count = self._calls_that_fit()
         self._in_flight, self._waiting = self._waiting[:count], self._waiting[count:]
         self.acks.reset()
         if self._waiting:
             self._wake()
         batch = SettlementBatch.of(self._in_flight)
+        if own is not None:
+            batch.add(own)
+        self._own_releases = 0 if own is None else len(own.returned) // 5
         if batch.returned:
             self._set_due_times(batch.returned, now, settings)
         self.reclaims.redirect(batch)
@@ -100,7 +109,7 @@ class QueueSettlements:
                 if not leases.isdisjoint(named):
                     break
                 leases |= named
-            settlements += sum(call.counts()) + len(call.request.extended_ranges) // 3
+            settlements += sum(call.counts) + len(call.request.extended_ranges) // 3
             count += 1
         return count
 
@@ -154,9 +163,10 @@ class QueueSettlements:
         at = 0
         for column in range(4) if outcomes else ():
             for call in calls:
-                end = at + call.counts()[column]
-                call.outcomes += outcomes[at:end]
-                at = end
+                if count := call.counts[column]:
+                    call.outcomes += outcomes[at : at + count]
+                    at += count
+            at += self._own_releases if column == 1 else 0
         for call in calls:
             if not call.result.done():
                 call.result.set_result(bytes(call.outcomes))

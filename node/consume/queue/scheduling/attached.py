@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from node.consume.queue.receipts import RECEIPT_BYTES_MAX
+from node.consume.queue.scheduling.reserve import Reserve
+from node.partition.queue_rows import Lease
 from node.read.request import ReceiveLimits
 from node.rpc.errors import RequestRefused
 from node.v1 import consume_pb2 as pb
@@ -23,7 +25,8 @@ class AttachedConsumer:
 
     The serving node counts `held + allowed - given` against the window, so only an Allow may raise
     that sum. A grant moves credit to `given` and `held` when it is proposed. Credit renewed by an
-    acknowledgement replaces held records one for one, and therefore needs no report.
+    acknowledgement replaces held records one for one, and therefore needs no report. The records
+    of a `reserve` count as held only from the moment at which they are sent.
 
     `number` identifies the session in this partition and is 0 until it is open. `last_lease_id` is
     the last lease that a returning session received; `comes_back` means that it returns on the same
@@ -53,6 +56,8 @@ class AttachedConsumer:
         self.number = 0
         self.is_opening = False
         self.is_standby = False  # another session has exclusive use or is the single active one
+        self.is_shared = False
+        self.reserve: Reserve | None = None
         self.weight = 1  # the consumers that share its session
         self.turn_shares = 0  # granted since it last yielded to another consumer
         self.has_spare_credit = False  # in any partition
@@ -94,9 +99,24 @@ class AttachedConsumer:
         return self._state.backlog != _IDLE
 
     @property
+    def has_credit(self) -> bool:
+        return self._unused()[0] > 0
+
+    @property
+    def window_share(self) -> int:
+        """Returns the part of the consumer's window that this partition has."""
+        return self._state.held_records + self._unused()[0]
+
+    @property
+    def has_inherited_leases(self) -> bool:
+        """Whether leases of an earlier leader wait for credit. No supply report shows them."""
+        reserve = self.reserve
+        return reserve is not None and bool(reserve.inherited_ticks and reserve.leases)
+
+    @property
     def records_left(self) -> int:
         """Returns how many records it may be granted. One always fits into the remaining bytes."""
-        if len(self.unsent) >= _UNSENT_MAX:
+        if len(self.unsent) >= _UNSENT_MAX or (self.reserve is not None and self.reserve.is_in_use):
             return 0
         return self._unused()[0] + self._renewed_records
 
@@ -157,11 +177,34 @@ class AttachedConsumer:
             self._renewed_records = self._renewed_bytes = 0
         if records == renewed_records and size == renewed_bytes:
             return
+        self._spend(records - renewed_records, size - renewed_bytes)
+
+    def pay(self, lease_id: int, size: int) -> None:
+        """Spends credit on a lease of its reserve, and sends it."""
+        self._spend(1, size)
+        self.give(lease_id)
+        if self.has_backlog:
+            self._wake()
+
+    def replace(self, lease_id: int, size: int) -> bool:
+        """Sends a lease of its reserve in place of an acknowledged record. Returns False if it is
+        larger, so that the window may have no room for more."""
         state = self._state
-        state.given_records += records - renewed_records
-        state.held_records += records - renewed_records
-        state.given_bytes += size - renewed_bytes
-        state.held_bytes += size - renewed_bytes
+        freed = -(-state.held_bytes // max(1, state.held_records))
+        if size > freed:
+            self._spend(0, size - freed)
+        elif 2 * size < freed:
+            state.held_bytes -= freed - size
+            self._report()
+        self.give(lease_id)
+        return size <= freed
+
+    def _spend(self, records: int, size: int) -> None:
+        state = self._state
+        state.given_records += records
+        state.held_records += records
+        state.given_bytes += size
+        state.held_bytes += size
         if self.is_pooled and not self._unused()[0]:
             self._report()
 
@@ -173,7 +216,7 @@ class AttachedConsumer:
         if self._renewal_index >= index:
             self._end_renewal()
 
-    def sync(self, applied_index: int, leased_records: int) -> None:
+    def sync(self, applied_index: int, leased_records: int, leases: Mapping[int, Lease]) -> None:
         """Takes the number of records that the session holds from the state machine."""
         while self._proposed and self._proposed[0][0] <= applied_index:
             self.proposed_records -= self._proposed.popleft()[1]
@@ -182,6 +225,8 @@ class AttachedConsumer:
         if self._renewal_index:
             self._end_renewal()
         state, held_records = self._state, leased_records + self.proposed_records
+        if self.reserve is not None:
+            held_records -= self.reserve.uncounted(leases)
         if held_records != state.held_records:
             # The sizes of single records are not known, so the average is used.
             state.held_bytes = state.held_bytes * held_records // max(1, state.held_records)

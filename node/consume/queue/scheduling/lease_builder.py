@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections import deque
+
 from node.consume.queue.scheduling.attached import AttachedConsumer
 from node.consume.queue.scheduling.batch_sizes import LOOKED_BYTES_MAX, BatchSizes
 from node.consume.queue.scheduling.consumers import ConsumerSelector
+from node.consume.queue.scheduling.lease_ahead import AHEAD_RECORDS_MAX
 from node.consume.queue.scheduling.messages import fits_whole
+from node.consume.queue.scheduling.reserve import Reserve
 from node.partition.offset_bits import first_bit, lowest, run_bits, runs
 from node.partition.queue_rows import Waiting, within
 from node.partition.queue_turn import Eviction, Selection
@@ -102,6 +106,39 @@ class LeaseBuilder:
         else:
             self.selected.append(Selection(session, lease_ms, row_id, bits))
         return bits
+
+    def lease_reserves(
+        self,
+        reserves: deque[tuple[Reserve, AttachedConsumer]],
+        stored: RecordRow,
+        source: int,
+        base_offset: int,
+        offered: int,
+    ) -> int:
+        """Leases the lowest offered bits to the reserves in turn, one record each, and returns
+        them. `source` is their waiting row, or 0. Reserves that can take no more are removed."""
+        sizes: dict[Reserve, int] = {}
+        rest = offered
+        # The last of the queue's capacity is left to consumers that have credit.
+        while rest and reserves and self.capacity > AHEAD_RECORDS_MAX and self.count < LEASES_MAX:
+            reserve, consumer = reserves[0]
+            if reserve not in sizes:
+                batch_bytes = self._sizes.whole(stored, consumer.limits)
+                if not fits_whole(batch_bytes, stored.record_count, consumer.limits):
+                    reserves.popleft()
+                    continue
+                sizes[reserve] = batch_bytes // stored.record_count
+            offset = base_offset + first_bit(rest)
+            rest &= rest - 1
+            reserve.proposed[offset] = sizes[reserve]
+            self.granted += (reserve.session, 0, source, offset, 1)
+            self.capacity -= 1
+            self.count += 1
+            if reserve.missing > 0:
+                reserves.rotate(-1)
+            else:
+                reserves.popleft()
+        return offered ^ rest
 
     def _fit(
         self, consumer: AttachedConsumer, stored: RecordRow, base_offset: int, bits: int

@@ -8,6 +8,7 @@ cursor ─► Classifier ─► waiting rows ─► delay, expiry, ─► tenant
 from __future__ import annotations
 
 import sys
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby, islice, starmap
@@ -25,10 +26,11 @@ from node.consume.queue.scheduling.consumers import ConsumerSelector, Supply
 from node.consume.queue.scheduling.lease_builder import LeaseBuilder
 from node.consume.queue.scheduling.length_limit import LengthLimit
 from node.consume.queue.scheduling.pending_appends import PendingAppends, ProposedAppend
+from node.consume.queue.scheduling.reserve import Reserve
 from node.consume.queue.scheduling.suspects import IsolatedConsumers, SuspectPolicy
 from node.metadata.topics.subscription_settings import QueueRules, QueueSettings
 from node.partition.commands import DEAD_LETTERS_MAX, QUEUE_ROWS_MAX, Append
-from node.partition.offset_bits import first_bit, lowest
+from node.partition.offset_bits import first_bit, lowest, run_bits
 from node.partition.queue import Queue
 from node.partition.queue_turn import Eviction, GrantsAhead, RecordGroup, Selection, Sorting
 from node.produce.overflow import Overflow
@@ -148,11 +150,13 @@ class LeaseScheduler:
         settled: Sequence[int] = (),
         late_acks: Mapping[int, int] | None = None,
         is_reclaiming: bool = False,
+        reserves: Sequence[tuple[Reserve, AttachedConsumer]] = (),
     ) -> TurnPlan:
         """Plans the entry at `index`, which also carries the acknowledgements in `settled`.
 
         `late_acks` has the bits that these take from waiting rows. An entry that `is_reclaiming`
-        records leases none, because the policies have yet to see its effect.
+        records leases none, because the policies have yet to see its effect. `reserves` get what
+        the consumers' credit leaves.
         """
         queue, machine = self._queue, self._store.machine
         backlog = self._current_backlog(settings)
@@ -175,7 +179,7 @@ class LeaseScheduler:
                 new_records -= machine.compacted.above(queue.cursor)[0]
                 available = backlog.ready.records + new_records
                 leases = self._lease_builder(consumers, settings, index, available)
-                self._fill_plan(leases, now_ms, settings, late_acks)
+                self._fill_plan(leases, now_ms, settings, late_acks, deque(reserves))
             plan.is_partial |= bool(plan.sorted) or backlog.has_work or is_reclaiming
             plan.has_more_work |= plan.is_partial
         except (CorruptRow, CorruptEntry) as error:
@@ -271,6 +275,7 @@ class LeaseScheduler:
         now_ms: int,
         settings: QueueSettings,
         late_acks: Mapping[int, int],
+        reserves: deque[tuple[Reserve, AttachedConsumer]],
     ) -> None:
         queue, backlog, plan = self._queue, self.backlog, self.plan
         end = self._store.machine.next_offset
@@ -281,11 +286,15 @@ class LeaseScheduler:
             self._lease_suspects(leases, now_ms)
         if (rules := settings.rules) is None or self._enforce(rules, leases, late_acks):
             self._lease_ready(leases)
+            if reserves and self._may_reserve(leases):
+                self._reserve_ready(leases, reserves)
         self._promote(now_ms)
         position = queue.cursor
         if position < end:
             plan.has_more_work |= not backlog.classifier.scan_ahead() and bool(queue.sessions)
             position = self._advance_cursor(leases, now_ms)
+            if reserves and plan.plain_records and not backlog.ready and self._may_reserve(leases):
+                position = self._reserve_new(leases, reserves, position)
         self._lease_suspects(leases, now_ms)
         plan.has_more_work |= leases.is_full or bool(plan.dropped)
         is_drained = not (backlog.ready or backlog.suspects or plan.sorted or backlog.key_order)
@@ -383,6 +392,47 @@ class LeaseScheduler:
                 backlog.oversized.add(row_id, place, leases.consumers)
                 ready.put(row_id, row, bits ^ 1 << place)
                 self.plan.is_partial = True  # the unused credit may fit other oversized records
+
+    def _may_reserve(self, leases: LeaseBuilder) -> bool:
+        """Selections are applied after ranges, so they would get higher ids than the reserves."""
+        if leases.consumers or leases.consumers.priority_min or leases.selected:
+            return False
+        return not (self.isolation.is_active or self.backlog.suspects)
+
+    def _reserve_ready(
+        self, leases: LeaseBuilder, reserves: deque[tuple[Reserve, AttachedConsumer]]
+    ) -> None:
+        """Stops at a record that is urgent or was delivered before, which waits for credit."""
+        ready = self.backlog.ready
+        while ready and reserves and not any(ready.records_by_priority):
+            row_id, bits, records_max = ready.next()
+            row = self._queue.waiting[row_id]
+            if row.history.delivery_count or not self.backlog.expiry.eligible(row_id, row):
+                return
+            stored = self._reader.find(row.base_offset + first_bit(bits))
+            offered = lowest(bits, records_max) & run_bits(0, stored.next_offset - row.base_offset)
+            leased = leases.lease_reserves(reserves, stored, row_id, row.base_offset, offered)
+            if not leased:
+                return
+            ready.take(row_id, leased)
+            self.plan.leased_rows[row_id] = None
+
+    def _reserve_new(
+        self, leases: LeaseBuilder, reserves: deque[tuple[Reserve, AttachedConsumer]], position: int
+    ) -> int:
+        """Reserves plain records from `position` on, and returns the offset after them."""
+        if self._store.machine.compacted:
+            return position
+        for stored in self._reader.scan(position):
+            if stored.base_offset > position or self.backlog.classifier.is_needed_for(stored):
+                break
+            offered = run_bits(0, stored.next_offset - position)
+            count = leases.lease_reserves(reserves, stored, 0, position, offered).bit_count()
+            position += count
+            self.plan.plain_records -= count
+            if position < stored.next_offset or not reserves:
+                break
+        return position
 
     def _lease_run(
         self, leases: LeaseBuilder, consumer: AttachedConsumer, head_row_id: int, head: int

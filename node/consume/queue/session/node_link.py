@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, Self
 
 from cluster.tasks import TaskGroup
+from node.consume.queue.leader.leader_link import LeaderLink
 from node.v1 import consume_pb2 as pb
 from quorumq.channel import CallFailed
 
@@ -42,10 +43,14 @@ class NodeLink:
         self._ended = ended
         self._requests: deque[pb.ConsumeLinkRequest] = deque()
         self._woken = asyncio.Event()
+        self._local: LeaderLink | None = None  # While it runs, it is called without a writer.
 
     def send(self, **request: Any) -> None:
-        self._requests.append(pb.ConsumeLinkRequest(**request))
-        self._woken.set()
+        if self._local is not None:
+            self._local.handle(pb.ConsumeLinkRequest(**request))
+        else:
+            self._requests.append(pb.ConsumeLinkRequest(**request))
+            self._woken.set()
 
     async def run(self) -> None:
         """Returns when the stream ends."""
@@ -58,6 +63,7 @@ class NodeLink:
         except CallFailed as failure:
             logger.info("consuming from node %d: %s", self.node_id, failure)
         finally:
+            self._local = None
             self._stream.cancel()
             self._ended(self)
 
@@ -65,5 +71,8 @@ class NodeLink:
         while True:
             while self._requests:
                 await self._stream.write(self._requests.popleft())
+            if isinstance(self._stream, LeaderLink):
+                self._local = self._stream
+                return
             self._woken.clear()
             await self._woken.wait()

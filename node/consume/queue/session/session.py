@@ -296,7 +296,7 @@ class ConsumeSession:
 
     def _settled(self, number: int, plan: SettlementPlan) -> None:
         settle_id = self._settles.pop(number).settle_id
-        self._stream.send(settled=pb.Settled(settle_id=settle_id, results=plan.results))
+        self._stream.send_settled(pb.Settled(settle_id=settle_id, results=plan.results))
         self._answered.set()
 
     async def _close(self) -> None:

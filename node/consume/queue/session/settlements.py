@@ -6,8 +6,10 @@ answers. There is one result for each range, in the order of the request.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from node.consume.queue.leader.registry import DispatcherRegistry
 from node.consume.queue.receipts import without_receipts
@@ -40,15 +42,13 @@ class _Round:
 
     partition: int
     request: own.SettleRequest
-    places: dict[str, list[int]] = field(
-        default_factory=lambda: {column: [] for column in _COLUMNS}
-    )
+    places: dict[str, list[int]] = field(default_factory=partial(defaultdict, list))
     named: set[int] = field(default_factory=set)  # leases
     whole: set[int] = field(default_factory=set)  # leases that are settled without ranges
 
     def in_order(self) -> list[int]:
         """Returns the indexes in the order of the leader's outcomes."""
-        return [place for column in _COLUMNS for place in self.places[column]]
+        return [place for column in _COLUMNS for place in self.places.get(column, ())]
 
     def must_end_before(self, settlement: pb.Settlement) -> bool:
         """Returns whether the settlement needs a new round, and otherwise registers it. One without
@@ -130,7 +130,7 @@ class SettlementForwarder:
             raise bad_request(
                 "settlements", f"{len(settlements)} given, 1 to {SETTLEMENTS_MAX} are allowed"
             )
-        ranges = sum(len(one.ranges) + len(one.receipts) for one in settlements)
+        ranges = sum([len(one.ranges) + len(one.receipts) for one in settlements])
         if ranges > RANGES_MAX:
             raise bad_request("settlements", f"have {ranges} ranges, {RANGES_MAX} are allowed")
         results: list[pb.SettlementResult] = []
@@ -212,7 +212,7 @@ def _add(
         raise bad_request(f"{name}.lease_id", f"{lease_id} is above 2^53-1")
     action = settlement.WhichOneof("action")
     column, more = _checked_action(settlement, action, name)
-    headers = _headers(settlement.dead_letter, name)
+    headers = _headers(settlement.dead_letter, name) if action == "dead_letter" else b""
     has_ranges = settlement.ranges and action != "extend"  # an extension has a single result
     for first, count in _ranges(settlement, name) if has_ranges else [(0, 0)]:
         result = pb.SettlementResult(partition=current.partition, lease_id=lease_id)

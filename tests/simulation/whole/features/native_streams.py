@@ -16,7 +16,7 @@ async def produce(world, random, route):
         producer = await world.client.producer(route.key, delivery_timeout_ms=10_000).start()
         try:
             for batch in world.batches(random, route, "native stream", *ALL_OPTIONS):
-                await asyncio.gather(*(_send(world, producer, message) for message in batch))
+                await asyncio.gather(*(send(world, producer, message) for message in batch))
                 if producer.closed or any(one.met_full_queue for one in batch):
                     return
                 await world.pause(random)
@@ -24,7 +24,7 @@ async def produce(world, random, route):
             producer.abort()
 
 
-async def _send(world, producer, message):
+async def send(world, producer, message):
     options = RecordOptions(
         priority=message.priority, delay_ms=message.delay_ms or None, ttl_ms=message.ttl_ms or None
     )

@@ -1,0 +1,230 @@
+"""Checks what a leader leases ahead for native consumers with a small window."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from cluster import features
+from node.consume.queue.scheduling.lease_ahead import TICK_S
+from quorumq.v1 import messaging_pb2 as pb
+from tests.conformance.delivery_backends import ClusterBackend
+from tests.simulation.cluster import SimCluster
+from tests.simulation.consume.test_consuming_order import create_newest
+from tests.simulation.consuming_harness import SimConsumer, create_queue, settlement
+from tests.simulation.loop import run_simulation
+from tests.simulation.reading_harness import (
+    batch_of,
+    group_of,
+    leading_node,
+    play,
+    record,
+    store,
+    transfer_leadership,
+)
+
+JOB_S = 0.001
+
+
+class Worker(SimConsumer):
+    """Acknowledges whole leases without waiting for the answers, and checks its window of 1."""
+
+    def __init__(self, cluster: SimCluster, node_id: int, **opened) -> None:
+        super().__init__(cluster, node_id, window_records=1, session_timeout_ms=5_000, **opened)
+        self.done = 0
+        self._arrived = asyncio.Event()
+
+    def take(self, response: pb.ConsumeResponse) -> None:
+        super().take(response)
+        assert len(self.received) <= self.done + 1, "the window is exceeded"
+        self._arrived.set()
+
+    async def next_job(self) -> pb.Delivery:
+        async with asyncio.timeout(20):
+            while len(self.received) == self.done:
+                self._arrived.clear()
+                await self._arrived.wait()
+        return self.received[self.done]
+
+    async def work(self, jobs: int, **action) -> None:
+        for _ in range(jobs):
+            delivery = await self.next_job()
+            await asyncio.sleep(JOB_S)
+            self.done += 1
+            settle = pb.Settle(settle_id=self.done, settlements=[settlement(delivery, **action)])
+            await self.say(settle=settle)
+
+    async def hurry(self) -> None:
+        """Works until records are leased ahead, and then holds one."""
+        while queue_of(self.cluster).leased_records - self.done + len(self.settled) < 8:
+            await self.work(1)
+        await self.next_job()
+
+
+def queue_of(cluster: SimCluster):
+    (queue,) = cluster.leader(group_of(cluster)).store.machine.queues
+    return queue
+
+
+def waiting_histories(cluster: SimCluster) -> set[tuple[int, int]]:
+    histories = (row.history for row in queue_of(cluster).waiting.values())
+    return {(one.delivery_count, one.failed_attempts) for one in histories}
+
+
+async def fill(cluster: SimCluster, count: int, config=None, **fields) -> None:
+    await create_newest(cluster, **config or {})
+    await store(cluster, batch_of([record(b"job", **fields)] * count))
+
+
+def test_jobs_share_entries_and_a_stuck_worker_keeps_only_its_window() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        await fill(cluster, 500)
+        group = cluster.leader(group_of(cluster)).group
+        async with Worker(cluster, 1) as worker:
+            await worker.hurry()
+            index = group.last_index
+            await worker.work(100)
+            assert group.last_index - index < 25
+            await worker.hurry()
+            await asyncio.sleep(4 * TICK_S)
+            assert queue_of(cluster).leased_records == 1
+            assert waiting_histories(cluster) == {(0, 0)}
+            assert queue_of(cluster).settled.floor == len(worker.settled) == worker.done
+            await worker.hurry()
+            await worker.work(1, release=pb.Release())
+            assert worker.offsets()[: worker.done] == list(range(worker.done))
+            released = worker.done - 1
+            await worker.work(1)
+            assert worker.offsets()[released + 1] == released
+
+    play(scenario, nodes=1)
+
+
+def test_a_worker_that_dies_is_charged_only_for_the_record_that_it_had() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        await fill(cluster, 300, {"failed_attempts_max": 2, "count_every_delivery": True})
+        async with Worker(cluster, 1) as worker:
+            await worker.hurry()
+        await cluster.until(lambda: not queue_of(cluster).sessions, "the end of the session")
+        assert waiting_histories(cluster) == {(0, 0), (1, 1)}
+        charged = [row for row in queue_of(cluster).waiting.values() if row.history.delivery_count]
+        assert [(row.base_offset, row.bits) for row in charged] == [(worker.done, 1)]
+
+    play(scenario, nodes=1)
+
+
+def test_a_reserved_record_is_not_sent_after_its_expiry() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        await fill(cluster, 1_000, ttl_ms=2_000)
+        await asyncio.sleep(1.5)
+        now = cluster.leader(group_of(cluster)).store.stamp
+        async with Worker(cluster, 1) as worker:
+            await worker.hurry()
+            (expiry_ms,) = {one.history.expires_at_ms for one in queue_of(cluster).leases.values()}
+            while now().wall_time_ms < expiry_ms - 20:
+                await worker.work(1)
+            await worker.next_job()
+            assert queue_of(cluster).leased_records > 1
+            await asyncio.sleep((expiry_ms + 1 - now().wall_time_ms) / 1000)
+            await worker.work(1)
+            await asyncio.sleep(1)
+            assert len(worker.received) == worker.done
+            assert queue_of(cluster).dropped.ttl == 1_000 - worker.done
+
+    play(scenario, nodes=1)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("fault", ["transfer", "crash", "reconnect"])
+def test_the_window_and_the_order_hold_across_a_fault(fault: str) -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        await fill(cluster, 300)
+        leader = leading_node(cluster)
+        serving, other = (n for n, node in cluster.nodes.items() if node is not leader)
+        async with Worker(cluster, serving) as first:
+            await first.hurry()
+            if fault != "reconnect":
+                await (leader.crash() if fault == "crash" else transfer_leadership(cluster))
+                await first.work(40)
+            held = await first.next_job()
+        last = [pb.LastLease(partition=0, lease_id=held.lease_id)]
+        session_id = first.opened.session_id
+        async with Worker(cluster, other, session_id=session_id, last_lease_ids=last) as second:
+            second.received.append(held)
+            await asyncio.sleep(0.02)
+            await second.work(300 - first.done)
+            await cluster.until(lambda: queue_of(cluster).settled.floor == 300, "all are settled")
+        assert first.offsets()[:-1] + second.offsets() == list(range(300))
+        assert {one.ranges[0].delivery_count for one in second.received} == {1}
+
+    play(scenario)
+
+
+@pytest.mark.longer
+def test_nothing_is_reserved_while_a_node_could_not_inherit_it() -> None:
+    async def main(random) -> None:
+        cluster = SimCluster(random, nodes=3)
+        cluster.nodes[3].machine_version_max = features.LEASE_RESERVES - 1
+        await cluster.start()
+        await cluster.create_topic("default/t", partitions=1)
+        await fill(cluster, 100)
+        async with Worker(cluster, 1) as worker:
+            for _ in range(80):
+                await worker.work(1)
+                assert queue_of(cluster).leased_records <= 1
+        await cluster.close()
+
+    run_simulation(main, seed=1)
+
+
+def test_a_program_that_awaits_each_result_is_rarely_delayed() -> None:
+    async def scenario(cluster: SimCluster) -> None:
+        await fill(cluster, 150)
+        loop, waits = asyncio.get_running_loop(), []
+        client = await ClusterBackend(cluster).connect()
+        async with client, client.consumer("t", "q", window_records=1) as consumer:
+            for _ in range(150):
+                job = await anext(consumer)
+                await asyncio.sleep(JOB_S)
+                job.ack()
+                began = loop.time()
+                await job.settled()
+                waits.append(loop.time() - began)
+                assert queue_of(cluster).settled.floor > job.offset
+        assert 1 <= sum(wait > 0.015 for wait in waits) <= 3
+
+    play(scenario, nodes=1)
+
+
+@pytest.mark.longer
+@pytest.mark.parametrize("seed", range(1, 13))
+def test_fast_workers_do_each_job_once_while_connections_and_nodes_fail(seed: int) -> None:
+    partitions, jobs = 1 + seed % 2, 600
+    done: set[tuple[int, int]] = set()
+
+    async def work(backend: ClusterBackend, window: int) -> None:
+        random, client = backend.cluster.random, await backend.connect()
+        async with client, client.consumer("t", "q", window_records=window) as consumer:
+            while len(done) < jobs * partitions:
+                batch = await consumer.getmany(100, timeout_ms=500)
+                await asyncio.sleep(random.choice([0.004] * 150 + [0.3]))
+                assert len(batch) <= window
+                for job in batch:
+                    assert (job.partition, job.offset) not in done
+                    assert (job.delivery_count, job.failed_attempts) == (1, 0)
+                    done.add((job.partition, job.offset))
+                    job.ack()
+
+    async def scenario(cluster: SimCluster) -> None:
+        backend = ClusterBackend(cluster)
+        await create_queue(cluster, failed_attempts_max=2)
+        for partition in list(range(partitions)) * 6:
+            await store(cluster, batch_of([record(b"job")] * (jobs // 6)), partition=partition)
+        troubling = asyncio.ensure_future(backend.trouble(cluster.random))
+        async with asyncio.timeout(200):
+            await asyncio.gather(work(backend, 1), work(backend, 2))
+        troubling.cancel()
+        await asyncio.wait([troubling])
+
+    play(scenario, seed=seed, partitions=partitions)
