@@ -64,3 +64,4 @@ PENDING_REPLICATION: Final = 11  # Topics get their replicas when the cluster ha
 TIME_CORRECTION: Final = 11  # The wall time of a partition or the catalog can be set back.
 QUEUE_IDLE_MARKS: Final = 11  # A partition knows since when its queues have been unused.
 WORKERS: Final = 11  # A node can consist of several members.
+LEASE_RESERVES: Final = 11  # A new leader sends a session's missed leases only against credit.

@@ -113,14 +113,14 @@ def test_repeated_and_foreign_acks_do_not_widen_the_window() -> None:
 @pytest.mark.longer
 def test_a_job_moves_the_credit_of_one_idle_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     allows: list[own.Allow] = []
-    write = LeaderLink.write
+    handle = LeaderLink.handle
 
-    async def counting(link: LeaderLink, request: own.ConsumeLinkRequest) -> None:
+    def counting(link: LeaderLink, request: own.ConsumeLinkRequest) -> None:
         if request.HasField("allow"):
             allows.append(request.allow)
-        await write(link, request)
+        handle(link, request)
 
-    monkeypatch.setattr(LeaderLink, "write", counting)
+    monkeypatch.setattr(LeaderLink, "handle", counting)
 
     async def scenario(cluster: SimCluster) -> None:
         await create_newest(cluster)
