@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
 from pathlib import Path
 
+import pika
 import pytest
+from confluent_kafka import Producer
 
 from node import startup
 from node.local_cluster import LocalCluster
@@ -17,6 +20,7 @@ from quorumq.errors import QuorumqError
 from tests.integration import backups
 from tests.integration.http_client import HttpCaller
 from tests.integration.metrics import get, metrics
+from tests.integration.sqs_calls import SqsCalls
 from tests.integration.watching import ended, until_none
 
 PARTITIONS = 6
@@ -50,6 +54,7 @@ async def exit_code_of(node: LocalNode) -> int:
 
 
 @pytest.mark.longer
+@pytest.mark.timeout(300)
 async def test_a_worker_is_added_crashes_alone_and_retires() -> None:
     async with LocalCluster(1) as cluster:
         node = cluster.nodes[1]
@@ -186,3 +191,72 @@ async def test_workers_replicate_over_tls_and_a_removed_node_keeps_its_data() ->
         assert (node.data_dir / "workers/1/engine").exists()
     finally:
         await cluster.close()
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(600)
+async def test_other_brokers_clients_reach_all_workers() -> None:
+    cluster = LocalCluster(1, workers=2, sqs=True, amqp=True, kafka=True)
+    try:
+        await cluster.start(timeout_s=WITHIN_S)
+        node = cluster.nodes[1]
+        async with await connect(cluster.servers) as client:
+            await client.admin.create_topic("t", partitions=PARTITIONS)
+        await asyncio.to_thread(produce_with_kafka, cluster.kafka_bootstrap)
+        await assert_complete(cluster)
+
+        sqs = SqsCalls(node.sqs_url)  # Each call has a new connection, and so a random worker.
+        await sqs.call("CreateQueue", QueueName="q")
+        for value in map(bytes.decode, VALUES[:8]):
+            await sqs.on_queue("q", "SendMessage", MessageBody=value)
+            (message,) = (await sqs.on_queue("q", "ReceiveMessage", WaitTimeSeconds=20))["Messages"]
+            assert message["Body"] == value
+            await sqs.on_queue("q", "DeleteMessage", ReceiptHandle=message["ReceiptHandle"])
+
+        for value in VALUES[:8]:
+            assert await asyncio.to_thread(pass_through_amqp, node.amqp_url, value) == value
+    finally:
+        await cluster.close()
+
+
+def produce_with_kafka(bootstrap: str) -> None:
+    producer = Producer({"bootstrap.servers": bootstrap, "enable.idempotence": True})
+    assert set(producer.list_topics("t", timeout=WITHIN_S).brokers) == {1, 1_000_001}
+    for number, value in enumerate(VALUES):
+        producer.produce("t", value, partition=number % PARTITIONS)
+    assert producer.flush(WITHIN_S) == 0
+
+
+def pass_through_amqp(url: str, value: bytes) -> bytes:
+    """Sends a message from one connection to the exclusive queue of another."""
+    with (
+        pika.BlockingConnection(pika.URLParameters(url)) as owner,
+        pika.BlockingConnection(pika.URLParameters(url)) as sender,
+    ):
+        receiving, sending = owner.channel(), sender.channel()
+        queue = receiving.queue_declare("", exclusive=True).method.queue
+        sending.confirm_delivery()
+        sending.basic_publish("", queue, value, mandatory=True)
+        return next(receiving.consume(queue, inactivity_timeout=WITHIN_S))[2]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(600)
+async def test_workers_follow_their_node_out_of_a_cluster_founded_by_mistake() -> None:
+    async with LocalCluster(3, settings={"dead_after_ms": 1_000}) as cluster:
+        async with await connect(cluster.servers) as client:
+            await fill(client, replication_factor=3)
+        await cluster.stop()
+        node = cluster.nodes[1]
+        cluster.wipe(1)
+        node.settings |= {"workers": 2, "peers": f"1={node.peer_endpoint}"}
+        await cluster.restart(1, timeout_s=WITHIN_S)
+        for node_id in (2, 3):
+            await cluster.restart(node_id, wait=False)
+
+        async def is_astray() -> bool:
+            is_set_aside = (node.data_dir / "set-aside-1/worker-1").exists()
+            return not is_set_aside or (await get(node, "/readyz"))[0] != 200
+
+        await until_none(is_astray, within_s=2 * WITHIN_S)
+        await assert_complete(cluster)
