@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.group import Group
 from cluster.interfaces import CatchUpChunk, CatchUpRequest, PeerError
 from cluster.snapshot import CatchUpFetcher, CatchUpServer
@@ -101,12 +102,22 @@ def test_r10_senders_that_are_gone_hold_nobody_up() -> None:
         assert topic is not None
         await cluster.until(lambda: all(map(cluster.leader, topic.group_ids)), "leaders")
         await cluster.nodes[3].crash()
+        for producer_id in range(1, 5):  # a log is cut only by its second checkpoint
+            for group_id in topic.group_ids:
+                await Writer(cluster, group_id, producer_id).write(10)
+            await asyncio.sleep(0.2)
         for group_id in topic.group_ids:
-            await Writer(cluster, group_id, 1).write(40)
+            assert all(local.group.log.first_index > 5 for local in cluster.replicas(group_id))
         *of_one, of_two = topic.group_ids
         for group_id in of_one:
             await lead(cluster, cluster.nodes[1], group_id)
         await lead(cluster, cluster.nodes[2], of_two)
+
+        # Node 3 opens its replicas only once it hears from the controller's leader.
+        first, second = (b.cluster.host.groups[CONTROLLER_GROUP_ID] for b in cluster.brokers())
+        if second.is_leader:
+            second.transfer_leadership(first.replica_id)
+        await cluster.until(lambda: first.is_leader, "node 1 to lead the controller")
 
         cluster.network.partition([2], [3])
         cluster.network.faults.catch_up_break = 1.0
