@@ -34,7 +34,8 @@ async def test_metrics_are_shown_on_every_address(host: str) -> None:
 async def test_clients_are_served_on_every_address(host: str, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     server = grpc.aio.server()
-    await Node(NodeConfig(node_id=1, data_dir=tmp_path))._serve(server, f"{host}:{port}")
+    config = NodeConfig(node_id=1, data_dir=tmp_path, listen=f"{host}:{port}", advertise="a:1")
+    await Node(config)._serve(server)
     try:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
             await channel.channel_ready()
