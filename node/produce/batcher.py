@@ -39,6 +39,7 @@ _BAD_CONTENT = frozenset(
 # A batch's own refusal says more than a caller's timeout, so it must come first.
 _ANSWER_MARGIN_S = 0.01
 _DISK_RETRY_S = 0.5
+_GATHER_S_PER_CALL, _GATHER_S_MAX = 0.001, 0.01
 _CHECKED_AT_ONCE_MAX = 50  # records of a refused batch, in one turn of the event loop
 
 
@@ -108,6 +109,8 @@ class PartitionBatcher:
         self._sequence = 0
         self._records_max = RECORDS_MAX  # of the next batch
         self._is_waiting_for_disk = False
+        self._gathering: asyncio.Handle | None = None  # see `_gather`
+        self._expected = 0
         self._loop = asyncio.get_running_loop()
 
     def add(self, record: PendingRecord) -> None:
@@ -127,11 +130,24 @@ class PartitionBatcher:
 
     def flush(self) -> None:
         """Sends the waiting records now, unless they have to wait for an earlier batch."""
-        if not self._is_busy:
+        if self._gathering is not None and len(self._waiting) >= self._expected:
+            self._gathering.cancel()
+            self._advance()
+        elif not self._is_busy:
             self._advance()
 
+    def _gather(self, calls: int) -> None:
+        """Holds the next batch briefly, until as many calls wait as have just overlapped.
+
+        gRPC hands over one call every few turns of the event loop. Without this, a backlog of
+        calls would be stored almost one by one.
+        """
+        self._is_busy, self._expected = True, calls
+        wait_s = min(_GATHER_S_MAX, _GATHER_S_PER_CALL * calls)
+        self._gathering = self._loop.call_later(wait_s, self._advance)
+
     def _advance(self) -> None:
-        self._is_busy = True
+        self._is_busy, self._gathering = True, None
         while self._waiting:
             topic = self._catalog.topic(self._topic_number)
             if topic is None or topic.is_hidden:
@@ -307,7 +323,10 @@ class PartitionBatcher:
         for record, outcome in zip(records, _outcomes(response, records), strict=True):
             self._finish(record, outcome)
         self._rest()
-        if self._waiting:
+        calls = len(records) + len(self._waiting)
+        if self._producer_ids is None and 1 < calls <= RECORDS_MAX:
+            self._gather(calls)
+        elif self._waiting:
             self._is_busy = True
             self._loop.call_soon(self._advance)
 

@@ -28,7 +28,8 @@ from quorumq.v1.records_pb2 import Record
 SHARED_BYTES_MAX = 16 << 10
 # A caller with less time cannot afford to wait for the batch in flight.
 _PATIENCE_S_MIN = 0.1
-_RUN_CALLS_MAX, _RUN_S_MAX = 100, 0.05
+_RUN_CALLS_MAX, _RUN_S_MAX = 200, 0.2
+_RUNS_MAX = 1_000
 # A plain batch of one record begins with its count and the tag of its record list.
 _ONE_RECORD = b"\x10\x01\x22"
 
@@ -43,7 +44,6 @@ class _KeylessRun:
     partition: int
     ends_at: float
     calls: int = 0
-    unanswered: int = 0
 
 
 class UnaryProduce:
@@ -148,15 +148,16 @@ class UnaryProduce:
     def _join_run(self, topic: Topic) -> _KeylessRun:
         run, now = self._runs.get(topic.number), asyncio.get_running_loop().time()
         if run is None or run.calls >= _RUN_CALLS_MAX or now >= run.ends_at:
+            if len(self._runs) >= _RUNS_MAX:
+                self._runs.clear()
             partition = self._random.randrange(0, topic.partitions)
             run = self._runs[topic.number] = _KeylessRun(partition, now + _RUN_S_MAX)
         run.calls += 1
-        run.unanswered += 1
         return run
 
     def _leave_run(self, topic: Topic, run: _KeylessRun) -> None:
-        run.unanswered -= 1
-        if not run.unanswered and self._runs.get(topic.number) is run:
+        """Ends a run in which no calls have overlapped."""
+        if run.calls == 1 and self._runs.get(topic.number) is run:
             del self._runs[topic.number]
 
 
