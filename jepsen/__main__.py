@@ -45,6 +45,13 @@ def cli() -> None:
 )
 @click.option("--in-turn", is_flag=True, help="Inject one fault at a time, in rotation.")
 @click.option("--nodes", type=click.IntRange(1, 9), default=5, show_default=True)
+@click.option(
+    "--workers",
+    type=click.IntRange(1, 32),
+    default=1,
+    show_default=True,
+    help="Worker processes per node.",
+)
 @click.option("--seconds", type=click.FloatRange(min=1), default=60.0, show_default=True)
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option(
@@ -71,6 +78,7 @@ def run_command(
     nemesis: str,
     in_turn: bool,
     nodes: int,
+    workers: int,
     seconds: float,
     seed: int,
     client: str,
@@ -91,6 +99,7 @@ def run_command(
         seed=seed,
         in_turn=in_turn,
         nodes=nodes,
+        workers=workers,
         settings=dict(setting.split("=", 1) for setting in settings),
         workload_options=WorkloadOptions(
             client=client,

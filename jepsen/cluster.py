@@ -7,13 +7,17 @@ network, its folder and its environment.
 from __future__ import annotations
 
 import asyncio
+import os
+import re
 import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import quorumq
+from jepsen import processes
 from jepsen.access import PLAINTEXT
 from jepsen.disk import FaultyDisk
 from jepsen.hosts import Hosts, address_of
@@ -24,6 +28,8 @@ STOP_TIMEOUT_S = 30.0
 _LOOK_S = 0.05
 _LAST_LINES = 15
 _KAFKA_PORT = 9092
+_WORKER_PORT = 9420
+_WORKER_RESTART = re.compile(r"worker \d+(?! was killed by signal 9;)[ :].*?(?=; it restarts in )")
 _PORTS = {"listen": 9400, "peer_listen": 9500, "metrics_listen": 9600}
 
 
@@ -60,6 +66,16 @@ class TestedNode:
         return str(self.settings["metrics_listen"])
 
     @property
+    def workers(self) -> int:
+        return int(str(self.settings.get("workers", 1)))
+
+    def endpoint_of(self, worker: int) -> str:
+        """Returns a client address that only this worker serves."""
+        if self.workers == 1:
+            return self.endpoint
+        return f"{address_of(self.node_id)}:{_WORKER_PORT + worker}"
+
+    @property
     def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
@@ -92,29 +108,47 @@ class TestedNode:
         self.is_wanted = True
 
     def kill(self) -> None:
-        """SIGKILL, if it runs; returns when the process is gone."""
+        """SIGKILL, if it runs; returns when the process and its workers are gone."""
         self.is_wanted = False
         if self._process is not None:
-            self._process.kill()
+            self.signal_all(signal.SIGKILL)
             self._process.wait()
+            if self.workers > 1:
+                processes.wait_until_ended(self.pid)
+
+    def kill_worker(self, worker: int) -> bool:
+        """Sends SIGKILL to one worker. Returns whether it was running."""
+        pid = processes.worker_pids(self.pid).get(worker) if self.is_running else None
+        if pid is not None:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+                return True
+        return False
+
+    def signal_all(self, number: signal.Signals) -> None:
+        """Signals the node and all of its workers at once, if it runs."""
+        if self.is_running:
+            os.killpg(self.pid, number)
+
+    def worker_crashes(self) -> list[str]:
+        """Returns why the supervisor restarted workers, except for those that got SIGKILL."""
+        return _WORKER_RESTART.findall(self.log_path.read_text(errors="replace"))
 
     def pause(self) -> None:
         """SIGSTOP."""
-        if self.is_running:
-            self._signal(signal.SIGSTOP)
+        self.signal_all(signal.SIGSTOP)
 
     def resume(self) -> None:
         """SIGCONT."""
-        if self.is_running:
-            self._signal(signal.SIGCONT)
+        self.signal_all(signal.SIGCONT)
 
     async def stop(self) -> None:
         """SIGTERM, and the graceful end."""
         self.is_wanted = False
         if not self.is_running:
             return
-        self._signal(signal.SIGTERM)
         assert self._process is not None
+        self._process.terminate()
         try:
             await asyncio.to_thread(self._process.wait, STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
@@ -135,10 +169,6 @@ class TestedNode:
     def last_words(self) -> str:
         lines = self.log_path.read_text(errors="replace").splitlines()[-_LAST_LINES:]
         return "\n".join([f"--- {self.log_path}", *lines])
-
-    def _signal(self, number: signal.Signals) -> None:
-        assert self._process is not None
-        self._process.send_signal(number)
 
 
 class TestedCluster:
@@ -169,6 +199,12 @@ class TestedCluster:
         """Gives each node a Kafka listener from its next start on."""
         for node_id, node in self.nodes.items():
             node.settings["kafka_listen"] = f"{address_of(node_id)}:{_KAFKA_PORT}"
+
+    def use_workers(self, count: int) -> None:
+        """Gives each node workers, and each of them a port through which to read its replicas."""
+        for node in self.nodes.values():
+            node.settings["workers"] = count
+            node.settings["worker_listen"] = node.endpoint_of(0)
 
     async def connect(self) -> quorumq.Client:
         """Connects as the workload's user."""

@@ -81,12 +81,14 @@ def write_report(run: Path) -> Path:
 def _head(about: dict[str, Any], verdict: RunVerdict) -> str:
     began = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(about["began_at_ms"] / 1000))
     faults = ", ".join(about["nemeses"]) or "no faults"
+    each = f" of {about['workers']} workers" if about.get("workers", 1) > 1 else ""
     return (
         f'<header class="{verdict.verdict}"><p class="verdict">{verdict.verdict}</p>'
         f"<h1>{escape(about['workload'])} <small>under</small> {escape(faults)}</h1>"
         f"<p>{_MEANINGS[verdict.verdict]}</p>"
-        f"<p>{about['nodes']} nodes, {about['seconds']:g} s of faults, client {about['client']}, "
-        f"seed {about['seed']}, commit {escape(about['commit'])}, {began}</p></header>"
+        f"<p>{about['nodes']} nodes{each}, {about['seconds']:g} s of faults, "
+        f"client {about['client']}, seed {about['seed']}, "
+        f"commit {escape(about['commit'])}, {began}</p></header>"
     )
 
 

@@ -43,6 +43,7 @@ class RunOptions:
     seconds: float
     seed: int
     nodes: int = 5
+    workers: int = 1  # per node
     settings: Mapping[str, str] = field(default_factory=dict)
     workload_options: WorkloadOptions = field(default_factory=WorkloadOptions)
     in_turn: bool = False  # one fault at a time
@@ -83,6 +84,8 @@ class _Run:
             folder=folder,
             settings=options.settings,
         )
+        if options.workers > 1:
+            self._cluster.use_workers(options.workers)
         if options.secure:
             security.require_security(self._cluster, program, folder / "data" / "tls")
         _tell(folder, {"began_at_ms": int(time.time() * 1000)})
@@ -117,6 +120,8 @@ class _Run:
                 await self._load()
                 for task in watching:
                     task.cancel()
+            for node_id, node in self._cluster.nodes.items():
+                self._failures += [f"on node {node_id}, {why}" for why in node.worker_crashes()]
             if self._failures:
                 raise NodeFailed("; ".join(self._failures))
         finally:
@@ -228,6 +233,7 @@ def _about(options: RunOptions) -> dict[str, object]:
         "nemeses": options.nemeses,
         "in_turn": options.in_turn,
         "nodes": options.nodes,
+        "workers": options.workers,
         "seconds": options.seconds,
         "seed": options.seed,
         "command": shlex.join(["python", "-m", "jepsen", *sys.argv[1:]]),

@@ -39,6 +39,7 @@ KAFKA = ("--client", "confluent-kafka")
 THREE_FAULTS, IN_TURN = "partition,kill:leaders,power-loss-all", "--in-turn"
 FIVE_REPLICAS = ("--replication-factor", "5")
 SOON_DEAD = ("--set", "dead_after_ms=3000")  # an empty node takes the place of the one before then
+WORKERS = ("--nodes=3", "--workers=2", "--partitions=6")
 SUITES = {
     # Every protocol meets faults once. Kafka and AMQP share the last run.
     "ci": (
@@ -87,6 +88,11 @@ SUITES = {
             Mix("amqp", "kill,partition", SECURE),
             Mix("log", "kill,partition", FIVE_REPLICAS),
             Mix("keys", "partition,pause"),
+            Mix(
+                "log,queue",
+                "kill-worker,kill,power-loss,power-loss-all",
+                (*WORKERS, IN_TURN, "--rate=600"),
+            ),
         ),
     ),
 }

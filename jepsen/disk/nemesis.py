@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 
 from jepsen import disk
@@ -61,8 +60,7 @@ class DiskNemesis(Nemesis):
         event loop waits."""
         nodes = [self.cluster.nodes[node_id] for node_id in node_ids]
         for node in nodes:
-            if node.is_running:
-                os.kill(node.pid, signal.SIGKILL)
+            node.signal_all(signal.SIGKILL)
         lost_bytes = 0
         for node in nodes:
             # One that waits for its disk ends when the disk does.

@@ -97,8 +97,8 @@ class CompactionWorkload(QueueWorkload):
         previous: set[object] = set()
         while True:
             contents: set[object] = {
-                (partition, *await self.replica_records(self.topic, partition, node, end))
-                for partition, node in replicas
+                (partition, *await self.replica_records(self.topic, partition, node, worker, end))
+                for partition, node, worker in replicas
                 if (end := ends.get(partition)) is not None
             }
             if contents == previous and len(contents) == len(ends):

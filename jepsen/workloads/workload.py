@@ -187,32 +187,39 @@ class Workload(ABC):
         replicas = await self.replicas_of(topic)
         await together(*(self._read_replica(topic, *replica, ends) for replica in replicas))
 
-    async def replicas_of(self, topic: str) -> list[tuple[int, int]]:
-        """Returns the partition and the node id of each replica."""
+    async def replicas_of(self, topic: str) -> list[tuple[int, int, int]]:
+        """Returns the partition, the node id and the worker of each replica."""
         async with await self.cluster.connect() as client:
             described = await client.admin.describe_topic(topic)
-        return [(p.partition, int(r.node_id)) for p in described.partitions for r in p.replicas]
+        return [
+            (p.partition, r.node_id, r.worker) for p in described.partitions for r in p.replicas
+        ]
 
     async def replica_records(
-        self, topic: str, partition: int, node_id: int, end: int
+        self, topic: str, partition: int, node_id: int, worker: int, end: int
     ) -> list[tuple[int, bytes]]:
         """Reads one replica without recording it. Raises TimeoutError."""
         node, access = self.cluster.nodes[node_id], self.cluster.access
         return await retry(
             lambda: read_local_replica(
-                node.endpoint, node.metrics_endpoint, topic, partition, end, access=access
+                node.endpoint_of(worker),
+                node.metrics_endpoint,
+                topic,
+                partition,
+                end,
+                access=access,
             )
         )
 
     async def _read_replica(
-        self, topic: str, partition: int, node_id: int, ends: dict[int, int]
+        self, topic: str, partition: int, node_id: int, worker: int, ends: dict[int, int]
     ) -> None:
         where = {"topic": topic, "partition": partition, "node": node_id}
 
         async def read() -> object:
             if partition not in ends:
                 raise TimeoutError("no leader reported the end of the partition")
-            found = await self.replica_records(topic, partition, node_id, ends[partition])
+            found = await self.replica_records(topic, partition, node_id, worker, ends[partition])
             return {**where, "records": [[offset, int(value)] for offset, value in found]}
 
         with suppress(ProcessEnded):  # the history says so, and the others say more
