@@ -64,6 +64,7 @@ class Authenticator:
         self._failed_passwords = FailedLogins()
         self._failed_proofs = FailedLogins()
         self._failed_tokens = FailedLogins()
+        self.failed_logins = (self._failed_passwords, self._failed_proofs, self._failed_tokens)
         self.root_token = RootToken(options.root_token_file)
         # One slow check runs at a time, so that a burst of guesses sees the failures before it.
         self._hashing = asyncio.Lock()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 
@@ -15,6 +15,7 @@ USER_FAILURES_BURST, USER_FAILURES_PER_S = 10, 1
 HOST_FAILURES_BURST, HOST_FAILURES_PER_S = 50, 5
 TURN_WAIT_S_MAX = 5.0
 _BUCKETS_MAX = 20_000
+_USER_LENGTH_MAX = 200
 
 
 @dataclass(slots=True)
@@ -30,6 +31,8 @@ class FailedLogins:
     """
 
     def __init__(self) -> None:
+        # On a node with several workers, this passes the host and user on to the others.
+        self.on_failure: Callable[[str, str], None] | None = None
         self._buckets: OrderedDict[tuple[str, str | None], TokenBucket] = OrderedDict()
         self._lines: dict[tuple[str, str | None], _WaitingLine] = {}
 
@@ -90,6 +93,12 @@ class FailedLogins:
         return max((bucket.wait_s(1) for bucket in buckets if bucket is not None), default=0.0)
 
     def _record(self, host: str, user: str) -> None:
+        self.count(host, user)
+        if self.on_failure is not None:
+            self.on_failure(host, user[:_USER_LENGTH_MAX])
+
+    def count(self, host: str, user: str) -> None:
+        """Counts a failure on this worker alone."""
         for key in _keys(host, user):
             if key not in self._buckets:
                 self._buckets[key] = (
@@ -104,7 +113,7 @@ class FailedLogins:
 
 
 def _keys(host: str, user: str) -> tuple[tuple[str, str | None], ...]:
-    return (host, user[:200]), (host, None)
+    return (host, user[:_USER_LENGTH_MAX]), (host, None)
 
 
 def _too_many(wait_s: float) -> RequestRefused:

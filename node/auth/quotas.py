@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from enum import StrEnum
 
 from node.auth.permissions import Principal
@@ -24,23 +24,45 @@ class Traffic(StrEnum):
 
 
 class PrincipalQuotas:
-    """Meters each principal's traffic. A burst of one second's worth passes without delay."""
+    """Meters each principal's traffic. A burst of one second's worth passes without delay.
+
+    On a node with several workers, SharedLimits sets `on_charge` and `claim_slot`. A further
+    connection then needs one of this worker's `spare_slots`, and leaves one when it ends.
+    """
 
     def __init__(self, catalog: SecurityTables, counters: NodeCounters) -> None:
         self._catalog = catalog
         self._counters = counters
         self._buckets: dict[tuple[str, Traffic], TokenBucket] = {}
         self._calls: dict[str, Counter[str]] = {}  # by principal and connection
+        self.on_charge: Callable[[str, Traffic, int], None] | None = None
+        self.claim_slot: Callable[[str, int], Awaitable[None]] | None = None
+        self.spare_slots = Counter[str]()  # by principal
+
+    async def prepare_entry(self, principal: Principal, connection_id: str) -> None:
+        """Claims a slot from the other workers if `enter`, which must follow at once, needs one."""
+        name, limit = principal.name, self._limit(principal, "connections_max")
+        is_new = connection_id not in self._calls.get(name, ())
+        lacks_slot = is_new and not self.spare_slots[name] and self.connection_count(name) < limit
+        if lacks_slot and self.claim_slot is not None:
+            await self.claim_slot(name, limit)
+
+    def connection_count(self, principal: str) -> int:
+        return len(self._calls.get(principal, ()))
 
     def enter(self, principal: Principal, connection_id: str) -> None:
         """Counts a call until `leave`. Raises RequestRefused THROTTLED for an excess connection."""
-        calls = self._calls.setdefault(principal.name, Counter())
+        calls = self._calls.get(principal.name) or Counter()
         if connection_id not in calls:
             limit = self._limit(principal, "connections_max")
-            if 0 < limit <= len(calls):
+            needs_slot = limit > 0 and self.claim_slot is not None
+            if 0 < limit <= len(calls) or (needs_slot and not self.spare_slots[principal.name]):
                 self._counters.quota_throttled_requests += 1
                 text = f"{principal.name} has reached its quota of {limit} connections to this node"
                 raise throttled(text, 1.0, ("connections_max", limit))
+            if needs_slot:
+                self.spare_slots[principal.name] -= 1
+            self._calls[principal.name] = calls
         calls[connection_id] += 1
 
     def leave(self, principal: Principal, connection_id: str) -> None:
@@ -48,6 +70,8 @@ class PrincipalQuotas:
         calls[connection_id] -= 1
         if not calls[connection_id]:
             del calls[connection_id]
+            if self.claim_slot is not None and self._limit(principal, "connections_max"):
+                self.spare_slots[principal.name] += 1
             if not calls:
                 del self._calls[principal.name]
 
@@ -62,7 +86,12 @@ class PrincipalQuotas:
 
     def charge(self, principal: Principal, traffic: Traffic, size: int) -> None:
         if (bucket := self._bucket(principal, traffic)) is not None:
-            bucket.take(size)
+            self._take(bucket, principal, traffic, size)
+
+    def charge_reported(self, principal: str, traffic: Traffic, size: int) -> None:
+        """Charges traffic that has passed through another worker of this node."""
+        if rate := self._configured(principal, traffic):
+            self._bucket_at(principal, traffic, rate).take(size)
 
     def wait_s(self, principal: Principal, traffic: Traffic) -> float:
         bucket = self._bucket(principal, traffic)
@@ -81,7 +110,7 @@ class PrincipalQuotas:
         if bucket is None:
             return
         debt = -bucket.level
-        bucket.take(size)
+        self._take(bucket, principal, traffic, size)
         self._counters.quota_throttled_requests += debt > 0
         try:
             while debt > 0 and self._bucket(principal, traffic) is bucket:
@@ -89,27 +118,36 @@ class PrincipalQuotas:
                 debt -= _PAUSE_STEP_S * bucket.rate
                 yield step_s
         except GeneratorExit:
-            bucket.take(-size)
+            self._take(bucket, principal, traffic, -size)
             raise
 
     def forget_idle(self) -> None:
-        """Drops the buckets that equal new ones."""
+        """Drops buckets that equal new ones, and spare slots, whose quota may have changed."""
+        self.spare_slots.clear()
         self._buckets = {key: bucket for key, bucket in self._buckets.items() if not bucket.is_full}
+
+    def _take(self, bucket: TokenBucket, principal: Principal, traffic: Traffic, size: int) -> None:
+        bucket.take(size)
+        if self.on_charge is not None:
+            self.on_charge(principal.name, traffic, size)
 
     def _bucket(self, principal: Principal, traffic: Traffic) -> TokenBucket | None:
         rate = self._limit(principal, traffic)
-        if not rate:
-            return None
-        bucket = self._buckets.get((principal.name, traffic))
+        return self._bucket_at(principal.name, traffic, rate) if rate else None
+
+    def _bucket_at(self, principal: str, traffic: Traffic, rate: int) -> TokenBucket:
+        bucket = self._buckets.get((principal, traffic))
         if bucket is None:
-            bucket = self._buckets[principal.name, traffic] = TokenBucket(rate, rate)
+            bucket = self._buckets[principal, traffic] = TokenBucket(rate, rate)
         bucket.rate = bucket.burst = rate
         return bucket
 
     def _limit(self, principal: Principal, name: str) -> int:
-        if not principal.is_unrestricted:
-            for key in (principal.name, DEFAULT_PRINCIPAL):
-                quota = self._catalog.quotas.get((key, ""))
-                if quota is not None and (limit := int(getattr(quota, name))):
-                    return limit
+        return 0 if principal.is_unrestricted else self._configured(principal.name, name)
+
+    def _configured(self, principal: str, name: str) -> int:
+        for key in (principal, DEFAULT_PRINCIPAL):
+            quota = self._catalog.quotas.get((key, ""))
+            if quota is not None and (limit := int(getattr(quota, name))):
+                return limit
         return 0

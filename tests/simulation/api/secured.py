@@ -124,16 +124,16 @@ class Secured:
             await asyncio.wait([task])
 
 
-def secured(scenario=None, *, mode=AuthMode.REQUIRED):
+def secured(scenario=None, *, mode=AuthMode.REQUIRED, workers=1):
     """Runs `scenario(Secured)` with the topic shop/jobs and its queues `queue` and `other`."""
     if scenario is None:
-        return lambda scenario: secured(scenario, mode=mode)
+        return lambda scenario: secured(scenario, mode=mode, workers=workers)
 
     async def main(random):
         with tempfile.TemporaryDirectory() as name:
             folder = Path(name)
             (folder / "root.token").write_text(ROOT_TOKEN)
-            cluster = SimCluster(random, nodes=3)
+            cluster = SimCluster(random, nodes=3, workers=workers)
             cluster.service_options = ServiceOptions(
                 security=SecurityOptions(
                     mode=mode, root_token_file=folder / "root.token", audit_file=folder / "audit"
