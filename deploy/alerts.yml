@@ -30,11 +30,23 @@ groups:
         annotations:
           summary: "Prometheus knows no quorumq node, so no other alert can fire."
       - alert: QuorumqNotReady
-        expr: quorumq_ready == 0
+        # While another of its workers is ready, QuorumqWorkerDown fires instead.
+        expr: quorumq_ready == 0 unless on (job, instance) quorumq_worker_ready == 1
         for: 1m
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} sees no leader of the controller, or is stopping."
+      - alert: QuorumqWorkerDown
+        expr: quorumq_worker_ready == 0 and on (job, instance) quorumq_worker_ready == 1 and on (job, instance) quorumq_ready == 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Worker {{ $labels.worker }} of {{ $labels.instance }} is not ready, although others of that node are. See the node's log."
+      - alert: QuorumqWorkerRestarted
+        expr: increase(quorumq_worker_restarts_total[1h]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "Worker {{ $labels.worker }} of {{ $labels.instance }} ended unexpectedly and was restarted. See the node's log, and check its memory."
       - alert: QuorumqNoLeader
         # The least of what the nodes see: one that is cut off knows no leaders.
         expr: min by (job, topic) (quorumq_topic_leaderless_partitions) > 0

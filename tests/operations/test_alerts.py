@@ -20,6 +20,7 @@ DAY_S = 86_400
 
 JOB = {"job": "quorumq"}
 NODE = {**JOB, "instance": "a"}
+WORKER = {**NODE, "worker": "1"}
 TOPIC = {**JOB, "topic": "orders"}
 SUBSCRIPTION = {**TOPIC, "subscription": "billing"}
 
@@ -80,7 +81,27 @@ CASES = {
     "QuorumqForeignNode": gauge("quorumq_peer_foreign", 1, 1, 0, labels={**JOB, "peer_id": "3"}),
     "QuorumqFragileTopics": gauge("quorumq_fragile_topics", 60, 2, 0, "2", JOB),
     "QuorumqNoTargets": AlertCase(6, [("up", NODE, "1 stale", "0x200")], {}),
-    "QuorumqNotReady": gauge("quorumq_ready", 1, 0, 1),
+    "QuorumqNotReady": AlertCase(
+        1,
+        [
+            ("quorumq_ready", NODE, "0x200", "1x200"),
+            ("quorumq_ready", {**JOB, **SECOND_NODE}, "0x200", "0x200"),
+            ("quorumq_worker_ready", {**WORKER, **SECOND_NODE}, "1x200", "1x200"),
+        ],
+    ),
+    # A node whose workers are all unready has one problem, which is not that of a worker.
+    "QuorumqWorkerDown": AlertCase(
+        1,
+        [
+            ("quorumq_ready", NODE, "0x200", "0x200"),
+            ("quorumq_worker_ready", {**NODE, "worker": "0"}, "1x200", "0x200"),
+            ("quorumq_worker_ready", WORKER, "0x200", "0x200"),
+        ],
+        WORKER,
+    ),
+    "QuorumqWorkerRestarted": AlertCase(
+        71, [("quorumq_worker_restarts_total", WORKER, "0x70 1x100", "2x70 0x100")], WORKER
+    ),
     # Neither one isolated node nor a healthy topic of the same name elsewhere may decide.
     "QuorumqNoLeader": AlertCase(
         1,

@@ -204,6 +204,45 @@ async def test_the_chart_opens_a_protocol_port_only_on_request(tmp_path, name, p
     assert {"name": name, "port": port, "targetPort": name} in ports
 
 
+async def test_the_chart_gives_each_worker_resources_and_ports(tmp_path):
+    def container_of(values):
+        text = succeeded(helm_offline(tmp_path, "template", CHART, f"--set={values}"))
+        (found,) = [one for one in yaml.safe_load_all(text) if one["kind"] == "StatefulSet"]
+        (container,) = found["spec"]["template"]["spec"]["containers"]
+        return container, {one["name"]: one.get("value") for one in container["env"]}
+
+    container, variables = container_of("workers=3,kafka.enabled=true,resources.limits.cpu=1500m")
+    assert container["resources"] == {
+        "requests": {"cpu": "3", "memory": "3Gi"},
+        "limits": {"cpu": "4500m"},
+    }
+    ports = {port["containerPort"] for port in container["ports"]}
+    assert ports == {9400, 9410, 9411, 9412, 9480, 9500, 9600, 9092, 9093, 9094}
+    own = {"node_id": 1, "advertise": "a:9400", "peer_advertise": "a:9500"}
+    node = config.load(own, variables | {"QUORUMQ_ADVERTISE": ""})
+    last = node.for_worker(node.workers - 1)
+    assert (last.worker_advertise, last.kafka_advertise) == ("a:9412", "a:9094")
+
+    _, variables = container_of("workers=2,settings.advertise=mq.example:9400")
+    assert "QUORUMQ_WORKER_LISTEN" not in variables
+    container, variables = container_of("workers=null")
+    assert container["resources"] == {"requests": {"cpu": "1", "memory": "1Gi"}}
+    assert "QUORUMQ_WORKERS" not in variables
+
+
+@pytest.mark.parametrize("with_kafka", [False, True])
+async def test_compose_publishes_the_kafka_port_of_each_worker(with_kafka):
+    names = ["compose.yaml", *["compose.kafka.yaml"] * with_kafka, "compose.workers.yaml"]
+    files = [yaml.safe_load((ROOT / "deploy" / name).read_text())["services"] for name in names]
+    for name in files[0]:
+        variables = {k: v for file in files for k, v in file[name]["environment"].items()}
+        node = config.load({"data_dir": "data"}, variables)
+        assert node.workers == 2
+        for worker in map(node.for_worker, range(node.workers * with_kafka)):
+            port = worker.kafka_listen.rpartition(":")[2]
+            assert f"{worker.kafka_advertise}:{port}" in files[-1][name]["ports"]
+
+
 async def test_the_chart_passes_delays_and_proxies_to_the_node(tmp_path):
     values = [
         "--set=shutdownDelaySeconds=null",  # as after `--reuse-values` from an older chart

@@ -3,6 +3,9 @@
 # Number of nodes. Pod NAME-1 is node 1. Remove a node from the cluster before lowering this.
 replicas: 3
 
+# Worker processes per node, 1 to 32. Each uses one core. See docs/operate/workers.md.
+workers: 1
+
 image:
   # No image is published. Build the Dockerfile and push the result to your registry.
   repository: quorumq
@@ -45,7 +48,8 @@ http:
 sqs:
   enabled: false
 
-# The Kafka protocol, on port 9092 of the Service and of each pod. `settings` takes kafka_advertise.
+# The Kafka protocol, on port 9092 of the Service and of each pod, where each further worker takes
+# the next port. `settings` takes kafka_advertise.
 kafka:
   enabled: false
 
@@ -74,7 +78,8 @@ extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 
-# A node uses one core. A CPU limit would stall its event loop and cause elections.
+# For one worker: the pod gets `workers` times the CPU and memory. A CPU limit would stall the event
+# loops and cause elections.
 resources:
   requests:
     cpu: "1"

@@ -26,6 +26,27 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{ include "quorumq.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
+{{/* After `helm upgrade --reuse-values` from an older chart, `workers` may be missing. */}}
+{{- define "quorumq.workers" -}}
+{{ .Values.workers | default 1 | int }}
+{{- end }}
+
+{{/* The container's resources, which are those of one worker times the number of workers. */}}
+{{- define "quorumq.resources" -}}
+{{- $resources := deepCopy (.Values.resources | default dict) }}
+{{- $workers := include "quorumq.workers" . | int }}
+{{- range $amounts := list $resources.requests $resources.limits }}
+  {{- range $name, $amount := $amounts }}
+    {{- if and (gt $workers 1) $amount (has $name (list "cpu" "memory")) }}
+      {{- $number := regexFind "^[0-9.]+" (toString $amount) }}
+      {{- $total := regexReplaceAll "\\.?0*$" (mulf $number $workers | printf "%.9f") "" }}
+      {{- $_ := set $amounts $name (print $total (trimPrefix $number (toString $amount))) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- toYaml $resources }}
+{{- end }}
+
 {{/* The settings that the chart determines. Kubernetes expands $(NAME). */}}
 {{- define "quorumq.settings" -}}
 {{- $pod := printf "%s-$(QUORUMQ_NODE_ID).%s" (include "quorumq.name" .) (include "quorumq.podDomain" .) -}}
@@ -37,6 +58,13 @@ metrics_listen: "{{ .Values.listenHost }}:9600"
 {{- /* Unlike minReadySeconds, this also delays evictions, and updates of parallel pods. */}}
 ready_delay_ms: "{{ int .Values.readinessDelaySeconds }}s"
 shutdown_delay_ms: "{{ ternary (int .Values.shutdownDelaySeconds) 5 (hasKey .Values "shutdownDelaySeconds") }}s"
+{{- if ne (include "quorumq.workers" .) "1" }}
+workers: {{ include "quorumq.workers" . | quote }}
+{{- /* Another advertised address may lead to no port but 9400. */}}
+{{- if not (.Values.settings).advertise }}
+worker_listen: "{{ .Values.listenHost }}:9410"
+{{- end }}
+{{- end }}
 {{- with (.Values.proxyProtocol).networks }}
 proxy_protocol_networks: {{ join "," . | quote }}
 proxy_protocol_optional: {{ $.Values.proxyProtocol.optional | default false | quote }}

@@ -1,7 +1,7 @@
 {{- /* Rejects mistakes that would otherwise appear as crashing pods. Renders nothing. */ -}}
 {{- $managed := include "quorumq.settings" . | fromYaml }}
 {{- range $name, $_ := .Values.settings }}
-  {{- if and (ne $name "advertise") (or (hasKey $managed $name) (hasPrefix "tls_" $name) (has $name (list "node_id" "peers" "peer_advertise" "zone"))) }}
+  {{- if and (ne $name "advertise") (or (hasKey $managed $name) (hasPrefix "tls_" $name) (has $name (list "node_id" "peers" "peer_advertise" "workers" "zone"))) }}
     {{- fail (printf "settings.%s is determined by the chart and cannot be set" $name) }}
   {{- end }}
 {{- end }}

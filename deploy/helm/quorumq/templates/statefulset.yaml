@@ -1,4 +1,5 @@
 {{- $name := include "quorumq.name" . }}
+{{- $workers := include "quorumq.workers" . | int }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -91,6 +92,11 @@ spec:
             - {name: client, containerPort: 9400}
             - {name: peer, containerPort: 9500}
             - {name: metrics, containerPort: 9600}
+            {{- if hasKey (include "quorumq.settings" . | fromYaml) "worker_listen" }}
+            {{- range until $workers }}
+            - {name: worker-{{ . }}, containerPort: {{ add 9410 . }}}
+            {{- end }}
+            {{- end }}
             {{- if .Values.http.enabled }}
             - {name: console, containerPort: 9480}
             {{- end }}
@@ -99,6 +105,9 @@ spec:
             {{- end }}
             {{- if (.Values.kafka).enabled }}
             - {name: kafka, containerPort: 9092}
+            {{- range untilStep 1 $workers 1 }}
+            - {name: kafka-{{ . }}, containerPort: {{ add 9092 . }}}
+            {{- end }}
             {{- end }}
             {{- if (.Values.amqp).enabled }}
             - {name: amqp, containerPort: 5672}
@@ -126,7 +135,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 3
           terminationMessagePolicy: FallbackToLogsOnError
-          resources: {{- toYaml .Values.resources | nindent 12 }}
+          resources: {{- include "quorumq.resources" . | nindent 12 }}
           securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
           # Files mounted with subPath are never updated, so a renewed certificate would not load.
           volumeMounts:
