@@ -32,6 +32,7 @@ from node.auth.logins import LoginStore
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.options import SecurityOptions
 from node.auth.service import SecurityAdmin
+from node.auth.shared_limits import SharedLimits
 from node.backup.service.exporter import BackupExporter
 from node.backup.service.importer import BackupImporter
 from node.config import default_of
@@ -138,7 +139,7 @@ class Services:
         )
         self._exporter = BackupExporter(cluster, router, access, self._tasks)
         self._importer = BackupImporter(cluster, router, access, disk)
-        self._audit = AuditLog(options.security.audit_file, cluster.node_id)
+        self._audit = AuditLog(options.security.audit_file, cluster.me.parent_id or cluster.node_id)
         self._objects = ObjectStore(router, access, cluster.platform.random)
         self._tasks.start(
             advertise(self._objects, cluster.node_id, options.protocol_endpoints), name="endpoints"
@@ -232,6 +233,11 @@ class Services:
         if admission.is_enabled:
             self._tasks.start(logins.review(), name="logins")
             self._tasks.start(admission.review_tickets(), name="revocation")
+            limits = SharedLimits(
+                cluster, access.catalog, admission.quotas, authenticator.failed_logins
+            )
+            self._tasks.start(limits.follow_workers(), name="workers of this node")
+            self._tasks.start(limits.report(), name="shared limits")
         usage = NamespaceUsage(cluster, router)
         self._tasks.start(usage.run(), name="namespace usage")
         fetching = FetchService(router, self._offsets, self._reading)

@@ -15,10 +15,12 @@ from google.protobuf.empty_pb2 import Empty
 
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
+from node.admin.worker_totals import node_info
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.objects.endpoints import endpoints_of
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.replication import fragile_topics
+from node.metadata.workers import by_node
 from node.records import ingest
 from node.rpc.call import Call, Deadline
 from node.rpc.fan_out import ask_all
@@ -59,7 +61,7 @@ class AdminCluster:
         deadline = Deadline.of(call)
         await self._access.fresh(deadline)
         response = await self.seen(deadline)
-        response.answering_node_id = self._cluster.node_id
+        response.answering_node_id = self._access.catalog.machine_of(self._cluster.node_id)
         names = [topic.name for topic in fragile_topics(self._access.catalog)]
         response.fragile_topic_count = len(names)
         response.fragile_topics.extend(islice(filter(call.may_list, names), _FRAGILE_NAMES_MAX))
@@ -98,7 +100,7 @@ class AdminCluster:
             if isinstance(room, pb.NodeInfo) and room.HasField("under_replicated_partitions")
         }
         leader_counts, counts = await self._count(told)
-        nodes = [
+        workers = [
             self._node(member, room, leader_counts.get(member.node_id, 0))
             for member, room in zip(members, rooms, strict=True)
             if isinstance(room, pb.NodeInfo)
@@ -106,7 +108,7 @@ class AdminCluster:
         return pb.GetClusterResponse(
             cluster_id=shown(catalog.cluster_id),
             controller=self._router.leader(CONTROLLER_GROUP_ID),
-            nodes=nodes,
+            nodes=[node_info(catalog, own) for own in by_node(catalog, workers).values()],
             counts=counts,
             clock_jump_ms=self._cluster.time.jump_ms,
             clock_jump_may_be_downtime=self._cluster.time.may_be_downtime,
@@ -179,7 +181,9 @@ class AdminCluster:
                 self._cluster.replicas_at_work(group) < topic.replication_factor
             ):
                 short += 1
-                missing.update(self._cluster.out_of_sync(group))
+                missing.update(
+                    map(self._access.catalog.machine_of, self._cluster.out_of_sync(group))
+                )
         return pb.NodeInfo(
             disk_free_bytes=room.free_bytes,
             disk_total_bytes=room.total_bytes,

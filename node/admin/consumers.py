@@ -138,6 +138,8 @@ class AdminConsumers:
             for session in answer.sessions:
                 merge_session(known.setdefault(session.session_id, session), session)
         chosen = sorted(known)[:size]
+        for session in map(known.__getitem__, chosen):
+            session.node_id = self._access.catalog.machine_of(session.node_id)
         return pb.ListSessionsResponse(
             sessions=[known[session_id] for session_id in chosen],
             next_page_token=token_of(chosen[-1]) if len(known) > size else "",

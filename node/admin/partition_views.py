@@ -9,6 +9,7 @@ import heapq
 
 from cluster.api import Cluster, Group
 from node.metadata.partition_router import PartitionRouter, propose
+from node.metadata.workers import worker_of
 from node.partition.commands import Trim, Trimmed
 from node.read.offsets import out_of_range
 from node.records.batches import cut
@@ -83,7 +84,8 @@ class PartitionViews:
             alive = self._cluster.is_alive(node_id)
             infos.append(
                 pb.ReplicaInfo(
-                    node_id=node_id,
+                    node_id=self._router.catalog.machine_of(node_id),
+                    worker=worker_of(self._router.catalog, node_id),
                     replica_id=replica_id,
                     role=pb.REPLICA_ROLE_VOTER if replica_id in voters else pb.REPLICA_ROLE_LEARNER,
                     match_index=group.match_index(replica_id),

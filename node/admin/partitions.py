@@ -9,6 +9,7 @@ from node.admin.rows import topic_info
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Topic
+from node.metadata.workers import worker_of
 from node.read.offsets import Offsets, check_queries
 from node.read.request import check_message_bytes
 from node.rpc.call import Call, Deadline
@@ -74,10 +75,13 @@ class AdminPartitions:
         """Where its replicas are, as the catalog knows: that is what an operator looks for now."""
         group = self._access.catalog.group(topic.group_ids[partition])
         description = pb.PartitionDescription(partition=partition, error=refused.error)
-        for replica in sorted(group.replicas if group else (), key=lambda r: r.node_id):
+        catalog = self._access.catalog
+        replicas = group.replicas if group else ()
+        for replica in sorted(replicas, key=lambda one: catalog.machine_of(one.node_id)):
             voters = group.observed.voters if group else ()
             description.replicas.add(
-                node_id=replica.node_id,
+                node_id=catalog.machine_of(replica.node_id),
+                worker=worker_of(catalog, replica.node_id),
                 replica_id=replica.replica_id,
                 role=pb.REPLICA_ROLE_VOTER
                 if replica.replica_id in voters

@@ -18,7 +18,9 @@ from cluster.api import Cluster, PeerError, peer_method
 from cluster.tasks import TaskGroup
 from node.admin.cluster_sample import ITEMS_PER_TURN, ClusterSample, merge_samples, totals_of
 from node.admin.leader_sample import LeaderSampler
+from node.admin.worker_totals import node_statistics
 from node.metadata.partition_router import PartitionRouter, full_name
+from node.metadata.workers import by_node
 from node.observability.counters import Histogram, NodeCounters
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, check_within
@@ -94,8 +96,8 @@ class AdminStatistics:
         deadline = Deadline.of(call)
         node_ids = sorted(member.node_id for member in self._router.catalog.members())
         answers = await ask_each(node_ids, self._counters_of)
-        nodes = [answer for answer in answers if isinstance(answer, pb.NodeStatistics)]
-        cached = await self._sample([node.node_id for node in nodes], deadline)
+        answered = [one.node_id for one in answers if isinstance(one, pb.NodeStatistics)]
+        cached = await self._sample(answered, deadline)
         sample = cached.sample
         topics, subscriptions, totals = sample.topics, sample.subscriptions, sample.totals
         if names or not call.may_list(None):
@@ -119,11 +121,21 @@ class AdminStatistics:
             now_ms=self._clock.wall_ms(),
         )
         if call.may_list(None):
-            response.nodes.extend(nodes)
-            response.unreachable_nodes.extend(
-                answer for answer in answers if isinstance(answer, pb.UnreachableNode)
-            )
+            self._add_nodes(response, answers)
         return response
+
+    def _add_nodes(
+        self,
+        response: pb.GetStatisticsResponse,
+        answers: Sequence[pb.NodeStatistics | pb.UnreachableNode],
+    ) -> None:
+        """A node is unreachable only if none of its workers has answered."""
+        catalog = self._router.catalog
+        for workers in by_node(catalog, answers).values():
+            if counted := [one for one in workers if isinstance(one, pb.NodeStatistics)]:
+                response.nodes.append(node_statistics(catalog, counted))
+            elif isinstance(workers[0], pb.UnreachableNode):
+                response.unreachable_nodes.append(workers[0])
 
     async def subscriptions_named(
         self, names: Container[str], call: Call

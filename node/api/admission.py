@@ -74,6 +74,8 @@ class Admission:
             raise
         context.client.user = "" if context.principal is ANONYMOUS else context.principal.name
         context.authorizer = None if context.principal.is_unrestricted else self.authorizer
+        if self.quotas.claim_slot is not None:
+            await self.quotas.prepare_entry(context.principal, origin.connection_id)
         self.quotas.enter(context.principal, origin.connection_id)
         ticket = Ticket(operation, context, origin, self._release)
         self._tickets[ticket] = None

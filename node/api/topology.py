@@ -43,6 +43,7 @@ class TopologyApi:
         self._catalog = admission.catalog
         self.listeners = topology.listeners
         self.active_nodes = topology.active_nodes
+        self.node_of = self._catalog.machine_of
         self.takes_replicas = topology.takes_replicas
         self.places = topology.places
         self.moves = topology.moves

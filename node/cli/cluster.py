@@ -37,6 +37,7 @@ _NODE_COLUMNS = (
     "disk free",
     "clock skew",
 )
+_WORKER_COLUMNS = ("node", "worker", "member id", "state", "replicas", "leaders")
 _OPERATION_COLUMNS = (
     ("operation", "operation_id"),
     ("kind", "kind"),
@@ -71,8 +72,9 @@ def command() -> None:
 
 
 @command.command("status")
+@click.option("--workers", is_flag=True, help="Also list the worker processes of each node.")
 @click.pass_context
-def status(ctx: click.Context) -> None:
+def status(ctx: click.Context, workers: bool) -> None:
     """Show nodes, replica counts and disk space, as reported by the controller leader."""
     cluster = run(ctx, lambda client: _seen(client, target_of(ctx)))
     output = Output(settings_of(ctx).output)
@@ -92,7 +94,15 @@ def status(ctx: click.Context) -> None:
         [*_node_row(node), *(node.protocol_endpoints.get(name, "-") for name in protocols)]
         for node in cluster.nodes
     ]
-    table(rows, (*_NODE_COLUMNS, *protocols))
+    columns = [*_NODE_COLUMNS, *protocols]
+    if any(node.workers for node in cluster.nodes):
+        columns.insert(2, "workers")
+        for row, node in zip(rows, cluster.nodes, strict=True):
+            row.insert(2, _worker_count(node))
+    table(rows, columns)
+    if workers:
+        print()
+        table([row for node in cluster.nodes for row in _worker_rows(node)], _WORKER_COLUMNS)
 
 
 @command.command("health")
@@ -101,8 +111,9 @@ def status(ctx: click.Context) -> None:
 def health(ctx: click.Context, strict: bool) -> int:
     """Check cluster health; exit with code 1 if unhealthy.
 
-    A cluster is healthy when the controller has a leader, every node is reachable with enough disk
-    space and an accurate clock, and every partition has a leader and all replicas in sync.
+    A cluster is healthy when the controller has a leader, every node is reachable with all of its
+    workers, enough disk space and an accurate clock, and every partition has a leader and all
+    replicas in sync.
 
     Warnings name risks that waiting does not resolve, such as topics with too few replicas to
     survive the failure of a node. They go to standard error.
@@ -193,6 +204,8 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
                 f"node {node.node_id} gets nothing: it cannot be reached at {node.peer_endpoint}"
                 f" ({node.connection_trouble}). Check its peer_advertise"
             )
+        elif not node.connection_trouble:
+            problems += [_worker_problem(node, one) for one in node.workers if _is_down(one)]
         if occupant:
             problems.append(occupant)
         if node.disk_full:
@@ -209,6 +222,20 @@ def problems_of(cluster: pb.GetClusterResponse) -> list[str]:
         where = f", on {', '.join(f'node {n}' for n in missing)}" if missing else ""
         problems.append(f"{count} partitions lack a replica that is in sync{where}")
     return problems
+
+
+def _is_down(worker: pb.WorkerInfo) -> bool:
+    return worker.state == pb.NODE_STATE_DEAD or bool(worker.connection_trouble)
+
+
+def _worker_problem(node: pb.NodeInfo, worker: pb.WorkerInfo) -> str:
+    why = worker.connection_trouble
+    if worker.state == pb.NODE_STATE_DEAD:
+        why = f"silent for {worker.silent_ms // 1000} s"
+    return (
+        f"worker {worker.worker} of node {node.node_id} is down: {why}. The node restarts it, and"
+        " its log has the cause"
+    )
 
 
 def _clock_jump(cluster: pb.GetClusterResponse) -> str:
@@ -283,6 +310,33 @@ def _node_row(node: pb.NodeInfo) -> list[str]:
         f"{node.leader_count:,}",
         room,
         "-" if node.state == pb.NODE_STATE_DEAD else shown_duration(node.clock_skew_ms),
+    ]
+
+
+def _worker_count(node: pb.NodeInfo) -> str:
+    total, down = len(node.workers) or 1, sum(map(_is_down, node.workers))
+    retiring = sum(worker.is_retiring for worker in node.workers)
+    count = f"{total - down} of {total}" if down else str(total)
+    return f"{count} ({retiring} retiring)" if retiring else count
+
+
+def _worker_rows(node: pb.NodeInfo) -> list[list[str]]:
+    only = pb.WorkerInfo(
+        member_id=node.node_id,
+        state=node.state,
+        replica_count=node.replica_count,
+        leader_count=node.leader_count,
+    )
+    return [
+        [
+            str(node.node_id),
+            str(worker.worker),
+            str(worker.member_id),
+            enum_name(pb.NodeState.DESCRIPTOR, worker.state) + ", retiring" * worker.is_retiring,
+            f"{worker.replica_count:,}",
+            f"{worker.leader_count:,}",
+        ]
+        for worker in node.workers or [only]
     ]
 
 

@@ -267,7 +267,7 @@ class ConsumeService:
             lease_ms=lease_ms,
             message_bytes_max=check_message_bytes(opened.max_message_bytes),
             accepts_zstd=accepts_zstd(opened.accept_codecs),
-            node_id=self._router.node_id,
+            node_id=self._router.catalog.machine_of(self._router.node_id),
             opened_at_ms=self._wall_ms(),
             priority=opened.priority,
             is_pooled=True,

@@ -34,6 +34,7 @@ from cluster.controller import commands as c
 from cluster.interfaces import CorruptEntry, CorruptRow, StorageError
 from node.metadata.catalog import TopicCatalog
 from node.metadata.topics.model import PARTITIONS_PER_TOPIC_MAX, Topic, is_topic_name
+from node.metadata.workers import worker_of
 from node.partition import commands
 from node.replica import codec
 from node.replica.local import LocalReplica, LocalReplicas
@@ -236,7 +237,10 @@ class PartitionRouter:
         if known is None:
             return None
         return pb.Leader(
-            node_id=known[0], client_endpoint=self.endpoint(known[0]), leader_epoch=known[1]
+            node_id=self.catalog.machine_of(known[0]),
+            worker=worker_of(self.catalog, known[0]),
+            client_endpoint=self.endpoint(known[0]),
+            leader_epoch=known[1],
         )
 
     def endpoint(self, node_id: int) -> str:
@@ -495,7 +499,8 @@ class PartitionRouter:
         """Raises RequestRefused DISK_FULL if a partition that is led here cannot accept records,
         because this node's disk is full (`disk_full`) or too few replicas have space."""
         if disk_full:
-            raise RequestRefused("DISK_FULL", f"node {self.node_id} has no disk room")
+            node_id = self.catalog.machine_of(self.node_id)
+            raise RequestRefused("DISK_FULL", f"node {node_id} has no disk room")
         if not self._cluster.takes_records(local.group):
             text = "too few live replicas of the partition have disk room"
             raise RequestRefused("DISK_FULL", text)

@@ -10,6 +10,7 @@ from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.partition_router import PartitionRouter, full_name
 from node.metadata.topics.model import Topic
 from node.metadata.topics.topic_settings import with_defaults
+from node.metadata.workers import by_node
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request
 from quorumq.v1 import admin_pb2 as pb
@@ -43,16 +44,13 @@ class MetadataService:
             for name, row in rows.items():
                 rows[name] = row or self._lookup(name) or _describe_missing(name, is_fresh=is_fresh)
         catalog = self._access.catalog
+        alive = (one for one in catalog.members() if self._cluster.is_alive(one.node_id))
         return pb.GetMetadataResponse(
             cluster_id=shown(catalog.cluster_id),
             nodes=[
-                pb.NodeEndpoint(
-                    node_id=member.node_id,
-                    client_endpoint=member.advertised,
-                    zone=member.zone,
-                )
-                for member in catalog.members()
-                if self._cluster.is_alive(member.node_id)
+                pb.NodeEndpoint(node_id=node_id, client_endpoint=endpoint, zone=workers[0].zone)
+                for node_id, workers in by_node(catalog, alive).items()
+                for endpoint in dict.fromkeys(worker.advertised for worker in workers)
             ],
             topics=[row for name in request.topics if (row := rows[name]) is not None],
             controller=self._router.leader(CONTROLLER_GROUP_ID),
@@ -93,7 +91,7 @@ class MetadataService:
     def _replica_nodes(self, group_id: int) -> list[int]:
         group = self._access.catalog.group(group_id)
         assert group is not None, f"a topic lacks group {group_id}"
-        return sorted(dict.fromkeys(replica.node_id for replica in group.replicas))
+        return sorted({self._access.catalog.machine_of(one.node_id) for one in group.replicas})
 
 
 def growth_messages(topic: Topic) -> list[PartitionGrowth]:

@@ -116,7 +116,7 @@ class NodeCollector(Collector):
             labels=["peer_id"],
         )
         for node_id, members in _other_nodes(sources).items():
-            alive.add_metric([str(node_id)], all(map(cluster.is_alive, members)))
+            alive.add_metric([str(node_id)], any(map(cluster.is_alive, members)))
         yield alive
         yield from _membership(sources)
         yield gauge(

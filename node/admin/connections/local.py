@@ -20,6 +20,7 @@ from node.admin.connections.model import (
     client_text,
 )
 from node.metadata.partition_router import PartitionRouter
+from node.metadata.workers import worker_of
 from node.rpc.call import Deadline
 from node.v1 import connections_pb2 as own
 from quorumq.v1 import connections_pb2 as pb
@@ -160,7 +161,8 @@ class LocalConnections:
         totals = {name: int(count) for name, count in one.traffic()._asdict().items()}
         info = pb.ConnectionInfo(
             connection_id=f"{self._prefix}{number}",
-            node_id=self._router.node_id,
+            node_id=self._router.catalog.machine_of(self._router.node_id),
+            worker=worker_of(self._router.catalog, self._router.node_id),
             protocol=one.protocol,
             host=one.peer[0],
             port=one.peer[1],

@@ -11,6 +11,7 @@ from node.admin.connections.activity import ClientActivity
 from node.admin.connections.filters import Selection
 from node.admin.connections.local import CLOSE_S, LocalConnections
 from node.metadata.catalog import TopicCatalog
+from node.metadata.workers import by_node, worker_of
 from node.rpc.errors import RequestRefused, bad_request
 from node.rpc.fan_out import ask_each
 from node.rpc.paging import after_of, page_size, token_of
@@ -65,7 +66,9 @@ class AdminConnections:
         try:
             response = await self._ask(node_id, _DESCRIBE, self._local.describe, request, _ANSWER_S)
         except PeerError as error:
-            raise _failure(request.connection_id, node_id, error, "NO_LEADER") from error
+            raise _failure(
+                request.connection_id, self._catalog.machine_of(node_id), error, "NO_LEADER"
+            ) from error
         if not response.HasField("connection"):
             raise no_connection(request.connection_id)
         return response
@@ -85,7 +88,9 @@ class AdminConnections:
         try:
             closed = await self._ask(node_id, _CLOSE, self._local.close, eviction, CLOSE_S + 3)
         except PeerError as error:
-            raise _failure(connection_id, node_id, error, "OUTCOME_UNKNOWN") from error
+            raise _failure(
+                connection_id, self._catalog.machine_of(node_id), error, "OUTCOME_UNKNOWN"
+            ) from error
         if not closed.HasField("connection"):
             raise no_connection(connection_id)
         if closed.problem:
@@ -110,20 +115,30 @@ class AdminConnections:
         query.count = size + 1  # The additional item shows that there is another page.
         node_ids = sorted(member.node_id for member in self._catalog.members())
         if wanted := request.filter.node_id:
-            if wanted not in node_ids:
+            node_ids = [one for one in node_ids if self._catalog.machine_of(one) == wanted]
+            if not node_ids:
                 raise RequestRefused("NODE_NOT_FOUND", f"there is no node {wanted}")
-            node_ids = [wanted]
         items: list[own.ConnectionPageItem] = []
+        unlisted: list[pb.UnlistedNode] = []
         for answer in await ask_each(node_ids, lambda node_id: self._page(node_id, query)):
             if isinstance(answer, pb.UnlistedNode):
-                response.unlisted_nodes.append(answer)
+                unlisted.append(answer)
             else:
                 response.total += answer.total
                 items += answer.items
+        for node_id, workers in by_node(self._catalog, unlisted).items():
+            response.unlisted_nodes.append(self._unlisted(node_id, workers))
         items.sort(key=lambda item: tuple(item.key))
         if len(items) > size:
             response.next_page_token = token_of(" ".join(map(str, items[size - 1].key)))
         return items[:size]
+
+    def _unlisted(self, node_id: int, workers: list[pb.UnlistedNode]) -> pb.UnlistedNode:
+        """Names the node once, and its missing workers if others have answered."""
+        if len(workers) >= len(self._catalog.workers_of(node_id)):
+            return workers[0]
+        whys = (f"worker {worker_of(self._catalog, w.node_id)}: {w.message}" for w in workers)
+        return pb.UnlistedNode(node_id=node_id, message="; ".join(whys))
 
     async def _page(
         self, node_id: int, query: own.ConnectionQuery

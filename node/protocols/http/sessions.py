@@ -88,7 +88,7 @@ class BrowserSessions:
             "auth_required": self._callers.auth_mode is AuthMode.REQUIRED,
             "auth_mode": self._callers.auth_mode.value,
             "principal": None if context.principal is ANONYMOUS else context.principal.name,
-            "node_id": self._node.config.node_id,
+            "node_id": self._node.config.machine_id,
             "version": self._node.version,
         }
         return JsonReply(lambda: document, headers=headers or {})

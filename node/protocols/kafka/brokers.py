@@ -21,7 +21,7 @@ class BrokerAddress(NamedTuple):
 
 
 class KafkaBrokers:
-    """Lists the nodes that have a Kafka port."""
+    """Lists the nodes that have a Kafka port. Each worker of a node is a broker of its own."""
 
     def __init__(self, api: BrokerApi, config: NodeConfig) -> None:
         self._api = api
@@ -37,8 +37,11 @@ class KafkaBrokers:
 
     def is_cut_off(self) -> bool:
         """Returns whether this node reaches no majority of the nodes."""
-        nodes = self._api.admin.topology.listeners(_PROTOCOL)
-        return 2 * sum(node.is_reachable for node in nodes) <= len(nodes)
+        topology = self._api.admin.topology
+        workers = topology.listeners(_PROTOCOL)
+        nodes = {topology.node_of(one.node_id) for one in workers}
+        reached = {topology.node_of(one.node_id) for one in workers if one.is_reachable}
+        return 2 * len(reached) <= len(nodes)
 
     def controller(self, brokers: Container[int]) -> int:
         """Returns where clients should send administrative requests. Every node serves them."""

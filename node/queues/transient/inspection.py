@@ -40,7 +40,7 @@ class TransientInspector:
             target.token: QueueInfo(
                 name=target.name,
                 namespace=namespace_of(target.key),
-                exclusive_node_id=target.node_id,
+                exclusive_node_id=self._router.catalog.machine_of(target.node_id),
             )
             for target in targets
         }

@@ -75,9 +75,9 @@ class BackupScene:
         return restore.warnings
 
     @asynccontextmanager
-    async def restored(self) -> AsyncIterator[Client]:
+    async def restored(self, *, nodes: int = 1, workers: int = 1) -> AsyncIterator[Client]:
         """Yields a client of a new cluster that holds the latest backup."""
-        cluster = SimCluster(Random(self.cluster.random.random()), nodes=1)
+        cluster = SimCluster(Random(self.cluster.random.random()), nodes=nodes, workers=workers)
         await cluster.start()
         async with await ClusterBackend(cluster).connect() as client:
             await self.restore(client)
@@ -134,10 +134,11 @@ def play(
     scenario: Callable[[BackupScene], Awaitable[None]],
     *,
     nodes: int = 1,
+    workers: int = 1,
     version: int = features.MACHINE_VERSION,
 ) -> None:
     async def main(random: Random) -> None:
-        cluster = SimCluster(random, nodes=nodes)
+        cluster = SimCluster(random, nodes=nodes, workers=workers)
         for node in cluster.nodes.values():
             node.machine_version_max = version
         await cluster.start()

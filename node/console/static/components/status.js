@@ -1,7 +1,7 @@
 // Summarizes the state of a node, topic, subscription or operation in a badge.
 
 import { count, enumLabel, NONE, size } from "../lib/format.js";
-import { DISK_FREE_SHARE_MIN } from "../lib/problems.js";
+import { DISK_FREE_SHARE_MIN, isWorkerDown } from "../lib/problems.js";
 import { badge, bar } from "./page.js";
 
 /** @param {Api.NodeInfo} node
@@ -11,7 +11,15 @@ export function nodeStatus(node, sample) {
   if (node.state === "NODE_STATE_DEAD") return badge("critical", "Down");
   if (node.connection_trouble || silent) return badge("critical", "Unreachable");
   if (node.disk_full) return badge("critical", "Disk full");
+  if (node.workers.some(isWorkerDown)) return badge("critical", "Worker down");
   return badge(node.state === "NODE_STATE_ACTIVE" ? "good" : "info", enumLabel(node.state));
+}
+
+/** @param {Api.WorkerInfo} worker */
+export function workerStatus(worker) {
+  if (isWorkerDown(worker)) return badge("critical", "Down");
+  if (worker.is_retiring) return badge("info", "Retiring");
+  return badge(worker.state === "NODE_STATE_ACTIVE" ? "good" : "info", enumLabel(worker.state));
 }
 
 /** @param {Api.NodeInfo} node */

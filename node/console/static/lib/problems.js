@@ -95,6 +95,11 @@ function fragileTopicsProblem({ fragile_topic_count: total, fragile_topics: name
   );
 }
 
+/** @param {Api.WorkerInfo} worker */
+export function isWorkerDown(worker) {
+  return worker.state === "NODE_STATE_DEAD" || Boolean(worker.connection_trouble);
+}
+
 /** @param {Api.NodeInfo} node
  * @param {Sample | undefined} sample */
 export function* nodeProblems(node, sample) {
@@ -128,6 +133,12 @@ export function* nodeProblems(node, sample) {
     const cause = node.connection_trouble || silent?.message;
     const advice = `Check that it runs and can be reached at ${node.peer_endpoint} (${cause}).`;
     yield problem("critical", `${name} does not answer`, advice);
+  } else {
+    for (const worker of node.workers.filter(isWorkerDown)) {
+      const cause = worker.connection_trouble || `silent for ${duration(worker.silent_ms)}`;
+      const advice = `The node's other workers keep serving, and it restarts this one (${cause}). Its log has the cause.`;
+      yield problem("critical", `Worker ${worker.worker} of node ${node.node_id} is down`, advice);
+    }
   }
   const free = `It has ${size(node.disk_free_bytes)} free. Add space, or lower the retention of the largest topics.`;
   if (node.disk_full) {

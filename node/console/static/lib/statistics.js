@@ -76,14 +76,17 @@ export function plotted(samples, measures) {
   return { times: samples.map((it) => it.at), series: Object.fromEntries(series) };
 }
 
-/** Pairs the two readings of each node that did not restart between them.
+/** Pairs the two readings of each node that neither restarted nor lost a worker between them.
  * @param {Sample} now
  * @param {Sample | undefined} before
  * @param {number} nodeId 0 for all nodes. */
 function pairs(now, before, nodeId) {
   return now.nodes.flatMap((node) => {
     const old = before?.nodes.find((it) => it.node_id === node.node_id);
-    const continues = old?.started_at_ms === node.started_at_ms && node.uptime_ms > old.uptime_ms;
+    const continues =
+      old?.started_at_ms === node.started_at_ms &&
+      node.uptime_ms > old.uptime_ms &&
+      node.workers.join() === old.workers.join();
     return continues && (!nodeId || nodeId === node.node_id) ? [[node, old]] : [];
   });
 }

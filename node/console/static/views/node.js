@@ -3,8 +3,8 @@ import { clusterCharts } from "../components/cluster-charts.js";
 import { badge, button, card, link, Page, tiles } from "../components/page.js";
 import { problemList } from "../components/problem-list.js";
 import { denied, empty, loaded } from "../components/states.js";
-import { nodeStatus } from "../components/status.js";
-import { pager, table } from "../components/table.js";
+import { nodeStatus, workerStatus } from "../components/status.js";
+import { numeric, pager, table } from "../components/table.js";
 import { admin, listTopics } from "../lib/api.js";
 import { useCluster } from "../lib/cluster.js";
 import { count, duration, NONE, protocolLabel, shortName, size } from "../lib/format.js";
@@ -68,8 +68,24 @@ export function NodeView({ id }) {
       { label: "Clock skew", value: duration(node.clock_skew_ms) },
     ])}
     ${charts && html`<div class="columns three">${charts.records()}${charts.produceLatency()}${charts.loopDelay()}</div>`}
+    ${node.workers.length > 0 && card("Workers", workerTable(node.workers))}
     ${card("Leaders and replicas", html`<${Placement} id=${id} />`)}
   <//>`;
+}
+
+/** @param {Api.WorkerInfo[]} workers */
+function workerTable(workers) {
+  return table({
+    label: "Workers",
+    rows: workers,
+    id: (it) => it.member_id,
+    columns: [
+      { label: "Worker", cell: (it) => `Worker ${it.worker}` },
+      { label: "Status", cell: workerStatus },
+      numeric("Leaders", (it) => it.leader_count),
+      numeric("Replicas", (it) => it.replica_count),
+    ],
+  });
 }
 
 /** Splits topics into pages that are cheap to describe.

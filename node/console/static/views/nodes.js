@@ -11,6 +11,8 @@ import { html } from "../lib/ui.js";
 
 export const NEEDS_CLUSTER = "Viewing nodes needs the right to describe the cluster.";
 
+const WORKERS = numeric("Workers", (/** @type {Api.NodeInfo} */ node) => node.workers.length || 1);
+
 export function Nodes() {
   const query = useCluster();
   const samples = useSamples().data;
@@ -56,6 +58,7 @@ export function Nodes() {
             },
             { label: "Address", cell: (node) => code(node.client_endpoint) },
             { label: "Zone", cell: (node) => node.zone || NONE, sort: (node) => node.zone },
+            ...(nodes.some((node) => node.workers.length) ? [WORKERS] : []),
             numeric("Leaders", (node) => node.leader_count),
             numeric("Replicas", (node) => node.replica_count),
             numeric(

@@ -42,17 +42,22 @@ async def check_quorum_critical(call: ManagementCall) -> JsonReply:
     """Fails if a partition or the nodes as a whole would lose their majority without this node."""
     if len(nodes := (await cluster_view(call)).nodes) == 1:
         return _passed(reason="single node cluster")
-    topology, own = call.api.admin.topology, call.server.node.config.node_id
+    topology, own = call.api.admin.topology, call.server.node.config.machine_id
     critical = []
     for count, topic in enumerate(await topology.all_topics(call.context), 1):
-        if any(_needs(own, at.live_replicas, len(at.replicas)) for at in topology.places(topic)):
+        if any(
+            _needs(own, [*map(topology.node_of, at.live_replicas)], len(at.replicas))
+            for at in topology.places(topic)
+        ):
             critical.append({"name": topic.name, "type": "quorum"})
         if count % _TOPICS_PER_TURN == 0:
             await asyncio.sleep(0)
     if critical:
         reason = "partitions would lose their majority if this node were stopped"
         return _failed(reason, queues=critical[:_QUEUES_SHOWN])
-    live = [one.node_id for one in topology.listeners("amqp") if one.is_reachable]
+    # Only worker 0 of a node, which has the node's id, votes in the controller.
+    reachable = {one.node_id for one in topology.listeners("amqp") if one.is_reachable}
+    live = [node.node_id for node in nodes if node.node_id in reachable]
     if _needs(own, live, len(nodes)):
         return _failed("the cluster would lose its majority if this node were stopped", queues=[])
     return _passed()
@@ -80,7 +85,7 @@ async def check_certificate(call: ManagementCall) -> JsonReply:
     node = call.server.node
     expires_at_ms = node.certificate_expires_at_ms()
     if expires_at_ms is not None and expires_at_ms < node.wall_ms() + days * _DAY_MS:
-        expired = [{"node": node_name(node.config.node_id), "expires_at_ms": expires_at_ms}]
+        expired = [{"node": node_name(node.config.machine_id), "expires_at_ms": expires_at_ms}]
         return _failed("Certificates expiring", expired=expired)
     return _passed()
 
@@ -101,7 +106,7 @@ async def check_ready_for_clients(call: ManagementCall) -> JsonReply:
 
 
 def _needs(node_id: int, live: Sequence[int], members: int) -> bool:
-    return node_id in live and len(live) - 1 <= members // 2
+    return node_id in live and len(live) - live.count(node_id) <= members // 2
 
 
 def _alarms(nodes: list[pb.NodeInfo]) -> JsonReply:

@@ -41,7 +41,7 @@ def versions(call: ManagementCall) -> JsonObject:
 
 async def get_overview(call: ManagementCall) -> JsonReply:
     node = call.server.node
-    name = node_name(node.config.node_id)
+    name = node_name(node.config.machine_id)
     overview = versions(call) | {
         "management_version": RABBITMQ_VERSION,
         "cluster_name": node.cluster_id(),
