@@ -300,7 +300,8 @@ def _put_message(parts: list[bytes], group_id: int, message: Message) -> None:
     Concatenated protobuf encodings merge, so the fields that stay the same for a whole term are
     encoded only once. The two frequent kinds name the rest of their fields directly.
     """
-    fixed = _encode_address(group_id, type(message), message.sender, message.to, message.term)
+    shape = _SHAPE_OF_MESSAGE[type(message)]
+    fixed = _encode_address(group_id, shape.kind, message.sender, message.to, message.term)
     entries: list[bytes] = []
     if type(message) is AppendEntries:
         fixed += _encode_position(
@@ -314,17 +315,13 @@ def _put_message(parts: list[bytes], group_id: int, message: Message) -> None:
         body = pb.GroupMessage(flag=message.success, index=message.match_index)
         fixed += body.SerializeToString()
     else:
-        shape = _SHAPE_OF_MESSAGE[type(message)]
         fields = zip(shape.names[3:], shape.read_message(message)[3:], strict=True)
         fixed += pb.GroupMessage(**dict(fields)).SerializeToString()
     parts += (_MESSAGE_TAG, _varint(len(fixed) + sum(map(len, entries))), fixed, *entries)
 
 
 @lru_cache(maxsize=4096)
-def _encode_address(
-    group_id: int, message: type[Message], sender: int, to: int, term: int
-) -> bytes:
-    kind = _SHAPE_OF_MESSAGE[message].kind
+def _encode_address(group_id: int, kind: pb.MessageKind, sender: int, to: int, term: int) -> bytes:
     address = pb.GroupMessage(group_id=group_id, kind=kind, sender=sender, recipient=to, term=term)
     return address.SerializeToString()
 

@@ -100,7 +100,9 @@ envelopes = st.builds(
 
 
 def test_every_kind_of_message_is_covered() -> None:
-    assert set(MESSAGES) == set(Message.__subclasses__())
+    # A dataclass with slots leaves its original class behind, under the same name.
+    kinds = {kind.__name__ for kind in Message.__subclasses__()}
+    assert {kind.__name__ for kind in MESSAGES} == kinds
 
 
 @pytest.mark.longer
