@@ -101,6 +101,8 @@ def test_a_node_that_stops_under_load_leaves_nobody_in_doubt() -> None:
         callers = [asyncio.ensure_future(call_again_and_again()) for _ in range(30)]
         await cluster.until(lambda: told["stored"] > 2 * len(callers), "a steady load")
         await stopping.services.stop(grace_s=5.0)
+        # The calls may all share one batch, so that none arrives before the node has stopped.
+        await cluster.until(lambda: told["NODE_DRAINING"], "a refusal")
         enough.set()
         await asyncio.gather(*callers)
         assert told.keys() == {"stored", "NODE_DRAINING"}, told
