@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, MutableMapping, Sequence
 
-from cluster.controller.tables import Tables
+from cluster.controller.catalog import Catalog
 from node.metadata.workers import worker_of
 from quorumq.v1 import admin_pb2 as pb
 
 _HISTOGRAMS = ("produce_latency", "delivery_latency", "loop_delay")
 
 
-def node_info(catalog: Tables, workers: Sequence[pb.NodeInfo]) -> pb.NodeInfo:
+def node_info(catalog: Catalog, workers: Sequence[pb.NodeInfo]) -> pb.NodeInfo:
     """Takes the node's identity from worker 0, and its liveness from its healthiest worker."""
     if len(workers) == 1:
         return workers[0]
@@ -45,7 +45,7 @@ def node_info(catalog: Tables, workers: Sequence[pb.NodeInfo]) -> pb.NodeInfo:
     return node
 
 
-def node_statistics(catalog: Tables, workers: Sequence[pb.NodeStatistics]) -> pb.NodeStatistics:
+def node_statistics(catalog: Catalog, workers: Sequence[pb.NodeStatistics]) -> pb.NodeStatistics:
     """Adds up the workers that have answered. The node counts as started with the last of them."""
     node_id = catalog.machine_of(workers[0].node_id)
     if len(workers) == len(catalog.workers_of(node_id)) == 1:

@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 from google.protobuf.empty_pb2 import Empty
 
 from cluster.api import Cluster, PeerError, peer_method
-from cluster.controller.tables import Tables
+from cluster.controller.catalog import Catalog
 from node.auth.failed_logins import FailedLogins
 from node.auth.quotas import PrincipalQuotas, Traffic
 from node.rpc.fan_out import ask_each
@@ -42,7 +42,7 @@ class SharedLimits:
     def __init__(
         self,
         cluster: Cluster,
-        catalog: Tables,
+        catalog: Catalog,
         quotas: PrincipalQuotas,
         failed_logins: Sequence[FailedLogins],
     ) -> None:
