@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 from cluster import features
 from cluster.controller.catalog import Catalog
 from cluster.controller.model import CONTROLLER_GROUP_ID, CatalogGroup
+from cluster.worker_address import WORKER_ID_STEP
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimNode
 
-WORKER_ID_STEP = 1_000_000
 _POLL_S = 0.05
 
 

@@ -13,12 +13,12 @@ import pytest
 from cluster import features
 from cluster.controller.catalog import Catalog
 from cluster.controller.model import MemberState
+from cluster.worker_address import WORKER_ID_STEP as STEP
 from quorumq import methods
 from quorumq.v1 import admin_pb2 as pb
 from tests.simulation.admin_harness import Scenario, ask, create, produce, refused
 from tests.simulation.cluster import SimCluster
 from tests.simulation.loop import run_simulation
-from tests.simulation.machines import WORKER_ID_STEP as STEP
 
 PARTITIONS = 6
 DEAD_AFTER_S = 2

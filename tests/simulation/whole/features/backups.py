@@ -55,6 +55,7 @@ async def _create(world, random, folder):
 
 async def _restore(world, random, folder, backup, ledger):
     cluster = WholeCluster(world.fork_random(), nodes=3 if random.random() < 0.1 else 1)
+    cluster.workers = world.cluster.workers
     restored = World(cluster, ledger, world.fork_random(), has_faults=random.random() < 0.25)
     try:
         await cluster.start()
