@@ -145,7 +145,8 @@ def test_nodes_forget_topics_that_were_deleted() -> None:
             await asyncio.sleep(random.uniform(0.0, 3.0))
             await cluster.brokers()[0].controller.propose(t.DeleteTopic(topic_id=topic.topic_id))
             await all_deleted(cluster)
-            await asyncio.sleep(3.0)
+            # Maintenance forgets a partition at its next pass.
+            await asyncio.sleep(3.0 + cluster.options.retention_interval_ms / 1000)
             sizes.append([kept(broker) for broker in cluster.brokers()])
             assert sizes[0] == sizes[-1], f"after round {round_}"
         await cluster.close()
