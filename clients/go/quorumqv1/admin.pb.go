@@ -1306,6 +1306,7 @@ type ReplicaInfo struct {
 	MatchIndex    uint64                 `protobuf:"varint,4,opt,name=match_index,json=matchIndex,proto3" json:"match_index,omitempty"`
 	Alive         bool                   `protobuf:"varint,5,opt,name=alive,proto3" json:"alive,omitempty"`
 	InSync        bool                   `protobuf:"varint,6,opt,name=in_sync,json=inSync,proto3" json:"in_sync,omitempty"`
+	Worker        uint32                 `protobuf:"varint,7,opt,name=worker,proto3" json:"worker,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1380,6 +1381,13 @@ func (x *ReplicaInfo) GetInSync() bool {
 		return x.InSync
 	}
 	return false
+}
+
+func (x *ReplicaInfo) GetWorker() uint32 {
+	if x != nil {
+		return x.Worker
+	}
+	return 0
 }
 
 type PartitionDescription struct {
@@ -6274,6 +6282,7 @@ type NodeInfo struct {
 	ForeignClusterId          *string                `protobuf:"bytes,30,opt,name=foreign_cluster_id,json=foreignClusterId,proto3,oneof" json:"foreign_cluster_id,omitempty"`
 	HasEmptySuccessor         bool                   `protobuf:"varint,31,opt,name=has_empty_successor,json=hasEmptySuccessor,proto3" json:"has_empty_successor,omitempty"`
 	ListsNoPeers              bool                   `protobuf:"varint,32,opt,name=lists_no_peers,json=listsNoPeers,proto3" json:"lists_no_peers,omitempty"`
+	Workers                   []*WorkerInfo          `protobuf:"bytes,33,rep,name=workers,proto3" json:"workers,omitempty"`
 	unknownFields             protoimpl.UnknownFields
 	sizeCache                 protoimpl.SizeCache
 }
@@ -6462,6 +6471,113 @@ func (x *NodeInfo) GetListsNoPeers() bool {
 	return false
 }
 
+func (x *NodeInfo) GetWorkers() []*WorkerInfo {
+	if x != nil {
+		return x.Workers
+	}
+	return nil
+}
+
+type WorkerInfo struct {
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Worker            uint32                 `protobuf:"varint,1,opt,name=worker,proto3" json:"worker,omitempty"`
+	MemberId          uint64                 `protobuf:"varint,2,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
+	State             NodeState              `protobuf:"varint,3,opt,name=state,proto3,enum=quorumq.v1.NodeState" json:"state,omitempty"`
+	IsRetiring        bool                   `protobuf:"varint,4,opt,name=is_retiring,json=isRetiring,proto3" json:"is_retiring,omitempty"`
+	ReplicaCount      uint32                 `protobuf:"varint,5,opt,name=replica_count,json=replicaCount,proto3" json:"replica_count,omitempty"`
+	LeaderCount       uint32                 `protobuf:"varint,6,opt,name=leader_count,json=leaderCount,proto3" json:"leader_count,omitempty"`
+	SilentMs          int64                  `protobuf:"varint,7,opt,name=silent_ms,json=silentMs,proto3" json:"silent_ms,omitempty"`
+	ConnectionTrouble string                 `protobuf:"bytes,8,opt,name=connection_trouble,json=connectionTrouble,proto3" json:"connection_trouble,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *WorkerInfo) Reset() {
+	*x = WorkerInfo{}
+	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WorkerInfo) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WorkerInfo) ProtoMessage() {}
+
+func (x *WorkerInfo) ProtoReflect() protoreflect.Message {
+	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WorkerInfo.ProtoReflect.Descriptor instead.
+func (*WorkerInfo) Descriptor() ([]byte, []int) {
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{80}
+}
+
+func (x *WorkerInfo) GetWorker() uint32 {
+	if x != nil {
+		return x.Worker
+	}
+	return 0
+}
+
+func (x *WorkerInfo) GetMemberId() uint64 {
+	if x != nil {
+		return x.MemberId
+	}
+	return 0
+}
+
+func (x *WorkerInfo) GetState() NodeState {
+	if x != nil {
+		return x.State
+	}
+	return NodeState_NODE_STATE_UNSPECIFIED
+}
+
+func (x *WorkerInfo) GetIsRetiring() bool {
+	if x != nil {
+		return x.IsRetiring
+	}
+	return false
+}
+
+func (x *WorkerInfo) GetReplicaCount() uint32 {
+	if x != nil {
+		return x.ReplicaCount
+	}
+	return 0
+}
+
+func (x *WorkerInfo) GetLeaderCount() uint32 {
+	if x != nil {
+		return x.LeaderCount
+	}
+	return 0
+}
+
+func (x *WorkerInfo) GetSilentMs() int64 {
+	if x != nil {
+		return x.SilentMs
+	}
+	return 0
+}
+
+func (x *WorkerInfo) GetConnectionTrouble() string {
+	if x != nil {
+		return x.ConnectionTrouble
+	}
+	return ""
+}
+
 type FeatureInfo struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Feature       Feature                `protobuf:"varint,1,opt,name=feature,proto3,enum=quorumq.v1.Feature" json:"feature,omitempty"`
@@ -6473,7 +6589,7 @@ type FeatureInfo struct {
 
 func (x *FeatureInfo) Reset() {
 	*x = FeatureInfo{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6485,7 +6601,7 @@ func (x *FeatureInfo) String() string {
 func (*FeatureInfo) ProtoMessage() {}
 
 func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[80]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6498,7 +6614,7 @@ func (x *FeatureInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FeatureInfo.ProtoReflect.Descriptor instead.
 func (*FeatureInfo) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *FeatureInfo) GetFeature() Feature {
@@ -6535,7 +6651,7 @@ type ClusterCounts struct {
 
 func (x *ClusterCounts) Reset() {
 	*x = ClusterCounts{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6547,7 +6663,7 @@ func (x *ClusterCounts) String() string {
 func (*ClusterCounts) ProtoMessage() {}
 
 func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[81]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6560,7 +6676,7 @@ func (x *ClusterCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterCounts.ProtoReflect.Descriptor instead.
 func (*ClusterCounts) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ClusterCounts) GetTopics() uint32 {
@@ -6619,7 +6735,7 @@ type GetClusterResponse struct {
 
 func (x *GetClusterResponse) Reset() {
 	*x = GetClusterResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6631,7 +6747,7 @@ func (x *GetClusterResponse) String() string {
 func (*GetClusterResponse) ProtoMessage() {}
 
 func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[82]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6644,7 +6760,7 @@ func (x *GetClusterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *GetClusterResponse) GetClusterId() string {
@@ -6748,7 +6864,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6760,7 +6876,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[83]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6773,7 +6889,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *AddNodeRequest) GetNodeId() uint64 {
@@ -6799,7 +6915,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6811,7 +6927,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[84]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6824,7 +6940,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *AddNodeResponse) GetOperation() *Operation {
@@ -6844,7 +6960,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6856,7 +6972,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[85]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6869,7 +6985,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *DrainNodeRequest) GetNodeId() uint64 {
@@ -6895,7 +7011,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6907,7 +7023,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[86]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6920,7 +7036,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *DrainNodeResponse) GetOperation() *Operation {
@@ -6940,7 +7056,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6952,7 +7068,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[87]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6965,7 +7081,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -6991,7 +7107,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7003,7 +7119,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[88]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7016,7 +7132,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *RemoveNodeResponse) GetOperation() *Operation {
@@ -7038,7 +7154,7 @@ type MoveReplicaRequest struct {
 
 func (x *MoveReplicaRequest) Reset() {
 	*x = MoveReplicaRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7050,7 +7166,7 @@ func (x *MoveReplicaRequest) String() string {
 func (*MoveReplicaRequest) ProtoMessage() {}
 
 func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[89]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7063,7 +7179,7 @@ func (x *MoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*MoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *MoveReplicaRequest) GetTopic() string {
@@ -7103,7 +7219,7 @@ type MoveReplicaResponse struct {
 
 func (x *MoveReplicaResponse) Reset() {
 	*x = MoveReplicaResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7115,7 +7231,7 @@ func (x *MoveReplicaResponse) String() string {
 func (*MoveReplicaResponse) ProtoMessage() {}
 
 func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[90]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7128,7 +7244,7 @@ func (x *MoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*MoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *MoveReplicaResponse) GetOperation() *Operation {
@@ -7149,7 +7265,7 @@ type TransferLeaderRequest struct {
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7161,7 +7277,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[91]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7174,7 +7290,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *TransferLeaderRequest) GetTopic() string {
@@ -7207,7 +7323,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7219,7 +7335,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[92]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7232,7 +7348,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *TransferLeaderResponse) GetLeader() *Leader {
@@ -7253,7 +7369,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7265,7 +7381,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[93]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7278,7 +7394,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *RecoverPartitionRequest) GetTopic() string {
@@ -7311,7 +7427,7 @@ type RecoverPartitionResponse struct {
 
 func (x *RecoverPartitionResponse) Reset() {
 	*x = RecoverPartitionResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7323,7 +7439,7 @@ func (x *RecoverPartitionResponse) String() string {
 func (*RecoverPartitionResponse) ProtoMessage() {}
 
 func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[94]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7336,7 +7452,7 @@ func (x *RecoverPartitionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionResponse.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *RecoverPartitionResponse) GetLeader() *Leader {
@@ -7372,7 +7488,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7384,7 +7500,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[95]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7397,7 +7513,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *Operation) GetOperationId() string {
@@ -7537,7 +7653,7 @@ type GetOperationRequest struct {
 
 func (x *GetOperationRequest) Reset() {
 	*x = GetOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7549,7 +7665,7 @@ func (x *GetOperationRequest) String() string {
 func (*GetOperationRequest) ProtoMessage() {}
 
 func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[96]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7562,7 +7678,7 @@ func (x *GetOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationRequest.ProtoReflect.Descriptor instead.
 func (*GetOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *GetOperationRequest) GetOperationId() string {
@@ -7595,7 +7711,7 @@ type GetOperationResponse struct {
 
 func (x *GetOperationResponse) Reset() {
 	*x = GetOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7607,7 +7723,7 @@ func (x *GetOperationResponse) String() string {
 func (*GetOperationResponse) ProtoMessage() {}
 
 func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[97]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7620,7 +7736,7 @@ func (x *GetOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOperationResponse.ProtoReflect.Descriptor instead.
 func (*GetOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *GetOperationResponse) GetOperation() *Operation {
@@ -7639,7 +7755,7 @@ type CancelOperationRequest struct {
 
 func (x *CancelOperationRequest) Reset() {
 	*x = CancelOperationRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7651,7 +7767,7 @@ func (x *CancelOperationRequest) String() string {
 func (*CancelOperationRequest) ProtoMessage() {}
 
 func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[98]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7664,7 +7780,7 @@ func (x *CancelOperationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationRequest.ProtoReflect.Descriptor instead.
 func (*CancelOperationRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *CancelOperationRequest) GetOperationId() string {
@@ -7683,7 +7799,7 @@ type CancelOperationResponse struct {
 
 func (x *CancelOperationResponse) Reset() {
 	*x = CancelOperationResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7695,7 +7811,7 @@ func (x *CancelOperationResponse) String() string {
 func (*CancelOperationResponse) ProtoMessage() {}
 
 func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[99]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7708,7 +7824,7 @@ func (x *CancelOperationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CancelOperationResponse.ProtoReflect.Descriptor instead.
 func (*CancelOperationResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *CancelOperationResponse) GetOperation() *Operation {
@@ -7730,7 +7846,7 @@ type ListOperationsRequest struct {
 
 func (x *ListOperationsRequest) Reset() {
 	*x = ListOperationsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7742,7 +7858,7 @@ func (x *ListOperationsRequest) String() string {
 func (*ListOperationsRequest) ProtoMessage() {}
 
 func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[100]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7755,7 +7871,7 @@ func (x *ListOperationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsRequest.ProtoReflect.Descriptor instead.
 func (*ListOperationsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *ListOperationsRequest) GetRunningOnly() bool {
@@ -7796,7 +7912,7 @@ type ListOperationsResponse struct {
 
 func (x *ListOperationsResponse) Reset() {
 	*x = ListOperationsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7808,7 +7924,7 @@ func (x *ListOperationsResponse) String() string {
 func (*ListOperationsResponse) ProtoMessage() {}
 
 func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[101]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7821,7 +7937,7 @@ func (x *ListOperationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListOperationsResponse.ProtoReflect.Descriptor instead.
 func (*ListOperationsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *ListOperationsResponse) GetOperations() []*Operation {
@@ -7852,7 +7968,7 @@ type ScannedRange struct {
 
 func (x *ScannedRange) Reset() {
 	*x = ScannedRange{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7864,7 +7980,7 @@ func (x *ScannedRange) String() string {
 func (*ScannedRange) ProtoMessage() {}
 
 func (x *ScannedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[102]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7877,7 +7993,7 @@ func (x *ScannedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScannedRange.ProtoReflect.Descriptor instead.
 func (*ScannedRange) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *ScannedRange) GetPartition() uint32 {
@@ -7933,7 +8049,7 @@ type SummarizeDeadLettersRequest struct {
 
 func (x *SummarizeDeadLettersRequest) Reset() {
 	*x = SummarizeDeadLettersRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7945,7 +8061,7 @@ func (x *SummarizeDeadLettersRequest) String() string {
 func (*SummarizeDeadLettersRequest) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[103]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7958,7 +8074,7 @@ func (x *SummarizeDeadLettersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersRequest.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *SummarizeDeadLettersRequest) GetDeadLetterTopic() string {
@@ -7997,7 +8113,7 @@ type DeadLetterGroup struct {
 
 func (x *DeadLetterGroup) Reset() {
 	*x = DeadLetterGroup{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8009,7 +8125,7 @@ func (x *DeadLetterGroup) String() string {
 func (*DeadLetterGroup) ProtoMessage() {}
 
 func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[104]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8022,7 +8138,7 @@ func (x *DeadLetterGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetterGroup.ProtoReflect.Descriptor instead.
 func (*DeadLetterGroup) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *DeadLetterGroup) GetSourceTopic() string {
@@ -8088,7 +8204,7 @@ type SummarizeDeadLettersResponse struct {
 
 func (x *SummarizeDeadLettersResponse) Reset() {
 	*x = SummarizeDeadLettersResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8100,7 +8216,7 @@ func (x *SummarizeDeadLettersResponse) String() string {
 func (*SummarizeDeadLettersResponse) ProtoMessage() {}
 
 func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[105]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8113,7 +8229,7 @@ func (x *SummarizeDeadLettersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SummarizeDeadLettersResponse.ProtoReflect.Descriptor instead.
 func (*SummarizeDeadLettersResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *SummarizeDeadLettersResponse) GetGroups() []*DeadLetterGroup {
@@ -8170,7 +8286,7 @@ type ListedDeadLetter struct {
 
 func (x *ListedDeadLetter) Reset() {
 	*x = ListedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8182,7 +8298,7 @@ func (x *ListedDeadLetter) String() string {
 func (*ListedDeadLetter) ProtoMessage() {}
 
 func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[106]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8195,7 +8311,7 @@ func (x *ListedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListedDeadLetter.ProtoReflect.Descriptor instead.
 func (*ListedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *ListedDeadLetter) GetPartition() uint32 {
@@ -8245,7 +8361,7 @@ type TraceRecordRequest struct {
 
 func (x *TraceRecordRequest) Reset() {
 	*x = TraceRecordRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8257,7 +8373,7 @@ func (x *TraceRecordRequest) String() string {
 func (*TraceRecordRequest) ProtoMessage() {}
 
 func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[107]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8270,7 +8386,7 @@ func (x *TraceRecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordRequest.ProtoReflect.Descriptor instead.
 func (*TraceRecordRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *TraceRecordRequest) GetTopic() string {
@@ -8377,7 +8493,7 @@ type TraceRecordResponse struct {
 
 func (x *TraceRecordResponse) Reset() {
 	*x = TraceRecordResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8389,7 +8505,7 @@ func (x *TraceRecordResponse) String() string {
 func (*TraceRecordResponse) ProtoMessage() {}
 
 func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[108]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8402,7 +8518,7 @@ func (x *TraceRecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceRecordResponse.ProtoReflect.Descriptor instead.
 func (*TraceRecordResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *TraceRecordResponse) GetTraces() []*RecordTrace {
@@ -8461,7 +8577,7 @@ type RecordTrace struct {
 
 func (x *RecordTrace) Reset() {
 	*x = RecordTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8473,7 +8589,7 @@ func (x *RecordTrace) String() string {
 func (*RecordTrace) ProtoMessage() {}
 
 func (x *RecordTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[109]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8486,7 +8602,7 @@ func (x *RecordTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordTrace.ProtoReflect.Descriptor instead.
 func (*RecordTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *RecordTrace) GetTopic() string {
@@ -8592,7 +8708,7 @@ type TracedProducer struct {
 
 func (x *TracedProducer) Reset() {
 	*x = TracedProducer{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8604,7 +8720,7 @@ func (x *TracedProducer) String() string {
 func (*TracedProducer) ProtoMessage() {}
 
 func (x *TracedProducer) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[110]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8617,7 +8733,7 @@ func (x *TracedProducer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedProducer.ProtoReflect.Descriptor instead.
 func (*TracedProducer) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *TracedProducer) GetProducerId() uint64 {
@@ -8661,7 +8777,7 @@ type RecordOrigin struct {
 
 func (x *RecordOrigin) Reset() {
 	*x = RecordOrigin{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8673,7 +8789,7 @@ func (x *RecordOrigin) String() string {
 func (*RecordOrigin) ProtoMessage() {}
 
 func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[111]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8686,7 +8802,7 @@ func (x *RecordOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordOrigin.ProtoReflect.Descriptor instead.
 func (*RecordOrigin) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *RecordOrigin) GetKind() OriginKind {
@@ -8735,7 +8851,7 @@ type SubscriptionTrace struct {
 
 func (x *SubscriptionTrace) Reset() {
 	*x = SubscriptionTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8747,7 +8863,7 @@ func (x *SubscriptionTrace) String() string {
 func (*SubscriptionTrace) ProtoMessage() {}
 
 func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[112]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8760,7 +8876,7 @@ func (x *SubscriptionTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionTrace.ProtoReflect.Descriptor instead.
 func (*SubscriptionTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *SubscriptionTrace) GetName() string {
@@ -8796,7 +8912,7 @@ type TraceWait struct {
 
 func (x *TraceWait) Reset() {
 	*x = TraceWait{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8808,7 +8924,7 @@ func (x *TraceWait) String() string {
 func (*TraceWait) ProtoMessage() {}
 
 func (x *TraceWait) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[113]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8821,7 +8937,7 @@ func (x *TraceWait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TraceWait.ProtoReflect.Descriptor instead.
 func (*TraceWait) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *TraceWait) GetReason() WaitReason {
@@ -8862,7 +8978,7 @@ type TracedAttempt struct {
 
 func (x *TracedAttempt) Reset() {
 	*x = TracedAttempt{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8874,7 +8990,7 @@ func (x *TracedAttempt) String() string {
 func (*TracedAttempt) ProtoMessage() {}
 
 func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[114]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8887,7 +9003,7 @@ func (x *TracedAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedAttempt.ProtoReflect.Descriptor instead.
 func (*TracedAttempt) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *TracedAttempt) GetAtMs() int64 {
@@ -8916,7 +9032,7 @@ type TracedHolder struct {
 
 func (x *TracedHolder) Reset() {
 	*x = TracedHolder{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8928,7 +9044,7 @@ func (x *TracedHolder) String() string {
 func (*TracedHolder) ProtoMessage() {}
 
 func (x *TracedHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[115]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8941,7 +9057,7 @@ func (x *TracedHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedHolder.ProtoReflect.Descriptor instead.
 func (*TracedHolder) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *TracedHolder) GetSessionId() string {
@@ -8984,7 +9100,7 @@ type TracedDeadLetter struct {
 
 func (x *TracedDeadLetter) Reset() {
 	*x = TracedDeadLetter{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8996,7 +9112,7 @@ func (x *TracedDeadLetter) String() string {
 func (*TracedDeadLetter) ProtoMessage() {}
 
 func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[116]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9009,7 +9125,7 @@ func (x *TracedDeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TracedDeadLetter.ProtoReflect.Descriptor instead.
 func (*TracedDeadLetter) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *TracedDeadLetter) GetTopic() string {
@@ -9060,7 +9176,7 @@ type DeliveryTrace struct {
 
 func (x *DeliveryTrace) Reset() {
 	*x = DeliveryTrace{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9072,7 +9188,7 @@ func (x *DeliveryTrace) String() string {
 func (*DeliveryTrace) ProtoMessage() {}
 
 func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[117]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9085,7 +9201,7 @@ func (x *DeliveryTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryTrace.ProtoReflect.Descriptor instead.
 func (*DeliveryTrace) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *DeliveryTrace) GetOffset() uint64 {
@@ -9182,7 +9298,7 @@ type GetStatisticsRequest struct {
 
 func (x *GetStatisticsRequest) Reset() {
 	*x = GetStatisticsRequest{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9194,7 +9310,7 @@ func (x *GetStatisticsRequest) String() string {
 func (*GetStatisticsRequest) ProtoMessage() {}
 
 func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[118]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9207,7 +9323,7 @@ func (x *GetStatisticsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsRequest.ProtoReflect.Descriptor instead.
 func (*GetStatisticsRequest) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *GetStatisticsRequest) GetTopics() []string {
@@ -9235,7 +9351,7 @@ type LatencyHistogram struct {
 
 func (x *LatencyHistogram) Reset() {
 	*x = LatencyHistogram{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9247,7 +9363,7 @@ func (x *LatencyHistogram) String() string {
 func (*LatencyHistogram) ProtoMessage() {}
 
 func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[119]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9260,7 +9376,7 @@ func (x *LatencyHistogram) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyHistogram.ProtoReflect.Descriptor instead.
 func (*LatencyHistogram) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *LatencyHistogram) GetBoundsSeconds() []float64 {
@@ -9298,13 +9414,14 @@ type NodeStatistics struct {
 	DiskTotalBytes  uint64                 `protobuf:"varint,10,opt,name=disk_total_bytes,json=diskTotalBytes,proto3" json:"disk_total_bytes,omitempty"`
 	DiskFull        bool                   `protobuf:"varint,11,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
 	Protocols       []*ProtocolStatistics  `protobuf:"bytes,12,rep,name=protocols,proto3" json:"protocols,omitempty"`
+	Workers         []uint32               `protobuf:"varint,13,rep,packed,name=workers,proto3" json:"workers,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
 
 func (x *NodeStatistics) Reset() {
 	*x = NodeStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9316,7 +9433,7 @@ func (x *NodeStatistics) String() string {
 func (*NodeStatistics) ProtoMessage() {}
 
 func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[120]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9329,7 +9446,7 @@ func (x *NodeStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatistics.ProtoReflect.Descriptor instead.
 func (*NodeStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *NodeStatistics) GetNodeId() uint64 {
@@ -9416,6 +9533,13 @@ func (x *NodeStatistics) GetProtocols() []*ProtocolStatistics {
 	return nil
 }
 
+func (x *NodeStatistics) GetWorkers() []uint32 {
+	if x != nil {
+		return x.Workers
+	}
+	return nil
+}
+
 type ProtocolStatistics struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Protocol      string                 `protobuf:"bytes,1,opt,name=protocol,proto3" json:"protocol,omitempty"`
@@ -9428,7 +9552,7 @@ type ProtocolStatistics struct {
 
 func (x *ProtocolStatistics) Reset() {
 	*x = ProtocolStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9440,7 +9564,7 @@ func (x *ProtocolStatistics) String() string {
 func (*ProtocolStatistics) ProtoMessage() {}
 
 func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[121]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9453,7 +9577,7 @@ func (x *ProtocolStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProtocolStatistics.ProtoReflect.Descriptor instead.
 func (*ProtocolStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *ProtocolStatistics) GetProtocol() string {
@@ -9494,7 +9618,7 @@ type UnreachableNode struct {
 
 func (x *UnreachableNode) Reset() {
 	*x = UnreachableNode{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9506,7 +9630,7 @@ func (x *UnreachableNode) String() string {
 func (*UnreachableNode) ProtoMessage() {}
 
 func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[122]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9519,7 +9643,7 @@ func (x *UnreachableNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreachableNode.ProtoReflect.Descriptor instead.
 func (*UnreachableNode) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *UnreachableNode) GetNodeId() uint64 {
@@ -9555,7 +9679,7 @@ type TopicStatistics struct {
 
 func (x *TopicStatistics) Reset() {
 	*x = TopicStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9567,7 +9691,7 @@ func (x *TopicStatistics) String() string {
 func (*TopicStatistics) ProtoMessage() {}
 
 func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[123]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9580,7 +9704,7 @@ func (x *TopicStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicStatistics.ProtoReflect.Descriptor instead.
 func (*TopicStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *TopicStatistics) GetName() string {
@@ -9685,7 +9809,7 @@ type SubscriptionStatistics struct {
 
 func (x *SubscriptionStatistics) Reset() {
 	*x = SubscriptionStatistics{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9697,7 +9821,7 @@ func (x *SubscriptionStatistics) String() string {
 func (*SubscriptionStatistics) ProtoMessage() {}
 
 func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[124]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9710,7 +9834,7 @@ func (x *SubscriptionStatistics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionStatistics.ProtoReflect.Descriptor instead.
 func (*SubscriptionStatistics) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *SubscriptionStatistics) GetTopic() string {
@@ -9851,7 +9975,7 @@ type StatisticsTotals struct {
 
 func (x *StatisticsTotals) Reset() {
 	*x = StatisticsTotals{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9863,7 +9987,7 @@ func (x *StatisticsTotals) String() string {
 func (*StatisticsTotals) ProtoMessage() {}
 
 func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[125]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9876,7 +10000,7 @@ func (x *StatisticsTotals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatisticsTotals.ProtoReflect.Descriptor instead.
 func (*StatisticsTotals) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{125}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *StatisticsTotals) GetTopics() uint32 {
@@ -9971,7 +10095,7 @@ type GetStatisticsResponse struct {
 
 func (x *GetStatisticsResponse) Reset() {
 	*x = GetStatisticsResponse{}
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9983,7 +10107,7 @@ func (x *GetStatisticsResponse) String() string {
 func (*GetStatisticsResponse) ProtoMessage() {}
 
 func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_quorumq_v1_admin_proto_msgTypes[126]
+	mi := &file_quorumq_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9996,7 +10120,7 @@ func (x *GetStatisticsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStatisticsResponse.ProtoReflect.Descriptor instead.
 func (*GetStatisticsResponse) Descriptor() ([]byte, []int) {
-	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{126}
+	return file_quorumq_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *GetStatisticsResponse) GetNodes() []*NodeStatistics {
@@ -10132,7 +10256,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x03 \x03(\rR\n" +
 	"partitionsB\v\n" +
-	"\t_topic_id\"\xc2\x01\n" +
+	"\t_topic_id\"\xda\x01\n" +
 	"\vReplicaInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1d\n" +
 	"\n" +
@@ -10141,7 +10265,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\vmatch_index\x18\x04 \x01(\x04R\n" +
 	"matchIndex\x12\x14\n" +
 	"\x05alive\x18\x05 \x01(\bR\x05alive\x12\x17\n" +
-	"\ain_sync\x18\x06 \x01(\bR\x06inSync\"\x95\x05\n" +
+	"\ain_sync\x18\x06 \x01(\bR\x06inSync\x12\x16\n" +
+	"\x06worker\x18\a \x01(\rR\x06worker\"\x95\x05\n" +
 	"\x14PartitionDescription\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12/\n" +
 	"\x06leader\x18\x02 \x01(\v2\x12.quorumq.v1.LeaderH\x00R\x06leader\x88\x01\x01\x123\n" +
@@ -10646,7 +10771,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\a_reason\"F\n" +
 	"\x0fRedriveResponse\x123\n" +
 	"\toperation\x18\x01 \x01(\v2\x15.quorumq.v1.OperationR\toperation\"\x13\n" +
-	"\x11GetClusterRequest\"\x95\b\n" +
+	"\x11GetClusterRequest\"\xc7\b\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\tR\vincarnation\x12+\n" +
@@ -10670,12 +10795,24 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x12protocol_endpoints\x18\x13 \x03(\v2+.quorumq.v1.NodeInfo.ProtocolEndpointsEntryR\x11protocolEndpoints\x121\n" +
 	"\x12foreign_cluster_id\x18\x1e \x01(\tH\x01R\x10foreignClusterId\x88\x01\x01\x12.\n" +
 	"\x13has_empty_successor\x18\x1f \x01(\bR\x11hasEmptySuccessor\x12$\n" +
-	"\x0elists_no_peers\x18  \x01(\bR\flistsNoPeers\x1aD\n" +
+	"\x0elists_no_peers\x18  \x01(\bR\flistsNoPeers\x120\n" +
+	"\aworkers\x18! \x03(\v2\x16.quorumq.v1.WorkerInfoR\aworkers\x1aD\n" +
 	"\x16ProtocolEndpointsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x1e\n" +
 	"\x1c_under_replicated_partitionsB\x15\n" +
-	"\x13_foreign_cluster_id\"u\n" +
+	"\x13_foreign_cluster_id\"\xa3\x02\n" +
+	"\n" +
+	"WorkerInfo\x12\x16\n" +
+	"\x06worker\x18\x01 \x01(\rR\x06worker\x12\x1b\n" +
+	"\tmember_id\x18\x02 \x01(\x04R\bmemberId\x12+\n" +
+	"\x05state\x18\x03 \x01(\x0e2\x15.quorumq.v1.NodeStateR\x05state\x12\x1f\n" +
+	"\vis_retiring\x18\x04 \x01(\bR\n" +
+	"isRetiring\x12#\n" +
+	"\rreplica_count\x18\x05 \x01(\rR\freplicaCount\x12!\n" +
+	"\fleader_count\x18\x06 \x01(\rR\vleaderCount\x12\x1b\n" +
+	"\tsilent_ms\x18\a \x01(\x03R\bsilentMs\x12-\n" +
+	"\x12connection_trouble\x18\b \x01(\tR\x11connectionTrouble\"u\n" +
 	"\vFeatureInfo\x12-\n" +
 	"\afeature\x18\x01 \x01(\x0e2\x13.quorumq.v1.FeatureR\afeature\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12#\n" +
@@ -10938,7 +11075,7 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x0ebounds_seconds\x18\x01 \x03(\x01R\rboundsSeconds\x12\x16\n" +
 	"\x06counts\x18\x02 \x03(\x04R\x06counts\x12\x1f\n" +
 	"\vsum_seconds\x18\x03 \x01(\x01R\n" +
-	"sumSeconds\"\xe2\x05\n" +
+	"sumSeconds\"\xfc\x05\n" +
 	"\x0eNodeStatistics\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\"\n" +
 	"\rstarted_at_ms\x18\x02 \x01(\x03R\vstartedAtMs\x12\x1b\n" +
@@ -10953,7 +11090,8 @@ const file_quorumq_v1_admin_proto_rawDesc = "" +
 	"\x10disk_total_bytes\x18\n" +
 	" \x01(\x04R\x0ediskTotalBytes\x12\x1b\n" +
 	"\tdisk_full\x18\v \x01(\bR\bdiskFull\x12<\n" +
-	"\tprotocols\x18\f \x03(\v2\x1e.quorumq.v1.ProtocolStatisticsR\tprotocols\x1a;\n" +
+	"\tprotocols\x18\f \x03(\v2\x1e.quorumq.v1.ProtocolStatisticsR\tprotocols\x12\x18\n" +
+	"\aworkers\x18\r \x03(\rR\aworkers\x1a;\n" +
 	"\rCountersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a9\n" +
@@ -11180,7 +11318,7 @@ func file_quorumq_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_quorumq_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
-var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 132)
+var file_quorumq_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 133)
 var file_quorumq_v1_admin_proto_goTypes = []any{
 	(DedupOverflow)(0),                    // 0: quorumq.v1.DedupOverflow
 	(ReplicaRole)(0),                      // 1: quorumq.v1.ReplicaRole
@@ -11273,80 +11411,81 @@ var file_quorumq_v1_admin_proto_goTypes = []any{
 	(*RedriveResponse)(nil),               // 88: quorumq.v1.RedriveResponse
 	(*GetClusterRequest)(nil),             // 89: quorumq.v1.GetClusterRequest
 	(*NodeInfo)(nil),                      // 90: quorumq.v1.NodeInfo
-	(*FeatureInfo)(nil),                   // 91: quorumq.v1.FeatureInfo
-	(*ClusterCounts)(nil),                 // 92: quorumq.v1.ClusterCounts
-	(*GetClusterResponse)(nil),            // 93: quorumq.v1.GetClusterResponse
-	(*AddNodeRequest)(nil),                // 94: quorumq.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),               // 95: quorumq.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),              // 96: quorumq.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),             // 97: quorumq.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),             // 98: quorumq.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),            // 99: quorumq.v1.RemoveNodeResponse
-	(*MoveReplicaRequest)(nil),            // 100: quorumq.v1.MoveReplicaRequest
-	(*MoveReplicaResponse)(nil),           // 101: quorumq.v1.MoveReplicaResponse
-	(*TransferLeaderRequest)(nil),         // 102: quorumq.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil),        // 103: quorumq.v1.TransferLeaderResponse
-	(*RecoverPartitionRequest)(nil),       // 104: quorumq.v1.RecoverPartitionRequest
-	(*RecoverPartitionResponse)(nil),      // 105: quorumq.v1.RecoverPartitionResponse
-	(*Operation)(nil),                     // 106: quorumq.v1.Operation
-	(*GetOperationRequest)(nil),           // 107: quorumq.v1.GetOperationRequest
-	(*GetOperationResponse)(nil),          // 108: quorumq.v1.GetOperationResponse
-	(*CancelOperationRequest)(nil),        // 109: quorumq.v1.CancelOperationRequest
-	(*CancelOperationResponse)(nil),       // 110: quorumq.v1.CancelOperationResponse
-	(*ListOperationsRequest)(nil),         // 111: quorumq.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),        // 112: quorumq.v1.ListOperationsResponse
-	(*ScannedRange)(nil),                  // 113: quorumq.v1.ScannedRange
-	(*SummarizeDeadLettersRequest)(nil),   // 114: quorumq.v1.SummarizeDeadLettersRequest
-	(*DeadLetterGroup)(nil),               // 115: quorumq.v1.DeadLetterGroup
-	(*SummarizeDeadLettersResponse)(nil),  // 116: quorumq.v1.SummarizeDeadLettersResponse
-	(*ListedDeadLetter)(nil),              // 117: quorumq.v1.ListedDeadLetter
-	(*TraceRecordRequest)(nil),            // 118: quorumq.v1.TraceRecordRequest
-	(*TraceRecordResponse)(nil),           // 119: quorumq.v1.TraceRecordResponse
-	(*RecordTrace)(nil),                   // 120: quorumq.v1.RecordTrace
-	(*TracedProducer)(nil),                // 121: quorumq.v1.TracedProducer
-	(*RecordOrigin)(nil),                  // 122: quorumq.v1.RecordOrigin
-	(*SubscriptionTrace)(nil),             // 123: quorumq.v1.SubscriptionTrace
-	(*TraceWait)(nil),                     // 124: quorumq.v1.TraceWait
-	(*TracedAttempt)(nil),                 // 125: quorumq.v1.TracedAttempt
-	(*TracedHolder)(nil),                  // 126: quorumq.v1.TracedHolder
-	(*TracedDeadLetter)(nil),              // 127: quorumq.v1.TracedDeadLetter
-	(*DeliveryTrace)(nil),                 // 128: quorumq.v1.DeliveryTrace
-	(*GetStatisticsRequest)(nil),          // 129: quorumq.v1.GetStatisticsRequest
-	(*LatencyHistogram)(nil),              // 130: quorumq.v1.LatencyHistogram
-	(*NodeStatistics)(nil),                // 131: quorumq.v1.NodeStatistics
-	(*ProtocolStatistics)(nil),            // 132: quorumq.v1.ProtocolStatistics
-	(*UnreachableNode)(nil),               // 133: quorumq.v1.UnreachableNode
-	(*TopicStatistics)(nil),               // 134: quorumq.v1.TopicStatistics
-	(*SubscriptionStatistics)(nil),        // 135: quorumq.v1.SubscriptionStatistics
-	(*StatisticsTotals)(nil),              // 136: quorumq.v1.StatisticsTotals
-	(*GetStatisticsResponse)(nil),         // 137: quorumq.v1.GetStatisticsResponse
-	nil,                                   // 138: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	nil,                                   // 139: quorumq.v1.NodeStatistics.CountersEntry
-	nil,                                   // 140: quorumq.v1.NodeStatistics.ErrorsEntry
-	nil,                                   // 141: quorumq.v1.ProtocolStatistics.RequestsEntry
-	nil,                                   // 142: quorumq.v1.ProtocolStatistics.ErrorsEntry
-	(*fieldmaskpb.FieldMask)(nil),         // 143: google.protobuf.FieldMask
-	(*Leader)(nil),                        // 144: quorumq.v1.Leader
-	(*Error)(nil),                         // 145: quorumq.v1.Error
-	(*QueueConfig)(nil),                   // 146: quorumq.v1.QueueConfig
-	(*StartPosition)(nil),                 // 147: quorumq.v1.StartPosition
-	(*PartitionGrowth)(nil),               // 148: quorumq.v1.PartitionGrowth
-	(TimeBy)(0),                           // 149: quorumq.v1.TimeBy
-	(*Record)(nil),                        // 150: quorumq.v1.Record
-	(*DeliveryRange)(nil),                 // 151: quorumq.v1.DeliveryRange
-	(*PartitionPosition)(nil),             // 152: quorumq.v1.PartitionPosition
-	(SettlementOutcome)(0),                // 153: quorumq.v1.SettlementOutcome
-	(Feature)(0),                          // 154: quorumq.v1.Feature
-	(Codec)(0),                            // 155: quorumq.v1.Codec
-	(*Limit)(nil),                         // 156: quorumq.v1.Limit
-	(*ListConnectionsRequest)(nil),        // 157: quorumq.v1.ListConnectionsRequest
-	(*ListConsumersRequest)(nil),          // 158: quorumq.v1.ListConsumersRequest
-	(*DescribeConnectionRequest)(nil),     // 159: quorumq.v1.DescribeConnectionRequest
-	(*CloseConnectionRequest)(nil),        // 160: quorumq.v1.CloseConnectionRequest
-	(*ListConnectionsResponse)(nil),       // 161: quorumq.v1.ListConnectionsResponse
-	(*ListConsumersResponse)(nil),         // 162: quorumq.v1.ListConsumersResponse
-	(*DescribeConnectionResponse)(nil),    // 163: quorumq.v1.DescribeConnectionResponse
-	(*CloseConnectionResponse)(nil),       // 164: quorumq.v1.CloseConnectionResponse
+	(*WorkerInfo)(nil),                    // 91: quorumq.v1.WorkerInfo
+	(*FeatureInfo)(nil),                   // 92: quorumq.v1.FeatureInfo
+	(*ClusterCounts)(nil),                 // 93: quorumq.v1.ClusterCounts
+	(*GetClusterResponse)(nil),            // 94: quorumq.v1.GetClusterResponse
+	(*AddNodeRequest)(nil),                // 95: quorumq.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),               // 96: quorumq.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),              // 97: quorumq.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),             // 98: quorumq.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),             // 99: quorumq.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),            // 100: quorumq.v1.RemoveNodeResponse
+	(*MoveReplicaRequest)(nil),            // 101: quorumq.v1.MoveReplicaRequest
+	(*MoveReplicaResponse)(nil),           // 102: quorumq.v1.MoveReplicaResponse
+	(*TransferLeaderRequest)(nil),         // 103: quorumq.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil),        // 104: quorumq.v1.TransferLeaderResponse
+	(*RecoverPartitionRequest)(nil),       // 105: quorumq.v1.RecoverPartitionRequest
+	(*RecoverPartitionResponse)(nil),      // 106: quorumq.v1.RecoverPartitionResponse
+	(*Operation)(nil),                     // 107: quorumq.v1.Operation
+	(*GetOperationRequest)(nil),           // 108: quorumq.v1.GetOperationRequest
+	(*GetOperationResponse)(nil),          // 109: quorumq.v1.GetOperationResponse
+	(*CancelOperationRequest)(nil),        // 110: quorumq.v1.CancelOperationRequest
+	(*CancelOperationResponse)(nil),       // 111: quorumq.v1.CancelOperationResponse
+	(*ListOperationsRequest)(nil),         // 112: quorumq.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),        // 113: quorumq.v1.ListOperationsResponse
+	(*ScannedRange)(nil),                  // 114: quorumq.v1.ScannedRange
+	(*SummarizeDeadLettersRequest)(nil),   // 115: quorumq.v1.SummarizeDeadLettersRequest
+	(*DeadLetterGroup)(nil),               // 116: quorumq.v1.DeadLetterGroup
+	(*SummarizeDeadLettersResponse)(nil),  // 117: quorumq.v1.SummarizeDeadLettersResponse
+	(*ListedDeadLetter)(nil),              // 118: quorumq.v1.ListedDeadLetter
+	(*TraceRecordRequest)(nil),            // 119: quorumq.v1.TraceRecordRequest
+	(*TraceRecordResponse)(nil),           // 120: quorumq.v1.TraceRecordResponse
+	(*RecordTrace)(nil),                   // 121: quorumq.v1.RecordTrace
+	(*TracedProducer)(nil),                // 122: quorumq.v1.TracedProducer
+	(*RecordOrigin)(nil),                  // 123: quorumq.v1.RecordOrigin
+	(*SubscriptionTrace)(nil),             // 124: quorumq.v1.SubscriptionTrace
+	(*TraceWait)(nil),                     // 125: quorumq.v1.TraceWait
+	(*TracedAttempt)(nil),                 // 126: quorumq.v1.TracedAttempt
+	(*TracedHolder)(nil),                  // 127: quorumq.v1.TracedHolder
+	(*TracedDeadLetter)(nil),              // 128: quorumq.v1.TracedDeadLetter
+	(*DeliveryTrace)(nil),                 // 129: quorumq.v1.DeliveryTrace
+	(*GetStatisticsRequest)(nil),          // 130: quorumq.v1.GetStatisticsRequest
+	(*LatencyHistogram)(nil),              // 131: quorumq.v1.LatencyHistogram
+	(*NodeStatistics)(nil),                // 132: quorumq.v1.NodeStatistics
+	(*ProtocolStatistics)(nil),            // 133: quorumq.v1.ProtocolStatistics
+	(*UnreachableNode)(nil),               // 134: quorumq.v1.UnreachableNode
+	(*TopicStatistics)(nil),               // 135: quorumq.v1.TopicStatistics
+	(*SubscriptionStatistics)(nil),        // 136: quorumq.v1.SubscriptionStatistics
+	(*StatisticsTotals)(nil),              // 137: quorumq.v1.StatisticsTotals
+	(*GetStatisticsResponse)(nil),         // 138: quorumq.v1.GetStatisticsResponse
+	nil,                                   // 139: quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	nil,                                   // 140: quorumq.v1.NodeStatistics.CountersEntry
+	nil,                                   // 141: quorumq.v1.NodeStatistics.ErrorsEntry
+	nil,                                   // 142: quorumq.v1.ProtocolStatistics.RequestsEntry
+	nil,                                   // 143: quorumq.v1.ProtocolStatistics.ErrorsEntry
+	(*fieldmaskpb.FieldMask)(nil),         // 144: google.protobuf.FieldMask
+	(*Leader)(nil),                        // 145: quorumq.v1.Leader
+	(*Error)(nil),                         // 146: quorumq.v1.Error
+	(*QueueConfig)(nil),                   // 147: quorumq.v1.QueueConfig
+	(*StartPosition)(nil),                 // 148: quorumq.v1.StartPosition
+	(*PartitionGrowth)(nil),               // 149: quorumq.v1.PartitionGrowth
+	(TimeBy)(0),                           // 150: quorumq.v1.TimeBy
+	(*Record)(nil),                        // 151: quorumq.v1.Record
+	(*DeliveryRange)(nil),                 // 152: quorumq.v1.DeliveryRange
+	(*PartitionPosition)(nil),             // 153: quorumq.v1.PartitionPosition
+	(SettlementOutcome)(0),                // 154: quorumq.v1.SettlementOutcome
+	(Feature)(0),                          // 155: quorumq.v1.Feature
+	(Codec)(0),                            // 156: quorumq.v1.Codec
+	(*Limit)(nil),                         // 157: quorumq.v1.Limit
+	(*ListConnectionsRequest)(nil),        // 158: quorumq.v1.ListConnectionsRequest
+	(*ListConsumersRequest)(nil),          // 159: quorumq.v1.ListConsumersRequest
+	(*DescribeConnectionRequest)(nil),     // 160: quorumq.v1.DescribeConnectionRequest
+	(*CloseConnectionRequest)(nil),        // 161: quorumq.v1.CloseConnectionRequest
+	(*ListConnectionsResponse)(nil),       // 162: quorumq.v1.ListConnectionsResponse
+	(*ListConsumersResponse)(nil),         // 163: quorumq.v1.ListConsumersResponse
+	(*DescribeConnectionResponse)(nil),    // 164: quorumq.v1.DescribeConnectionResponse
+	(*CloseConnectionResponse)(nil),       // 165: quorumq.v1.CloseConnectionResponse
 }
 var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	0,   // 0: quorumq.v1.TopicConfig.dedup_overflow:type_name -> quorumq.v1.DedupOverflow
@@ -11354,220 +11493,222 @@ var file_quorumq_v1_admin_proto_depIdxs = []int32{
 	11,  // 2: quorumq.v1.CreateTopicRequest.config:type_name -> quorumq.v1.TopicConfig
 	12,  // 3: quorumq.v1.CreateTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	11,  // 4: quorumq.v1.AlterTopicRequest.config:type_name -> quorumq.v1.TopicConfig
-	143, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
+	144, // 5: quorumq.v1.AlterTopicRequest.update_mask:type_name -> google.protobuf.FieldMask
 	12,  // 6: quorumq.v1.AlterTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	1,   // 7: quorumq.v1.ReplicaInfo.role:type_name -> quorumq.v1.ReplicaRole
-	144, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
+	145, // 8: quorumq.v1.PartitionDescription.leader:type_name -> quorumq.v1.Leader
 	20,  // 9: quorumq.v1.PartitionDescription.replicas:type_name -> quorumq.v1.ReplicaInfo
-	145, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
+	146, // 10: quorumq.v1.PartitionDescription.error:type_name -> quorumq.v1.Error
 	12,  // 11: quorumq.v1.DescribeTopicResponse.topic:type_name -> quorumq.v1.TopicInfo
 	21,  // 12: quorumq.v1.DescribeTopicResponse.partitions:type_name -> quorumq.v1.PartitionDescription
 	12,  // 13: quorumq.v1.ListTopicsResponse.topics:type_name -> quorumq.v1.TopicInfo
 	2,   // 14: quorumq.v1.SubscriptionConfig.kind:type_name -> quorumq.v1.SubscriptionKind
-	146, // 15: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
-	146, // 16: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
+	147, // 15: quorumq.v1.SubscriptionConfig.declared:type_name -> quorumq.v1.QueueConfig
+	147, // 16: quorumq.v1.SubscriptionConfig.policy:type_name -> quorumq.v1.QueueConfig
 	25,  // 17: quorumq.v1.SubscriptionInfo.config:type_name -> quorumq.v1.SubscriptionConfig
 	25,  // 18: quorumq.v1.CreateSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	147, // 19: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
+	148, // 19: quorumq.v1.CreateSubscriptionRequest.start:type_name -> quorumq.v1.StartPosition
 	26,  // 20: quorumq.v1.CreateSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	25,  // 21: quorumq.v1.AlterSubscriptionRequest.config:type_name -> quorumq.v1.SubscriptionConfig
-	143, // 22: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
+	144, // 22: quorumq.v1.AlterSubscriptionRequest.update_mask:type_name -> google.protobuf.FieldMask
 	26,  // 23: quorumq.v1.AlterSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
-	145, // 24: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
+	146, // 24: quorumq.v1.SubscriptionPartition.error:type_name -> quorumq.v1.Error
 	26,  // 25: quorumq.v1.DescribeSubscriptionResponse.subscription:type_name -> quorumq.v1.SubscriptionInfo
 	34,  // 26: quorumq.v1.DescribeSubscriptionResponse.partitions:type_name -> quorumq.v1.SubscriptionPartition
 	26,  // 27: quorumq.v1.ListSubscriptionsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionInfo
 	40,  // 28: quorumq.v1.ConsumerGroupMember.assignment:type_name -> quorumq.v1.ConsumerGroupAssignment
 	34,  // 29: quorumq.v1.ConsumerGroupTopic.partitions:type_name -> quorumq.v1.SubscriptionPartition
-	145, // 30: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
+	146, // 30: quorumq.v1.ConsumerGroupTopic.error:type_name -> quorumq.v1.Error
 	38,  // 31: quorumq.v1.ListConsumerGroupsResponse.groups:type_name -> quorumq.v1.ConsumerGroupInfo
 	38,  // 32: quorumq.v1.DescribeConsumerGroupResponse.group:type_name -> quorumq.v1.ConsumerGroupInfo
 	39,  // 33: quorumq.v1.DescribeConsumerGroupResponse.members:type_name -> quorumq.v1.ConsumerGroupMember
 	41,  // 34: quorumq.v1.DescribeConsumerGroupResponse.topics:type_name -> quorumq.v1.ConsumerGroupTopic
-	144, // 35: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
+	145, // 35: quorumq.v1.PartitionMetadata.leader:type_name -> quorumq.v1.Leader
 	48,  // 36: quorumq.v1.TopicMetadata.partitions:type_name -> quorumq.v1.PartitionMetadata
-	145, // 37: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
-	148, // 38: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
+	146, // 37: quorumq.v1.TopicMetadata.error:type_name -> quorumq.v1.Error
+	149, // 38: quorumq.v1.TopicMetadata.growths:type_name -> quorumq.v1.PartitionGrowth
 	47,  // 39: quorumq.v1.GetMetadataResponse.nodes:type_name -> quorumq.v1.NodeEndpoint
 	49,  // 40: quorumq.v1.GetMetadataResponse.topics:type_name -> quorumq.v1.TopicMetadata
-	144, // 41: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
-	147, // 42: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
+	145, // 41: quorumq.v1.GetMetadataResponse.controller:type_name -> quorumq.v1.Leader
+	148, // 42: quorumq.v1.OffsetQuery.start:type_name -> quorumq.v1.StartPosition
 	51,  // 43: quorumq.v1.ListOffsetsRequest.queries:type_name -> quorumq.v1.OffsetQuery
-	149, // 44: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
-	145, // 45: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
+	150, // 44: quorumq.v1.ListOffsetsRequest.by:type_name -> quorumq.v1.TimeBy
+	146, // 45: quorumq.v1.OffsetResult.error:type_name -> quorumq.v1.Error
 	53,  // 46: quorumq.v1.ListOffsetsResponse.results:type_name -> quorumq.v1.OffsetResult
-	150, // 47: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
+	151, // 47: quorumq.v1.GetRecordResponse.record:type_name -> quorumq.v1.Record
 	57,  // 48: quorumq.v1.DeleteRecordsRequest.before:type_name -> quorumq.v1.PartitionOffset
 	57,  // 49: quorumq.v1.DeleteRecordsResponse.earliest:type_name -> quorumq.v1.PartitionOffset
 	61,  // 50: quorumq.v1.ListProducersResponse.producers:type_name -> quorumq.v1.ProducerInfo
-	151, // 51: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
+	152, // 51: quorumq.v1.LeaseInfo.ranges:type_name -> quorumq.v1.DeliveryRange
 	64,  // 52: quorumq.v1.ListLeasesResponse.leases:type_name -> quorumq.v1.LeaseInfo
 	66,  // 53: quorumq.v1.ReleaseLeasesRequest.leases:type_name -> quorumq.v1.LeaseToRelease
 	70,  // 54: quorumq.v1.ListSessionsResponse.sessions:type_name -> quorumq.v1.SessionInfo
-	147, // 55: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
-	147, // 56: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
+	148, // 55: quorumq.v1.SeekPartition.start:type_name -> quorumq.v1.StartPosition
+	148, // 56: quorumq.v1.SeekRequest.start:type_name -> quorumq.v1.StartPosition
 	74,  // 57: quorumq.v1.SeekRequest.partitions:type_name -> quorumq.v1.SeekPartition
-	152, // 58: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
+	153, // 58: quorumq.v1.SeekResponse.positions:type_name -> quorumq.v1.PartitionPosition
 	3,   // 59: quorumq.v1.BrowseRecordsRequest.states:type_name -> quorumq.v1.RecordState
-	147, // 60: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
+	148, // 60: quorumq.v1.BrowseRecordsRequest.start:type_name -> quorumq.v1.StartPosition
 	3,   // 61: quorumq.v1.BrowsedRecord.state:type_name -> quorumq.v1.RecordState
-	150, // 62: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
+	151, // 62: quorumq.v1.BrowsedRecord.record:type_name -> quorumq.v1.Record
 	80,  // 63: quorumq.v1.BrowseRecordsResponse.records:type_name -> quorumq.v1.BrowsedRecord
 	82,  // 64: quorumq.v1.CancelRecordsRequest.records:type_name -> quorumq.v1.RecordToCancel
-	153, // 65: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
+	154, // 65: quorumq.v1.CancelResult.outcome:type_name -> quorumq.v1.SettlementOutcome
 	84,  // 66: quorumq.v1.CancelRecordsResponse.results:type_name -> quorumq.v1.CancelResult
 	87,  // 67: quorumq.v1.RedriveRequest.selection:type_name -> quorumq.v1.RedriveSelection
 	57,  // 68: quorumq.v1.RedriveSelection.records:type_name -> quorumq.v1.PartitionOffset
-	106, // 69: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
+	107, // 69: quorumq.v1.RedriveResponse.operation:type_name -> quorumq.v1.Operation
 	4,   // 70: quorumq.v1.NodeInfo.state:type_name -> quorumq.v1.NodeState
-	138, // 71: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
-	154, // 72: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
-	144, // 73: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
-	90,  // 74: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
-	92,  // 75: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
-	91,  // 76: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
-	155, // 77: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
-	156, // 78: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
-	106, // 79: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
-	106, // 80: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
-	106, // 81: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
-	106, // 82: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
-	144, // 83: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
-	144, // 84: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
-	5,   // 85: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
-	6,   // 86: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
-	145, // 87: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
-	106, // 88: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
-	106, // 89: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
-	106, // 90: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
-	145, // 91: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
-	57,  // 92: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
-	115, // 93: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
-	113, // 94: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	117, // 95: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
-	120, // 96: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
-	120, // 97: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
-	113, // 98: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
-	7,   // 99: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
-	150, // 100: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
-	121, // 101: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
-	122, // 102: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
-	123, // 103: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
-	8,   // 104: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
-	2,   // 105: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
-	128, // 106: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
-	10,  // 107: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
-	57,  // 108: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
-	9,   // 109: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
-	124, // 110: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
-	126, // 111: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
-	125, // 112: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
-	127, // 113: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
-	139, // 114: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
-	140, // 115: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
-	130, // 116: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
-	130, // 117: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
-	130, // 118: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
-	132, // 119: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
-	141, // 120: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
-	142, // 121: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
-	2,   // 122: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
-	131, // 123: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
-	133, // 124: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
-	134, // 125: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
-	135, // 126: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
-	136, // 127: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
-	13,  // 128: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
-	15,  // 129: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
-	17,  // 130: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
-	19,  // 131: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
-	23,  // 132: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
-	27,  // 133: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
-	29,  // 134: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
-	31,  // 135: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
-	33,  // 136: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
-	36,  // 137: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
-	42,  // 138: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
-	44,  // 139: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
-	46,  // 140: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
-	52,  // 141: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
-	55,  // 142: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
-	58,  // 143: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
-	60,  // 144: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
-	63,  // 145: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
-	67,  // 146: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
-	69,  // 147: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
-	72,  // 148: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
-	75,  // 149: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
-	77,  // 150: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
-	79,  // 151: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
-	83,  // 152: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
-	86,  // 153: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
-	114, // 154: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
-	118, // 155: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
-	129, // 156: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
-	157, // 157: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
-	158, // 158: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
-	159, // 159: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
-	160, // 160: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
-	89,  // 161: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
-	94,  // 162: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
-	96,  // 163: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
-	98,  // 164: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
-	100, // 165: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
-	102, // 166: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
-	104, // 167: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
-	107, // 168: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
-	109, // 169: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
-	111, // 170: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
-	14,  // 171: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
-	16,  // 172: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
-	18,  // 173: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
-	22,  // 174: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
-	24,  // 175: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
-	28,  // 176: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
-	30,  // 177: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
-	32,  // 178: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
-	35,  // 179: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
-	37,  // 180: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
-	43,  // 181: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
-	45,  // 182: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
-	50,  // 183: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
-	54,  // 184: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
-	56,  // 185: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
-	59,  // 186: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
-	62,  // 187: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
-	65,  // 188: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
-	68,  // 189: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
-	71,  // 190: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
-	73,  // 191: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
-	76,  // 192: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
-	78,  // 193: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
-	81,  // 194: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
-	85,  // 195: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
-	88,  // 196: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
-	116, // 197: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
-	119, // 198: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
-	137, // 199: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
-	161, // 200: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
-	162, // 201: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
-	163, // 202: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
-	164, // 203: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
-	93,  // 204: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
-	95,  // 205: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
-	97,  // 206: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
-	99,  // 207: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
-	101, // 208: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
-	103, // 209: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
-	105, // 210: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
-	108, // 211: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
-	110, // 212: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
-	112, // 213: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
-	171, // [171:214] is the sub-list for method output_type
-	128, // [128:171] is the sub-list for method input_type
-	128, // [128:128] is the sub-list for extension type_name
-	128, // [128:128] is the sub-list for extension extendee
-	0,   // [0:128] is the sub-list for field type_name
+	139, // 71: quorumq.v1.NodeInfo.protocol_endpoints:type_name -> quorumq.v1.NodeInfo.ProtocolEndpointsEntry
+	91,  // 72: quorumq.v1.NodeInfo.workers:type_name -> quorumq.v1.WorkerInfo
+	4,   // 73: quorumq.v1.WorkerInfo.state:type_name -> quorumq.v1.NodeState
+	155, // 74: quorumq.v1.FeatureInfo.feature:type_name -> quorumq.v1.Feature
+	145, // 75: quorumq.v1.GetClusterResponse.controller:type_name -> quorumq.v1.Leader
+	90,  // 76: quorumq.v1.GetClusterResponse.nodes:type_name -> quorumq.v1.NodeInfo
+	93,  // 77: quorumq.v1.GetClusterResponse.counts:type_name -> quorumq.v1.ClusterCounts
+	92,  // 78: quorumq.v1.GetClusterResponse.features:type_name -> quorumq.v1.FeatureInfo
+	156, // 79: quorumq.v1.GetClusterResponse.codecs:type_name -> quorumq.v1.Codec
+	157, // 80: quorumq.v1.GetClusterResponse.limits:type_name -> quorumq.v1.Limit
+	107, // 81: quorumq.v1.AddNodeResponse.operation:type_name -> quorumq.v1.Operation
+	107, // 82: quorumq.v1.DrainNodeResponse.operation:type_name -> quorumq.v1.Operation
+	107, // 83: quorumq.v1.RemoveNodeResponse.operation:type_name -> quorumq.v1.Operation
+	107, // 84: quorumq.v1.MoveReplicaResponse.operation:type_name -> quorumq.v1.Operation
+	145, // 85: quorumq.v1.TransferLeaderResponse.leader:type_name -> quorumq.v1.Leader
+	145, // 86: quorumq.v1.RecoverPartitionResponse.leader:type_name -> quorumq.v1.Leader
+	5,   // 87: quorumq.v1.Operation.kind:type_name -> quorumq.v1.OperationKind
+	6,   // 88: quorumq.v1.Operation.state:type_name -> quorumq.v1.OperationState
+	146, // 89: quorumq.v1.Operation.error:type_name -> quorumq.v1.Error
+	107, // 90: quorumq.v1.GetOperationResponse.operation:type_name -> quorumq.v1.Operation
+	107, // 91: quorumq.v1.CancelOperationResponse.operation:type_name -> quorumq.v1.Operation
+	107, // 92: quorumq.v1.ListOperationsResponse.operations:type_name -> quorumq.v1.Operation
+	146, // 93: quorumq.v1.ScannedRange.error:type_name -> quorumq.v1.Error
+	57,  // 94: quorumq.v1.DeadLetterGroup.examples:type_name -> quorumq.v1.PartitionOffset
+	116, // 95: quorumq.v1.SummarizeDeadLettersResponse.groups:type_name -> quorumq.v1.DeadLetterGroup
+	114, // 96: quorumq.v1.SummarizeDeadLettersResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	118, // 97: quorumq.v1.SummarizeDeadLettersResponse.letters:type_name -> quorumq.v1.ListedDeadLetter
+	121, // 98: quorumq.v1.TraceRecordResponse.traces:type_name -> quorumq.v1.RecordTrace
+	121, // 99: quorumq.v1.TraceRecordResponse.originals:type_name -> quorumq.v1.RecordTrace
+	114, // 100: quorumq.v1.TraceRecordResponse.scanned:type_name -> quorumq.v1.ScannedRange
+	7,   // 101: quorumq.v1.RecordTrace.presence:type_name -> quorumq.v1.RecordPresence
+	151, // 102: quorumq.v1.RecordTrace.record:type_name -> quorumq.v1.Record
+	122, // 103: quorumq.v1.RecordTrace.producer:type_name -> quorumq.v1.TracedProducer
+	123, // 104: quorumq.v1.RecordTrace.origin:type_name -> quorumq.v1.RecordOrigin
+	124, // 105: quorumq.v1.RecordTrace.subscriptions:type_name -> quorumq.v1.SubscriptionTrace
+	8,   // 106: quorumq.v1.RecordOrigin.kind:type_name -> quorumq.v1.OriginKind
+	2,   // 107: quorumq.v1.SubscriptionTrace.kind:type_name -> quorumq.v1.SubscriptionKind
+	129, // 108: quorumq.v1.SubscriptionTrace.deliveries:type_name -> quorumq.v1.DeliveryTrace
+	10,  // 109: quorumq.v1.TraceWait.reason:type_name -> quorumq.v1.WaitReason
+	57,  // 110: quorumq.v1.TracedDeadLetter.position:type_name -> quorumq.v1.PartitionOffset
+	9,   // 111: quorumq.v1.DeliveryTrace.state:type_name -> quorumq.v1.TraceState
+	125, // 112: quorumq.v1.DeliveryTrace.waits:type_name -> quorumq.v1.TraceWait
+	127, // 113: quorumq.v1.DeliveryTrace.holder:type_name -> quorumq.v1.TracedHolder
+	126, // 114: quorumq.v1.DeliveryTrace.attempts:type_name -> quorumq.v1.TracedAttempt
+	128, // 115: quorumq.v1.DeliveryTrace.dead_letter:type_name -> quorumq.v1.TracedDeadLetter
+	140, // 116: quorumq.v1.NodeStatistics.counters:type_name -> quorumq.v1.NodeStatistics.CountersEntry
+	141, // 117: quorumq.v1.NodeStatistics.errors:type_name -> quorumq.v1.NodeStatistics.ErrorsEntry
+	131, // 118: quorumq.v1.NodeStatistics.produce_latency:type_name -> quorumq.v1.LatencyHistogram
+	131, // 119: quorumq.v1.NodeStatistics.delivery_latency:type_name -> quorumq.v1.LatencyHistogram
+	131, // 120: quorumq.v1.NodeStatistics.loop_delay:type_name -> quorumq.v1.LatencyHistogram
+	133, // 121: quorumq.v1.NodeStatistics.protocols:type_name -> quorumq.v1.ProtocolStatistics
+	142, // 122: quorumq.v1.ProtocolStatistics.requests:type_name -> quorumq.v1.ProtocolStatistics.RequestsEntry
+	143, // 123: quorumq.v1.ProtocolStatistics.errors:type_name -> quorumq.v1.ProtocolStatistics.ErrorsEntry
+	2,   // 124: quorumq.v1.SubscriptionStatistics.kind:type_name -> quorumq.v1.SubscriptionKind
+	132, // 125: quorumq.v1.GetStatisticsResponse.nodes:type_name -> quorumq.v1.NodeStatistics
+	134, // 126: quorumq.v1.GetStatisticsResponse.unreachable_nodes:type_name -> quorumq.v1.UnreachableNode
+	135, // 127: quorumq.v1.GetStatisticsResponse.topics:type_name -> quorumq.v1.TopicStatistics
+	136, // 128: quorumq.v1.GetStatisticsResponse.subscriptions:type_name -> quorumq.v1.SubscriptionStatistics
+	137, // 129: quorumq.v1.GetStatisticsResponse.totals:type_name -> quorumq.v1.StatisticsTotals
+	13,  // 130: quorumq.v1.AdminService.CreateTopic:input_type -> quorumq.v1.CreateTopicRequest
+	15,  // 131: quorumq.v1.AdminService.AlterTopic:input_type -> quorumq.v1.AlterTopicRequest
+	17,  // 132: quorumq.v1.AdminService.DeleteTopic:input_type -> quorumq.v1.DeleteTopicRequest
+	19,  // 133: quorumq.v1.AdminService.DescribeTopic:input_type -> quorumq.v1.DescribeTopicRequest
+	23,  // 134: quorumq.v1.AdminService.ListTopics:input_type -> quorumq.v1.ListTopicsRequest
+	27,  // 135: quorumq.v1.AdminService.CreateSubscription:input_type -> quorumq.v1.CreateSubscriptionRequest
+	29,  // 136: quorumq.v1.AdminService.AlterSubscription:input_type -> quorumq.v1.AlterSubscriptionRequest
+	31,  // 137: quorumq.v1.AdminService.DeleteSubscription:input_type -> quorumq.v1.DeleteSubscriptionRequest
+	33,  // 138: quorumq.v1.AdminService.DescribeSubscription:input_type -> quorumq.v1.DescribeSubscriptionRequest
+	36,  // 139: quorumq.v1.AdminService.ListSubscriptions:input_type -> quorumq.v1.ListSubscriptionsRequest
+	42,  // 140: quorumq.v1.AdminService.ListConsumerGroups:input_type -> quorumq.v1.ListConsumerGroupsRequest
+	44,  // 141: quorumq.v1.AdminService.DescribeConsumerGroup:input_type -> quorumq.v1.DescribeConsumerGroupRequest
+	46,  // 142: quorumq.v1.AdminService.GetMetadata:input_type -> quorumq.v1.GetMetadataRequest
+	52,  // 143: quorumq.v1.AdminService.ListOffsets:input_type -> quorumq.v1.ListOffsetsRequest
+	55,  // 144: quorumq.v1.AdminService.GetRecord:input_type -> quorumq.v1.GetRecordRequest
+	58,  // 145: quorumq.v1.AdminService.DeleteRecords:input_type -> quorumq.v1.DeleteRecordsRequest
+	60,  // 146: quorumq.v1.AdminService.ListProducers:input_type -> quorumq.v1.ListProducersRequest
+	63,  // 147: quorumq.v1.AdminService.ListLeases:input_type -> quorumq.v1.ListLeasesRequest
+	67,  // 148: quorumq.v1.AdminService.ReleaseLeases:input_type -> quorumq.v1.ReleaseLeasesRequest
+	69,  // 149: quorumq.v1.AdminService.ListSessions:input_type -> quorumq.v1.ListSessionsRequest
+	72,  // 150: quorumq.v1.AdminService.KickSession:input_type -> quorumq.v1.KickSessionRequest
+	75,  // 151: quorumq.v1.AdminService.Seek:input_type -> quorumq.v1.SeekRequest
+	77,  // 152: quorumq.v1.AdminService.Purge:input_type -> quorumq.v1.PurgeRequest
+	79,  // 153: quorumq.v1.AdminService.BrowseRecords:input_type -> quorumq.v1.BrowseRecordsRequest
+	83,  // 154: quorumq.v1.AdminService.CancelRecords:input_type -> quorumq.v1.CancelRecordsRequest
+	86,  // 155: quorumq.v1.AdminService.Redrive:input_type -> quorumq.v1.RedriveRequest
+	115, // 156: quorumq.v1.AdminService.SummarizeDeadLetters:input_type -> quorumq.v1.SummarizeDeadLettersRequest
+	119, // 157: quorumq.v1.AdminService.TraceRecord:input_type -> quorumq.v1.TraceRecordRequest
+	130, // 158: quorumq.v1.AdminService.GetStatistics:input_type -> quorumq.v1.GetStatisticsRequest
+	158, // 159: quorumq.v1.AdminService.ListConnections:input_type -> quorumq.v1.ListConnectionsRequest
+	159, // 160: quorumq.v1.AdminService.ListConsumers:input_type -> quorumq.v1.ListConsumersRequest
+	160, // 161: quorumq.v1.AdminService.DescribeConnection:input_type -> quorumq.v1.DescribeConnectionRequest
+	161, // 162: quorumq.v1.AdminService.CloseConnection:input_type -> quorumq.v1.CloseConnectionRequest
+	89,  // 163: quorumq.v1.AdminService.GetCluster:input_type -> quorumq.v1.GetClusterRequest
+	95,  // 164: quorumq.v1.AdminService.AddNode:input_type -> quorumq.v1.AddNodeRequest
+	97,  // 165: quorumq.v1.AdminService.DrainNode:input_type -> quorumq.v1.DrainNodeRequest
+	99,  // 166: quorumq.v1.AdminService.RemoveNode:input_type -> quorumq.v1.RemoveNodeRequest
+	101, // 167: quorumq.v1.AdminService.MoveReplica:input_type -> quorumq.v1.MoveReplicaRequest
+	103, // 168: quorumq.v1.AdminService.TransferLeader:input_type -> quorumq.v1.TransferLeaderRequest
+	105, // 169: quorumq.v1.AdminService.RecoverPartition:input_type -> quorumq.v1.RecoverPartitionRequest
+	108, // 170: quorumq.v1.AdminService.GetOperation:input_type -> quorumq.v1.GetOperationRequest
+	110, // 171: quorumq.v1.AdminService.CancelOperation:input_type -> quorumq.v1.CancelOperationRequest
+	112, // 172: quorumq.v1.AdminService.ListOperations:input_type -> quorumq.v1.ListOperationsRequest
+	14,  // 173: quorumq.v1.AdminService.CreateTopic:output_type -> quorumq.v1.CreateTopicResponse
+	16,  // 174: quorumq.v1.AdminService.AlterTopic:output_type -> quorumq.v1.AlterTopicResponse
+	18,  // 175: quorumq.v1.AdminService.DeleteTopic:output_type -> quorumq.v1.DeleteTopicResponse
+	22,  // 176: quorumq.v1.AdminService.DescribeTopic:output_type -> quorumq.v1.DescribeTopicResponse
+	24,  // 177: quorumq.v1.AdminService.ListTopics:output_type -> quorumq.v1.ListTopicsResponse
+	28,  // 178: quorumq.v1.AdminService.CreateSubscription:output_type -> quorumq.v1.CreateSubscriptionResponse
+	30,  // 179: quorumq.v1.AdminService.AlterSubscription:output_type -> quorumq.v1.AlterSubscriptionResponse
+	32,  // 180: quorumq.v1.AdminService.DeleteSubscription:output_type -> quorumq.v1.DeleteSubscriptionResponse
+	35,  // 181: quorumq.v1.AdminService.DescribeSubscription:output_type -> quorumq.v1.DescribeSubscriptionResponse
+	37,  // 182: quorumq.v1.AdminService.ListSubscriptions:output_type -> quorumq.v1.ListSubscriptionsResponse
+	43,  // 183: quorumq.v1.AdminService.ListConsumerGroups:output_type -> quorumq.v1.ListConsumerGroupsResponse
+	45,  // 184: quorumq.v1.AdminService.DescribeConsumerGroup:output_type -> quorumq.v1.DescribeConsumerGroupResponse
+	50,  // 185: quorumq.v1.AdminService.GetMetadata:output_type -> quorumq.v1.GetMetadataResponse
+	54,  // 186: quorumq.v1.AdminService.ListOffsets:output_type -> quorumq.v1.ListOffsetsResponse
+	56,  // 187: quorumq.v1.AdminService.GetRecord:output_type -> quorumq.v1.GetRecordResponse
+	59,  // 188: quorumq.v1.AdminService.DeleteRecords:output_type -> quorumq.v1.DeleteRecordsResponse
+	62,  // 189: quorumq.v1.AdminService.ListProducers:output_type -> quorumq.v1.ListProducersResponse
+	65,  // 190: quorumq.v1.AdminService.ListLeases:output_type -> quorumq.v1.ListLeasesResponse
+	68,  // 191: quorumq.v1.AdminService.ReleaseLeases:output_type -> quorumq.v1.ReleaseLeasesResponse
+	71,  // 192: quorumq.v1.AdminService.ListSessions:output_type -> quorumq.v1.ListSessionsResponse
+	73,  // 193: quorumq.v1.AdminService.KickSession:output_type -> quorumq.v1.KickSessionResponse
+	76,  // 194: quorumq.v1.AdminService.Seek:output_type -> quorumq.v1.SeekResponse
+	78,  // 195: quorumq.v1.AdminService.Purge:output_type -> quorumq.v1.PurgeResponse
+	81,  // 196: quorumq.v1.AdminService.BrowseRecords:output_type -> quorumq.v1.BrowseRecordsResponse
+	85,  // 197: quorumq.v1.AdminService.CancelRecords:output_type -> quorumq.v1.CancelRecordsResponse
+	88,  // 198: quorumq.v1.AdminService.Redrive:output_type -> quorumq.v1.RedriveResponse
+	117, // 199: quorumq.v1.AdminService.SummarizeDeadLetters:output_type -> quorumq.v1.SummarizeDeadLettersResponse
+	120, // 200: quorumq.v1.AdminService.TraceRecord:output_type -> quorumq.v1.TraceRecordResponse
+	138, // 201: quorumq.v1.AdminService.GetStatistics:output_type -> quorumq.v1.GetStatisticsResponse
+	162, // 202: quorumq.v1.AdminService.ListConnections:output_type -> quorumq.v1.ListConnectionsResponse
+	163, // 203: quorumq.v1.AdminService.ListConsumers:output_type -> quorumq.v1.ListConsumersResponse
+	164, // 204: quorumq.v1.AdminService.DescribeConnection:output_type -> quorumq.v1.DescribeConnectionResponse
+	165, // 205: quorumq.v1.AdminService.CloseConnection:output_type -> quorumq.v1.CloseConnectionResponse
+	94,  // 206: quorumq.v1.AdminService.GetCluster:output_type -> quorumq.v1.GetClusterResponse
+	96,  // 207: quorumq.v1.AdminService.AddNode:output_type -> quorumq.v1.AddNodeResponse
+	98,  // 208: quorumq.v1.AdminService.DrainNode:output_type -> quorumq.v1.DrainNodeResponse
+	100, // 209: quorumq.v1.AdminService.RemoveNode:output_type -> quorumq.v1.RemoveNodeResponse
+	102, // 210: quorumq.v1.AdminService.MoveReplica:output_type -> quorumq.v1.MoveReplicaResponse
+	104, // 211: quorumq.v1.AdminService.TransferLeader:output_type -> quorumq.v1.TransferLeaderResponse
+	106, // 212: quorumq.v1.AdminService.RecoverPartition:output_type -> quorumq.v1.RecoverPartitionResponse
+	109, // 213: quorumq.v1.AdminService.GetOperation:output_type -> quorumq.v1.GetOperationResponse
+	111, // 214: quorumq.v1.AdminService.CancelOperation:output_type -> quorumq.v1.CancelOperationResponse
+	113, // 215: quorumq.v1.AdminService.ListOperations:output_type -> quorumq.v1.ListOperationsResponse
+	173, // [173:216] is the sub-list for method output_type
+	130, // [130:173] is the sub-list for method input_type
+	130, // [130:130] is the sub-list for extension type_name
+	130, // [130:130] is the sub-list for extension extendee
+	0,   // [0:130] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_admin_proto_init() }
@@ -11621,29 +11762,29 @@ func file_quorumq_v1_admin_proto_init() {
 	file_quorumq_v1_admin_proto_msgTypes[75].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[76].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[79].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[82].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[91].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[95].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[83].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[92].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[96].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[102].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[107].OneofWrappers = []any{
+	file_quorumq_v1_admin_proto_msgTypes[97].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[103].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[108].OneofWrappers = []any{
 		(*TraceRecordRequest_Offset)(nil),
 		(*TraceRecordRequest_Key)(nil),
 		(*TraceRecordRequest_DedupId)(nil),
 	}
-	file_quorumq_v1_admin_proto_msgTypes[109].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[111].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[113].OneofWrappers = []any{}
-	file_quorumq_v1_admin_proto_msgTypes[115].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[110].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[112].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[114].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[116].OneofWrappers = []any{}
 	file_quorumq_v1_admin_proto_msgTypes[117].OneofWrappers = []any{}
+	file_quorumq_v1_admin_proto_msgTypes[118].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_quorumq_v1_admin_proto_rawDesc), len(file_quorumq_v1_admin_proto_rawDesc)),
 			NumEnums:      11,
-			NumMessages:   132,
+			NumMessages:   133,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -97,6 +97,7 @@ type ConnectionInfo struct {
 	Totals        *ConnectionTraffic     `protobuf:"bytes,17,opt,name=totals,proto3" json:"totals,omitempty"`
 	Rates         *ConnectionRates       `protobuf:"bytes,18,opt,name=rates,proto3" json:"rates,omitempty"`
 	HeartbeatMs   int64                  `protobuf:"varint,19,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
+	Worker        uint32                 `protobuf:"varint,20,opt,name=worker,proto3" json:"worker,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -260,6 +261,13 @@ func (x *ConnectionInfo) GetRates() *ConnectionRates {
 func (x *ConnectionInfo) GetHeartbeatMs() int64 {
 	if x != nil {
 		return x.HeartbeatMs
+	}
+	return 0
+}
+
+func (x *ConnectionInfo) GetWorker() uint32 {
+	if x != nil {
+		return x.Worker
 	}
 	return 0
 }
@@ -1293,7 +1301,7 @@ var File_quorumq_v1_connections_proto protoreflect.FileDescriptor
 const file_quorumq_v1_connections_proto_rawDesc = "" +
 	"\n" +
 	"\x1cquorumq/v1/connections.proto\x12\n" +
-	"quorumq.v1\"\x85\x05\n" +
+	"quorumq.v1\"\x9d\x05\n" +
 	"\x0eConnectionInfo\x12#\n" +
 	"\rconnection_id\x18\x01 \x01(\tR\fconnectionId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12\x1a\n" +
@@ -1315,7 +1323,8 @@ const file_quorumq_v1_connections_proto_rawDesc = "" +
 	"\rheld_messages\x18\x10 \x01(\x04R\fheldMessages\x125\n" +
 	"\x06totals\x18\x11 \x01(\v2\x1d.quorumq.v1.ConnectionTrafficR\x06totals\x121\n" +
 	"\x05rates\x18\x12 \x01(\v2\x1b.quorumq.v1.ConnectionRatesR\x05rates\x12!\n" +
-	"\fheartbeat_ms\x18\x13 \x01(\x03R\vheartbeatMs\"\xb7\x01\n" +
+	"\fheartbeat_ms\x18\x13 \x01(\x03R\vheartbeatMs\x12\x16\n" +
+	"\x06worker\x18\x14 \x01(\rR\x06worker\"\xb7\x01\n" +
 	"\x11ConnectionTraffic\x12-\n" +
 	"\x12published_messages\x18\x01 \x01(\x04R\x11publishedMessages\x12-\n" +
 	"\x12delivered_messages\x18\x02 \x01(\x04R\x11deliveredMessages\x12%\n" +

@@ -204,6 +204,7 @@ type Leader struct {
 	NodeId         uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	ClientEndpoint string                 `protobuf:"bytes,2,opt,name=client_endpoint,json=clientEndpoint,proto3" json:"client_endpoint,omitempty"`
 	LeaderEpoch    uint64                 `protobuf:"varint,3,opt,name=leader_epoch,json=leaderEpoch,proto3" json:"leader_epoch,omitempty"`
+	Worker         uint32                 `protobuf:"varint,4,opt,name=worker,proto3" json:"worker,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -255,6 +256,13 @@ func (x *Leader) GetClientEndpoint() string {
 func (x *Leader) GetLeaderEpoch() uint64 {
 	if x != nil {
 		return x.LeaderEpoch
+	}
+	return 0
+}
+
+func (x *Leader) GetWorker() uint32 {
+	if x != nil {
+		return x.Worker
 	}
 	return 0
 }
@@ -516,11 +524,12 @@ var File_quorumq_v1_errors_proto protoreflect.FileDescriptor
 const file_quorumq_v1_errors_proto_rawDesc = "" +
 	"\n" +
 	"\x17quorumq/v1/errors.proto\x12\n" +
-	"quorumq.v1\"m\n" +
+	"quorumq.v1\"\x85\x01\n" +
 	"\x06Leader\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12'\n" +
 	"\x0fclient_endpoint\x18\x02 \x01(\tR\x0eclientEndpoint\x12!\n" +
-	"\fleader_epoch\x18\x03 \x01(\x04R\vleaderEpoch\"H\n" +
+	"\fleader_epoch\x18\x03 \x01(\x04R\vleaderEpoch\x12\x16\n" +
+	"\x06worker\x18\x04 \x01(\rR\x06worker\"H\n" +
 	"\x0eFieldViolation\x12\x14\n" +
 	"\x05field\x18\x01 \x01(\tR\x05field\x12 \n" +
 	"\vdescription\x18\x02 \x01(\tR\vdescription\"1\n" +

@@ -3345,6 +3345,7 @@ type OpenSession struct {
 	Priority              uint32                 `protobuf:"varint,15,opt,name=priority,proto3" json:"priority,omitempty"`
 	LastOffsets           []*LastOffset          `protobuf:"bytes,16,rep,name=last_offsets,json=lastOffsets,proto3" json:"last_offsets,omitempty"`
 	AcceptAttachedSettled bool                   `protobuf:"varint,17,opt,name=accept_attached_settled,json=acceptAttachedSettled,proto3" json:"accept_attached_settled,omitempty"`
+	AcceptMoreSettled     bool                   `protobuf:"varint,18,opt,name=accept_more_settled,json=acceptMoreSettled,proto3" json:"accept_more_settled,omitempty"`
 	unknownFields         protoimpl.UnknownFields
 	sizeCache             protoimpl.SizeCache
 }
@@ -3494,6 +3495,13 @@ func (x *OpenSession) GetLastOffsets() []*LastOffset {
 func (x *OpenSession) GetAcceptAttachedSettled() bool {
 	if x != nil {
 		return x.AcceptAttachedSettled
+	}
+	return false
+}
+
+func (x *OpenSession) GetAcceptMoreSettled() bool {
+	if x != nil {
+		return x.AcceptMoreSettled
 	}
 	return false
 }
@@ -4281,6 +4289,7 @@ type ConsumeResponse struct {
 	//	*ConsumeResponse_RecordSkipped
 	Event           isConsumeResponse_Event `protobuf_oneof:"event"`
 	AttachedSettled *Settled                `protobuf:"bytes,12,opt,name=attached_settled,json=attachedSettled,proto3" json:"attached_settled,omitempty"`
+	MoreSettled     []*Settled              `protobuf:"bytes,13,rep,name=more_settled,json=moreSettled,proto3" json:"more_settled,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -4424,6 +4433,13 @@ func (x *ConsumeResponse) GetRecordSkipped() *RecordSkipped {
 func (x *ConsumeResponse) GetAttachedSettled() *Settled {
 	if x != nil {
 		return x.AttachedSettled
+	}
+	return nil
+}
+
+func (x *ConsumeResponse) GetMoreSettled() []*Settled {
+	if x != nil {
+		return x.MoreSettled
 	}
 	return nil
 }
@@ -4809,7 +4825,7 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x1f\n" +
 	"\vnext_offset\x18\x03 \x01(\x04R\n" +
-	"nextOffset\"\x83\x06\n" +
+	"nextOffset\"\xb3\x06\n" +
 	"\vOpenSession\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1e\n" +
 	"\btopic_id\x18\x02 \x01(\tH\x00R\atopicId\x88\x01\x01\x12\"\n" +
@@ -4831,7 +4847,8 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\x0elast_lease_ids\x18\x0e \x03(\v2\x15.quorumq.v1.LastLeaseR\flastLeaseIds\x12\x1a\n" +
 	"\bpriority\x18\x0f \x01(\rR\bpriority\x129\n" +
 	"\flast_offsets\x18\x10 \x03(\v2\x16.quorumq.v1.LastOffsetR\vlastOffsets\x126\n" +
-	"\x17accept_attached_settled\x18\x11 \x01(\bR\x15acceptAttachedSettledB\v\n" +
+	"\x17accept_attached_settled\x18\x11 \x01(\bR\x15acceptAttachedSettled\x12.\n" +
+	"\x13accept_more_settled\x18\x12 \x01(\bR\x11acceptMoreSettledB\v\n" +
 	"\t_topic_idB\x12\n" +
 	"\x10_subscription_idB\r\n" +
 	"\v_session_idB\v\n" +
@@ -4893,7 +4910,7 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\tsettle_id\x18\x01 \x01(\x04R\bsettleId\x126\n" +
 	"\aresults\x18\x02 \x03(\v2\x1c.quorumq.v1.SettlementResultR\aresults\"=\n" +
 	"\tCommitted\x120\n" +
-	"\x06result\x18\x01 \x01(\v2\x18.quorumq.v1.CommitResultR\x06result\"\x9e\x05\n" +
+	"\x06result\x18\x01 \x01(\v2\x18.quorumq.v1.CommitResultR\x06result\"\xd6\x05\n" +
 	"\x0fConsumeResponse\x12,\n" +
 	"\x06opened\x18\x01 \x01(\v2\x12.quorumq.v1.OpenedH\x00R\x06opened\x122\n" +
 	"\bassigned\x18\x02 \x01(\v2\x14.quorumq.v1.AssignedH\x00R\bassigned\x122\n" +
@@ -4907,7 +4924,8 @@ const file_quorumq_v1_messaging_proto_rawDesc = "" +
 	"\ago_away\x18\n" +
 	" \x01(\v2\x12.quorumq.v1.GoAwayH\x00R\x06goAway\x12B\n" +
 	"\x0erecord_skipped\x18\v \x01(\v2\x19.quorumq.v1.RecordSkippedH\x00R\rrecordSkipped\x12>\n" +
-	"\x10attached_settled\x18\f \x01(\v2\x13.quorumq.v1.SettledR\x0fattachedSettledB\a\n" +
+	"\x10attached_settled\x18\f \x01(\v2\x13.quorumq.v1.SettledR\x0fattachedSettled\x126\n" +
+	"\fmore_settled\x18\r \x03(\v2\x13.quorumq.v1.SettledR\vmoreSettledB\a\n" +
 	"\x05event*L\n" +
 	"\x06TimeBy\x12\x17\n" +
 	"\x13TIME_BY_UNSPECIFIED\x10\x00\x12\x13\n" +
@@ -5093,29 +5111,30 @@ var file_quorumq_v1_messaging_proto_depIdxs = []int32{
 	17, // 73: quorumq.v1.ConsumeResponse.go_away:type_name -> quorumq.v1.GoAway
 	15, // 74: quorumq.v1.ConsumeResponse.record_skipped:type_name -> quorumq.v1.RecordSkipped
 	58, // 75: quorumq.v1.ConsumeResponse.attached_settled:type_name -> quorumq.v1.Settled
-	2,  // 76: quorumq.v1.MessagingService.OpenProducer:input_type -> quorumq.v1.OpenProducerRequest
-	6,  // 77: quorumq.v1.MessagingService.Produce:input_type -> quorumq.v1.ProduceRequest
-	9,  // 78: quorumq.v1.MessagingService.ProduceStream:input_type -> quorumq.v1.ProduceStreamRequest
-	22, // 79: quorumq.v1.MessagingService.Read:input_type -> quorumq.v1.ReadRequest
-	28, // 80: quorumq.v1.MessagingService.Commit:input_type -> quorumq.v1.CommitRequest
-	31, // 81: quorumq.v1.MessagingService.GetPositions:input_type -> quorumq.v1.GetPositionsRequest
-	53, // 82: quorumq.v1.MessagingService.Consume:input_type -> quorumq.v1.ConsumeRequest
-	43, // 83: quorumq.v1.MessagingService.Pull:input_type -> quorumq.v1.PullRequest
-	41, // 84: quorumq.v1.MessagingService.Ack:input_type -> quorumq.v1.AckRequest
-	4,  // 85: quorumq.v1.MessagingService.OpenProducer:output_type -> quorumq.v1.OpenProducerResponse
-	8,  // 86: quorumq.v1.MessagingService.Produce:output_type -> quorumq.v1.ProduceResponse
-	10, // 87: quorumq.v1.MessagingService.ProduceStream:output_type -> quorumq.v1.ProduceStreamResponse
-	26, // 88: quorumq.v1.MessagingService.Read:output_type -> quorumq.v1.ReadResponse
-	30, // 89: quorumq.v1.MessagingService.Commit:output_type -> quorumq.v1.CommitResponse
-	33, // 90: quorumq.v1.MessagingService.GetPositions:output_type -> quorumq.v1.GetPositionsResponse
-	60, // 91: quorumq.v1.MessagingService.Consume:output_type -> quorumq.v1.ConsumeResponse
-	44, // 92: quorumq.v1.MessagingService.Pull:output_type -> quorumq.v1.PullResponse
-	42, // 93: quorumq.v1.MessagingService.Ack:output_type -> quorumq.v1.AckResponse
-	85, // [85:94] is the sub-list for method output_type
-	76, // [76:85] is the sub-list for method input_type
-	76, // [76:76] is the sub-list for extension type_name
-	76, // [76:76] is the sub-list for extension extendee
-	0,  // [0:76] is the sub-list for field type_name
+	58, // 76: quorumq.v1.ConsumeResponse.more_settled:type_name -> quorumq.v1.Settled
+	2,  // 77: quorumq.v1.MessagingService.OpenProducer:input_type -> quorumq.v1.OpenProducerRequest
+	6,  // 78: quorumq.v1.MessagingService.Produce:input_type -> quorumq.v1.ProduceRequest
+	9,  // 79: quorumq.v1.MessagingService.ProduceStream:input_type -> quorumq.v1.ProduceStreamRequest
+	22, // 80: quorumq.v1.MessagingService.Read:input_type -> quorumq.v1.ReadRequest
+	28, // 81: quorumq.v1.MessagingService.Commit:input_type -> quorumq.v1.CommitRequest
+	31, // 82: quorumq.v1.MessagingService.GetPositions:input_type -> quorumq.v1.GetPositionsRequest
+	53, // 83: quorumq.v1.MessagingService.Consume:input_type -> quorumq.v1.ConsumeRequest
+	43, // 84: quorumq.v1.MessagingService.Pull:input_type -> quorumq.v1.PullRequest
+	41, // 85: quorumq.v1.MessagingService.Ack:input_type -> quorumq.v1.AckRequest
+	4,  // 86: quorumq.v1.MessagingService.OpenProducer:output_type -> quorumq.v1.OpenProducerResponse
+	8,  // 87: quorumq.v1.MessagingService.Produce:output_type -> quorumq.v1.ProduceResponse
+	10, // 88: quorumq.v1.MessagingService.ProduceStream:output_type -> quorumq.v1.ProduceStreamResponse
+	26, // 89: quorumq.v1.MessagingService.Read:output_type -> quorumq.v1.ReadResponse
+	30, // 90: quorumq.v1.MessagingService.Commit:output_type -> quorumq.v1.CommitResponse
+	33, // 91: quorumq.v1.MessagingService.GetPositions:output_type -> quorumq.v1.GetPositionsResponse
+	60, // 92: quorumq.v1.MessagingService.Consume:output_type -> quorumq.v1.ConsumeResponse
+	44, // 93: quorumq.v1.MessagingService.Pull:output_type -> quorumq.v1.PullResponse
+	42, // 94: quorumq.v1.MessagingService.Ack:output_type -> quorumq.v1.AckResponse
+	86, // [86:95] is the sub-list for method output_type
+	77, // [77:86] is the sub-list for method input_type
+	77, // [77:77] is the sub-list for extension type_name
+	77, // [77:77] is the sub-list for extension extendee
+	0,  // [0:77] is the sub-list for field type_name
 }
 
 func init() { file_quorumq_v1_messaging_proto_init() }
