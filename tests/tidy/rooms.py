@@ -42,6 +42,7 @@ CONTROLLER_PURE = tuple(
         "plan_operations",
         "table",
         "tables",
+        "worker_placement",
     )
 )
 
