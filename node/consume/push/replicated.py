@@ -12,7 +12,14 @@ from typing import Any
 from node.consume.push.roster import ConsumerRoster
 from node.consume.push.shared_session import BUFFER_BYTES_MAX, SharedSession
 from node.consume.push.source import Disposition, PushReceiver, SourcedMessage
-from node.consume.queue.scheduling.lease_ahead import TICK_S, LeaseAhead, TickTimer, may_lease_ahead
+from node.consume.queue.scheduling.lease_ahead import (
+    PROMPT_S,
+    PROMPT_STREAK,
+    TICK_S,
+    LeaseAhead,
+    TickTimer,
+    may_lease_ahead,
+)
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.rpc.call import HOLD_S
 from node.rpc.errors import RequestRefused
@@ -23,8 +30,6 @@ _UNKNOWN_RECORD_BYTES = 64 << 10
 _TAKE_S, _TAKE_ATTEMPTS = 0.25, 8
 _QUIESCE_S = 1.0
 _RECOUNT_S = 0.25
-# A caller of `take` is fast if it returns this many times in a row within this time.
-_PROMPT_TAKES_MIN, _PROMPT_S = 8, 0.02
 
 
 class ReplicatedSource:
@@ -89,7 +94,7 @@ class ReplicatedSource:
     async def take(self) -> tuple[SourcedMessage | None, int]:
         self.uses += 1
         self._calls += 1
-        if self._loop.time() > self._taken_at + _PROMPT_S:
+        if self._loop.time() > self._taken_at + PROMPT_S:
             self._prompt_takes = 0
         try:
             if (message := await self._take_ahead() or await self._take_counted()) is not None:
@@ -273,7 +278,7 @@ class ReplicatedSource:
         self._taken_at = self._loop.time()
         self._ahead.acks += 1
         self._prompt_takes += 1
-        is_prompt = self._prompt_takes >= _PROMPT_TAKES_MIN
+        is_prompt = self._prompt_takes >= PROMPT_STREAK
         if is_prompt and not self._ahead.records and self._follow_settings():
             self._ahead.start()
         self.changed()

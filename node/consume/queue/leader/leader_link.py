@@ -242,6 +242,7 @@ class LeaderLink:
         while consumer.unsent:
             delivery = await attached.next_delivery(self._repair)
             if delivery is not None:
+                consumer.sent_at = asyncio.get_running_loop().time()
                 return pb.ConsumeLinkResponse(delivery=delivery)
         # The state counts the deliveries above, so it must follow them.
         state = consumer.next_state()

@@ -14,7 +14,12 @@ from node.consume.queue.leader.consumer_table import ConsumerTable
 from node.consume.queue.leader.context import QueueContext
 from node.consume.queue.leader.isolation import SuspectIsolation
 from node.consume.queue.scheduling.attached import AttachedConsumer
-from node.consume.queue.scheduling.lease_ahead import TickTimer, may_lease_ahead
+from node.consume.queue.scheduling.lease_ahead import (
+    PROMPT_S,
+    PROMPT_STREAK,
+    TickTimer,
+    may_lease_ahead,
+)
 from node.consume.queue.scheduling.reserve import ACK_LINGER_S, RESERVE_RECORDS_MAX, Reserve
 from node.consume.queue.scheduling.scheduler import LeaseScheduler
 from node.partition.offset_bits import first_bit
@@ -63,10 +68,14 @@ class LeaseReserves:
     def acknowledged(self, consumer: AttachedConsumer, settled: Sequence[int]) -> bool:
         """Measures a consumer's rate. Returns whether its reserve has renewed its credit."""
         if (reserve := consumer.reserve) is None:
-            if not (consumer.number and _has_small_window(consumer) and self._is_allowed(consumer)):
+            if not (consumer.number and self._is_wanted(consumer)):
                 return False
             reserve = consumer.reserve = self._reserve_of(consumer.number)
         reserve.ahead.acks += len(settled) // 3
+        is_prompt = not reserve.ahead.records and self._loop.time() < consumer.sent_at + PROMPT_S
+        consumer.prompt_acks = consumer.prompt_acks + 1 if is_prompt else 0
+        if consumer.prompt_acks >= PROMPT_STREAK and self._is_wanted(consumer):
+            reserve.ahead.start()
         return self.renew(consumer, settled)
 
     def renew(self, consumer: AttachedConsumer, settled: Sequence[int]) -> bool:
@@ -139,6 +148,9 @@ class LeaseReserves:
     def _has_expired(self, lease: Lease) -> bool:
         store = self._store
         return not store.leader_term or lease.history.expires_at_ms <= store.stamp().wall_time_ms
+
+    def _is_wanted(self, consumer: AttachedConsumer) -> bool:
+        return consumer.window_share <= WINDOW_RECORDS_MAX and self._is_allowed(consumer)
 
     def _is_allowed(self, consumer: AttachedConsumer) -> bool:
         """A leader of an earlier release would send an inherited reserve beyond the window."""
@@ -215,7 +227,7 @@ class LeaseReserves:
     def _tick(self) -> None:
         for number, reserve in list(self._reserves.items()):
             consumer, had_acks = self._consumer_of(reserve), reserve.ahead.acks > 0
-            is_wanted = consumer and _has_small_window(consumer) and self._is_allowed(consumer)
+            is_wanted = consumer is not None and self._is_wanted(consumer)
             reserve.ahead.tick(RESERVE_RECORDS_MAX if is_wanted else 0)
             reserve.inherited_ticks = max(0, reserve.inherited_ticks - 1) if reserve.leases else 0
             if reserve.waiting_time.tick(len(reserve.leases)) and not reserve.inherited_ticks:
@@ -306,10 +318,6 @@ class LeaseReserves:
         if self._linger_timer is not None:
             self._linger_timer.cancel()
             self._linger_timer = None
-
-
-def _has_small_window(consumer: AttachedConsumer) -> bool:
-    return consumer.window_share <= WINDOW_RECORDS_MAX
 
 
 def _may_be_reserved(lease: Lease) -> bool:

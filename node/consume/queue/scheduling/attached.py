@@ -57,6 +57,8 @@ class AttachedConsumer:
         self.is_opening = False
         self.is_standby = False  # another session has exclusive use or is the single active one
         self.is_shared = False
+        self.sent_at = 0.0  # the loop time of its latest delivery
+        self.prompt_acks = 0  # in a row
         self.reserve: Reserve | None = None
         self.weight = 1  # the consumers that share its session
         self.turn_shares = 0  # granted since it last yielded to another consumer

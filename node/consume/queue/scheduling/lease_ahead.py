@@ -18,6 +18,8 @@ TICK_S = 0.05
 AHEAD_RECORDS_MAX = 1_024
 # Below this rate a Raft round per message costs little.
 _ACKS_PER_TICK_MIN = 4
+# Slow Raft rounds keep the rate low, so this many prompt reactions in a row also show speed.
+PROMPT_STREAK, PROMPT_S = 8, 0.02
 # With a shorter one, records would often expire while they are leased ahead.
 _TTL_MS_MIN = 1_000
 
