@@ -231,13 +231,7 @@ class Services:
         )
         logins = LoginStore(cluster, authenticator.why_invalid)
         if admission.is_enabled:
-            self._tasks.start(logins.review(), name="logins")
-            self._tasks.start(admission.review_tickets(), name="revocation")
-            limits = SharedLimits(
-                cluster, access.catalog, admission.quotas, authenticator.failed_logins
-            )
-            self._tasks.start(limits.follow_workers(), name="workers of this node")
-            self._tasks.start(limits.report(), name="shared limits")
+            self._start_access_control(cluster, admission, authenticator, logins)
         usage = NamespaceUsage(cluster, router)
         self._tasks.start(usage.run(), name="namespace usage")
         fetching = FetchService(router, self._offsets, self._reading)
@@ -279,6 +273,21 @@ class Services:
             usage=usage,
             wall_ms=wall_ms,
         )
+
+    def _start_access_control(
+        self,
+        cluster: Cluster,
+        admission: Admission,
+        authenticator: Authenticator,
+        logins: LoginStore,
+    ) -> None:
+        self._tasks.start(logins.review(), name="logins")
+        self._tasks.start(admission.review_tickets(), name="revocation")
+        limits = SharedLimits(
+            cluster, admission.catalog, admission.quotas, authenticator.failed_logins
+        )
+        self._tasks.start(limits.follow_workers(), name="workers of this node")
+        self._tasks.start(limits.report(), name="shared limits")
 
     def _connections(
         self, cluster: Cluster, router: PartitionRouter, admin: AdminService

@@ -120,16 +120,7 @@ class SimNode:
             failed=lambda error: task_failed("the broker", error),
         )
         bootstrap = Bootstrap(
-            me=c.Announcement(
-                node_id=self.node_id,
-                incarnation=self.incarnation,
-                peer_endpoint=self.endpoint,
-                advertised=self.client_endpoint,
-                machine_version_max=self.machine_version_max,
-                feature_level_max=self.feature_level_max,
-                parent_id=self.parent_id,
-                is_retiring=self.is_retiring,
-            ),
+            me=self._announcement(),
             initial_peers=self.initial_peers or self.cluster.initial_peers,
             may_found=True,
             new_cluster_id=lambda: f"c{random.getrandbits(64):016x}",
@@ -147,6 +138,18 @@ class SimNode:
                 platform.failed(error)
 
         self.starting = asyncio.get_running_loop().create_task(start(self.broker))
+
+    def _announcement(self) -> c.Announcement:
+        return c.Announcement(
+            node_id=self.node_id,
+            incarnation=self.incarnation,
+            peer_endpoint=self.endpoint,
+            advertised=self.client_endpoint,
+            machine_version_max=self.machine_version_max,
+            feature_level_max=self.feature_level_max,
+            parent_id=self.parent_id,
+            is_retiring=self.is_retiring,
+        )
 
     def _check_voters(self, catalog: Catalog, changes: Changes) -> None:
         for group in filter(None, map(catalog.group, changes.groups)):
