@@ -101,7 +101,6 @@ def status(ctx: click.Context, workers: bool) -> None:
             row.insert(2, _worker_count(node))
     table(rows, columns)
     if workers:
-        print()
         table([row for node in cluster.nodes for row in _worker_rows(node)], _WORKER_COLUMNS)
 
 
