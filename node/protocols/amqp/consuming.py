@@ -373,7 +373,9 @@ class ChannelConsuming:
         assert consumer.consumption is not None
         consumer.consumption.cancel()
         del self._consumers[consumer.tag]
-        self.channel.connection.state[ChannelConsumer] -= 1
+        # A connection that is terminated clears its state before its channels have closed.
+        if ChannelConsumer in (state := self.channel.connection.state):
+            state[ChannelConsumer] -= 1
         self._unflushed[consumer.source] = None
         if consumer.ended is None:
             self._departed.append(consumer.queue)

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from cluster.api import Leadership
+from cluster.controller.catalog import Catalog
 from node.admin.leaders import AdminLeaders
 from node.rpc.call import Deadline
 from quorumq.v1 import admin_pb2 as pb
@@ -19,6 +20,7 @@ class Elections:
 
     def __init__(self, *leaderships: Leadership) -> None:
         self.left = list(leaderships)
+        self.catalog = Catalog()
 
     async def hold(
         self, group_id: int, deadline: Deadline, *, not_this: Leadership | None = None
