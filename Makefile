@@ -182,7 +182,7 @@ test-kafka-parity: setup ## Compare responses with those of Apache Kafka (needs 
 	$(PY) -m pytest -q tests/kafka/parity
 
 test-amqp: CLUSTERS = 2
-test-amqp: setup ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Maven and Node.js)
+test-amqp: setup ## Test AMQP 0-9-1 with real clients and Celery (needs Java, Maven, Node.js and a package index)
 	$(MAKE) --no-print-directory -C tests/amqp programs
 	$(PYTEST_REAL_NODES) --ignore tests/amqp/parity tests/amqp
 
