@@ -123,12 +123,13 @@ async def test_silent_connections_count_against_the_limit(secured: LocalCluster)
         last.sendall(b"\x16")
         with suppress(ConnectionResetError):
             assert last.recv(1) == b""
-        # The connections of the preceding test may close only now, which frees their places.
-        for _ in range(3):
-            if (outcome := await whoami(secured, None)) == "UNAVAILABLE":
-                break
+
+        # Connections of the preceding test and of admitted calls free their places late.
+        async def is_admitted() -> bool:
             stack.enter_context(socket.create_connection(address, WITHIN_S))
-        assert outcome == "UNAVAILABLE"
+            return await whoami(secured, None) != "UNAVAILABLE"
+
+        await until_none(is_admitted)
 
     async def is_refused() -> bool:
         return await whoami(secured, None) == "UNAVAILABLE"
