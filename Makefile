@@ -7,7 +7,7 @@ PROTOS := $(shell find proto -name '*.proto' | LC_ALL=C sort)
 IN_PROCESS_TESTS := tests/simulation tests/conformance tests/unit tests/scenarios tests/tidy tests/fuzz
 TYPED := cluster node clients/python clients/conformance jepsen tests/fuzz
 TYPED += bench/client_libraries.py bench/compare bench/counts bench/scenarios/queue_idle.py
-TYPED += bench/scenarios/wide_routing.py
+TYPED += bench/scenarios/wide_routing.py bench/scenarios/workers.py bench/light_stream.py
 TYPED += bench/scenarios/noisy_neighbour.py bench/security_cost.py bench/access.py bench/neighbour.py
 TYPED += bench/scenarios/backup.py bench/scenarios/console_cost.py
 TYPED += bench/sqs_client.py $(wildcard bench/scenarios/sqs*.py)
