@@ -10,7 +10,7 @@ from typing import Final
 
 # The oldest and the newest version that this software can apply.
 MACHINE_VERSION_MIN: Final = 1
-MACHINE_VERSION: Final = 11
+MACHINE_VERSION: Final = 12
 
 QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
 STREAM_OWNERS: Final = 2
@@ -65,3 +65,5 @@ TIME_CORRECTION: Final = 11  # The wall time of a partition or the catalog can b
 QUEUE_IDLE_MARKS: Final = 11  # A partition knows since when its queues have been unused.
 WORKERS: Final = 11  # A node can consist of several members.
 LEASE_RESERVES: Final = 11  # A new leader sends a session's missed leases only against credit.
+
+TRANSACTIONS: Final = 12
