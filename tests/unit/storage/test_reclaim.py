@@ -252,6 +252,7 @@ async def test_trimmed_and_deleted_logs_leave_the_disk(engine: RocksEngine, size
     for log in (trimmed, deleted):
         await fill(engine, log, size=size, total=40 * MIB)
     await fill(engine, other, size=size, total=5 * MIB)
+    await settled(engine)
     assert not await reclaimer.look()
     last = trimmed.last_index
     batch = engine.new_batch()
@@ -272,7 +273,7 @@ async def test_trimmed_and_deleted_logs_leave_the_disk(engine: RocksEngine, size
 
 
 async def settled(engine: RocksEngine) -> None:
-    """No flush or compaction is under way or due."""
+    """Waits for flushes and compactions, because `stored_bytes` omits unflushed write buffers."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + 30.0
     names = ("num-running-flushes", "mem-table-flush-pending")
@@ -314,6 +315,7 @@ async def test_garbage_among_what_lives_goes_as_new_data_comes(engine: RocksEngi
         append(engine, short, 12, size=64 << 10)
         append(engine, long, 4, size=64 << 10)
         await engine.sync()
+    await settled(engine)
     batch = engine.new_batch()
     last = short.last_index
     short.compact(batch, last)
