@@ -1,7 +1,8 @@
 """Finds the end of each record: settled, waiting, dead-lettered or dropped for a counted reason.
 
 A queue owes a record if a producer was told that it is stored there, if a consumer has seen it
-there, or if it is the dead-letter target of a queue that owed the record and gave it up.
+there, or if it is the dead-letter target of a queue that owed the record and gave it up. It also
+owes all records of a transaction of which any record has been seen.
 """
 
 from collections import Counter, defaultdict
@@ -55,6 +56,8 @@ class Accounting:
         ledger = self._ledger
         if queue in message.route.queues and message.confirmed_at < ledger.complete_until:
             return True
+        if message.transaction is not None and queue in message.route.queues:
+            return ledger.shown_at(message.transaction) < NEVER
         earlier = ledger.inherited(message, queue)
         return bool(ledger.of(message, queue)) or any(
             one.received_at < ledger.complete_until for one in earlier
@@ -73,7 +76,44 @@ class Accounting:
             text = f"{message} left {queue.name}, which never had {queue.length_max} others ready"
             self.violations.append(("lost below the length limit", text))
         else:
-            self.violations.append(("lost record", f"{message} is missing from {queue.name}"))
+            self.violations.append(self._loss(message, queue))
+
+    def _loss(self, message, queue):
+        text = f"{message} is missing from {queue.name}"
+        if acks := self._ledger.acts("ack", message, queue):
+            return "torn transaction", f"{text}, as is the output of {acks[-1].transaction}"
+        if (transaction := message.transaction) is None:
+            return "lost record", text
+        is_torn = any(self._is_seen(one) for one in transaction.outputs)
+        return f"{'torn' if is_torn else 'lost'} transaction", f"{text}, and of {transaction}"
+
+    def _is_seen(self, message):
+        ledger = self._ledger
+        return any(
+            ledger.of(message, queue) or (message, queue) in self._state.waiting
+            for queue in message.route.reachable()
+        )
+
+    def _is_acknowledged(self, message, queue):
+        """An acknowledgement in a transaction counts only together with the output."""
+        ledger = self._ledger
+
+        def may_count(transaction):
+            return ledger.shown_at(transaction) < NEVER or (
+                ledger.may_have_committed(transaction)
+                and all(self._may_be_stored(one) for one in transaction.outputs)
+            )
+
+        acks = ledger.acts("ack", message, queue)
+        return any(one.transaction is None or may_count(one.transaction) for one in acks)
+
+    def _may_be_stored(self, message):
+        return all(
+            (message, queue) in self._state.waiting
+            or self._ledger.acts("ack", message, queue)
+            or self._causes(message, queue, now())
+            for queue in message.route.queues
+        )
 
     def _outcome(self, message, queue, path):
         """Returns how the record ended in the queue, or "" if it is lost."""
@@ -82,7 +122,7 @@ class Accounting:
             return ""
         if (message, queue) in self._state.waiting:
             return "waiting, not due"
-        if ledger.did("ack", message, queue):
+        if self._is_acknowledged(message, queue):
             is_drained = any(one.consumer == "drain" for one in ledger.of(message, queue))
             return "waiting, then drained" if is_drained else "settled"
         path = (*path, queue)
@@ -104,7 +144,7 @@ class Accounting:
         """Returns the reasons for which the queue may have given the record up by that time."""
         is_direct = queue in message.route.queues
         possible = {
-            "rejected": self._ledger.did("reject", message, queue),
+            "rejected": self._ledger.acts("reject", message, queue),
             "expired": self._expires_at(message, queue) <= until + _CLOCK_ERROR_S,
             "exhausted": self._may_be_exhausted(message, queue),
         }

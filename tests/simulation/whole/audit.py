@@ -3,7 +3,7 @@
 import asyncio
 
 from quorumq.errors import LeaseLost
-from tests.simulation.whole import delivery_rules
+from tests.simulation.whole import delivery_rules, transaction_rules
 from tests.simulation.whole.accounting import Accounting, FinalState
 from tests.simulation.whole.layout import SUBSCRIPTION
 from tests.simulation.whole.ledger import LONG_DELAY_MS, now
@@ -78,3 +78,4 @@ def judge(world, state):
     accounting.check()
     world.facts.update({f"outcome: {name}": count for name, count in accounting.facts.items()})
     world.violations += [*accounting.violations, *delivery_rules.violations(world.ledger)]
+    world.violations += transaction_rules.violations(world.ledger)

@@ -55,7 +55,7 @@ def _returned(ledger):
         message, queue = ack.message, ack.queue
         if ack.action != "ack" or ack.confirmed_at >= ledger.complete_until:
             continue
-        if not has_one_copy(ledger, message, queue) or _may_be_redriven(ledger, ack):
+        if not has_one_copy(ledger, message, queue) or may_be_redriven(ledger, ack):
             continue
         for other in dict.fromkeys(message.route.reachable()):
             is_related = other in queue.reachable() or queue in other.reachable()
@@ -65,7 +65,7 @@ def _returned(ledger):
                         yield f"{later} after {ack}"
 
 
-def _may_be_redriven(ledger, handling):
+def may_be_redriven(ledger, handling):
     """A redrive also takes dead letters that a consumer holds."""
     return any(
         one.began_at < handling.confirmed_at and one.ended_at > handling.message.sent_at
@@ -84,7 +84,7 @@ def _leased_twice(ledger):
     for (message, queue), handlings in ledger.handlings.items():
         if has_one_copy(ledger, message, queue):
             for held, other in permutations(handlings, 2):
-                if _overlap(held, other) and not _may_be_redriven(ledger, held):
+                if _overlap(held, other) and not may_be_redriven(ledger, held):
                     yield f"{other} during {held}"
 
 

@@ -1,6 +1,7 @@
 """Records what clients did and were told. All times are virtual seconds, and NEVER is infinite.
 
-The ledger holds no state of the broker. `accounting.py` and `delivery_rules.py` judge it.
+The ledger holds no state of the broker. `accounting.py`, `delivery_rules.py` and
+`transaction_rules.py` judge it.
 """
 
 import asyncio
@@ -16,6 +17,56 @@ LONG_DELAY_MS = 900_000  # No run lasts this long, so such a message ends as wai
 
 def now():
     return asyncio.get_running_loop().time()
+
+
+@dataclass(eq=False)
+class SentTransaction:
+    """Describes a transaction of any protocol. Its outcome is unknown unless it is entered.
+
+    `outputs` are its SentMessages, and `inputs` the Handlings that it acknowledges.
+    """
+
+    producer: str
+    began_at: float
+    outputs: list = field(default_factory=list)
+    inputs: list = field(default_factory=list)
+    commit_sent_at: float = NEVER
+    committed_at: float = NEVER
+    aborted_at: float = NEVER
+
+    def __repr__(self):
+        return (
+            f"the transaction of {self.producer} (begun at {self.began_at:.3f}, commit sent at"
+            f" {self.commit_sent_at:.3f}, committed at {self.committed_at:.3f}, aborted at"
+            f" {self.aborted_at:.3f})"
+        )
+
+    def send(self, messages):
+        """Adds messages before they are sent. Only `committed` may confirm them."""
+        for message in messages:
+            message.transaction = self
+            self.outputs.append(message)
+
+    def acknowledge(self, handlings):
+        """Adds deliveries before they are acknowledged. Only `committed` may confirm them."""
+        for one in handlings:
+            one.transaction, one.action, one.acted_at = self, "ack", now()
+            self.inputs.append(one)
+
+    def committing(self):
+        """Notes that the first request that can commit the transaction is about to be sent."""
+        self.commit_sent_at = min(self.commit_sent_at, now())
+
+    def committed(self):
+        self.committed_at = now()
+        for message in self.outputs:
+            message.confirm()
+        for one in self.inputs:
+            one.confirmed_at = now()  # A transaction never commits on a lost lease.
+
+    def aborted(self):
+        """Notes that the client was told that the transaction will never commit."""
+        self.aborted_at = now()
 
 
 @dataclass(eq=False)
@@ -37,6 +88,7 @@ class SentMessage:
     confirmed_at: float = NEVER
     refused_at: float = NEVER  # The broker said that it did not store the message.
     met_full_queue: bool = False
+    transaction: SentTransaction | None = None
 
     def __repr__(self):
         options = ("key", "delay_ms", "ttl_ms", "dedup_id")
@@ -84,6 +136,7 @@ class Handling:
     action: str = "abandon"
     acted_at: float = NEVER
     confirmed_at: float = NEVER
+    transaction: SentTransaction | None = None
 
     def __repr__(self):
         return (
@@ -118,6 +171,7 @@ class WholeLedger:
         self.layout = layout
         self.messages = {}  # by value
         self.handlings = defaultdict(list)  # by message and queue
+        self.transactions = []
         self.redrives = []
         self.exclusive_uses = []
         # Lists by queue the times at which a delivery may have missed its consumer.
@@ -131,6 +185,7 @@ class WholeLedger:
         ledger = WholeLedger(self.layout)
         ledger.origin, ledger.complete_until, ledger.known_until = self, began_at, ended_at
         ledger.messages, ledger.interruptions = self.messages, self.interruptions
+        ledger.transactions = self.transactions
         ledger.redrives = [replace(one) for one in self.redrives if one.began_at <= ended_at]
         return ledger
 
@@ -143,10 +198,24 @@ class WholeLedger:
     def all_handlings(self, queue=None):
         return [h for (_, q), some in self.handlings.items() if queue in (None, q) for h in some]
 
-    def did(self, action, message, queue):
-        """Returns whether a consumer's action may have taken effect in this cluster."""
+    def acts(self, action, message, queue):
+        """Returns the deliveries on which a consumer's action may have taken effect here."""
         inherited = [h for h in self.inherited(message, queue) if h.acted_at <= self.known_until]
-        return any(h.action == action for h in (*inherited, *self.of(message, queue)))
+        return [h for h in (*inherited, *self.of(message, queue)) if h.action == action]
+
+    def may_have_committed(self, transaction):
+        """Returns whether the answers to its client leave a commit in this cluster possible."""
+        return transaction.aborted_at == NEVER and transaction.commit_sent_at < self.known_until
+
+    def shown_at(self, transaction):
+        """Returns when a reply or a delivery first proved the commit in this cluster, or NEVER."""
+        if not self.may_have_committed(transaction):
+            return NEVER
+        places = [(m, queue) for m in transaction.outputs for queue in m.route.reachable()]
+        earlier = [h.received_at for place in places for h in self.inherited(*place)]
+        times = [at for at in (transaction.committed_at, *earlier) if at < self.complete_until]
+        times += [h.received_at for place in places for h in self.of(*place)]
+        return min(times, default=NEVER)
 
     def was_redriven(self, queue):
         return any(one.queue is queue for one in self.redrives)

@@ -117,6 +117,9 @@ def _summarize(world, report):
     facts.update(f"fault: {line.split()[1]}" for line in happened)
     facts.update(f"layout: {name}" for queue in world.layout.queues for name in queue.features())
     facts.update(f"layout: {r.exchange_type} exchange" for r in world.layout.routes if r.exchange)
+    for one in world.ledger.transactions:
+        outcome = "committed" if one.committed_at < NEVER else "without an answer"
+        facts[f"{one.producer}: {'aborted' if one.aborted_at < NEVER else outcome}"] += 1
     for message in world.ledger.messages.values():
         if message.confirmed_at < NEVER:
             facts[f"stored by {message.producer}"] += 1

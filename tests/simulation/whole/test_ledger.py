@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.simulation.loop import run_simulation
-from tests.simulation.whole import delivery_rules
+from tests.simulation.whole import delivery_rules, transaction_rules
 from tests.simulation.whole.accounting import Accounting, FinalState
 from tests.simulation.whole.layout import QueuePlan, RoutePlan
 from tests.simulation.whole.ledger import (
@@ -14,6 +14,7 @@ from tests.simulation.whole.ledger import (
     Handling,
     Period,
     SentMessage,
+    SentTransaction,
     WholeLedger,
 )
 
@@ -41,12 +42,26 @@ class _History:
         queue, group = queue or self.work, len(self.ledger.all_handlings())
         one = Handling(message, queue, consumer, group, at, at, NEVER, action, at + 1, at + 1.1)
         self.ledger.handlings[message, queue].append(one)
+        return one
+
+    def transact(self, at, outputs, inputs=()):
+        """Enters a transaction whose commit is sent at this time and is not answered."""
+        transaction = SentTransaction("test", at - 1, commit_sent_at=at, inputs=list(inputs))
+        transaction.send([self.send(at - 1) for _ in range(outputs)])
+        for one in (*transaction.outputs, *inputs):
+            one.transaction, one.confirmed_at = transaction, NEVER
+        self.ledger.transactions.append(transaction)
+        return transaction
 
     def broken_rules(self):
         async def judge(_random):
             accounting = Accounting(self.ledger, self.state, has_faults=False)
             accounting.check()
-            return [*accounting.violations, *delivery_rules.violations(self.ledger)]
+            return [
+                *accounting.violations,
+                *delivery_rules.violations(self.ledger),
+                *transaction_rules.violations(self.ledger),
+            ]
 
         return sorted(dict(run_simulation(judge, seed=0)))
 
@@ -160,3 +175,33 @@ def test_only_the_exclusive_consumer_receives(owner, rules):
     history.ledger.exclusive_uses.append(Period(history.work, -9, -1, owner))
     history.deliver(history.send(-8), -7)
     assert history.broken_rules() == rules
+
+
+def test_a_transaction_is_delivered_whole_and_only_after_its_commit():
+    history = _History()
+    transaction = history.transact(-8, 2)
+    assert history.broken_rules() == []
+    transaction.committed_at = -7
+    assert history.broken_rules() == ["lost transaction"]
+    transaction.committed_at = NEVER
+    history.deliver(transaction.outputs[0], -6)
+    assert history.broken_rules() == ["torn transaction"]
+    history.deliver(transaction.outputs[1], -4)
+    assert history.broken_rules() == []
+    transaction.commit_sent_at = -5
+    assert history.broken_rules() == ["read before the commit"]
+    transaction.commit_sent_at, transaction.aborted_at = -8, -7
+    assert history.broken_rules() == ["aborted read"]
+
+
+def test_an_input_is_acknowledged_together_with_its_output_and_once():
+    history = _History()
+    order = history.send(-20)
+    transaction = history.transact(-17, 1, [history.deliver(order, -19)])
+    assert history.broken_rules() == ["torn transaction"]
+    history.deliver(transaction.outputs[0], -10)
+    assert history.broken_rules() == []
+    repeat = history.transact(-13, 1, [history.deliver(order, -15)])
+    assert history.broken_rules() == []
+    history.deliver(repeat.outputs[0], -8)
+    assert history.broken_rules() == ["record processed twice"]

@@ -8,7 +8,14 @@ from random import Random
 
 import quorumq
 from tests.simulation.whole.layout import VALUE_BYTES
-from tests.simulation.whole.ledger import LONG_DELAY_MS, NEVER, Handling, SentMessage, now
+from tests.simulation.whole.ledger import (
+    LONG_DELAY_MS,
+    NEVER,
+    Handling,
+    SentMessage,
+    SentTransaction,
+    now,
+)
 
 # Without faults, a delivery reaches its consumer this soon. Nodes lease ahead for up to 150 ms.
 _TRANSIT_S = 0.3
@@ -90,7 +97,12 @@ class World:
         self.ledger.messages[value] = batch[-1]
         return batch[-1]
 
-    def _draw_batch(self, random, route, producer, *options, keys="abc"):
+    def begin_transaction(self, producer):
+        """Enters a transaction in the ledger, and returns its SentTransaction."""
+        self.ledger.transactions.append(SentTransaction(producer, now()))
+        return self.ledger.transactions[-1]
+
+    def draw_batch(self, random, route, producer, *options, keys="abc"):
         """Enters messages in the ledger. `options` names the fields that the protocol can send."""
         queues, batch = route.queues, []
         # Delayed records take no room in a limited queue, which shows only if there are many.
@@ -122,7 +134,7 @@ class World:
     def batches(self, random, route, producer, *options, **named):
         """Yields the batches of a producer's life. One with dedup ids may be yielded again."""
         for _ in self.rounds(random):
-            batch = self._draw_batch(random, route, producer, *options, **named)
+            batch = self.draw_batch(random, route, producer, *options, **named)
             yield batch
             if batch[0].dedup_id and random.random() < 0.5:
                 self.facts["batch repeated with dedup ids"] += 1
