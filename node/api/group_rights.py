@@ -66,6 +66,7 @@ def may_delete(group: HostedGroup, context: RequestContext) -> bool:
 
 def _may_consume_anything(context: RequestContext) -> bool:
     return context.authorizer is None or any(
-        rule.action in (Action.CONSUME, Action.ADMIN) and not rule.is_on_groups
+        rule.action in (Action.CONSUME, Action.ADMIN)
+        and not (rule.is_on_groups or rule.is_on_transactional_ids)
         for rule in context.authorizer.rules_of(context.principal)
     )

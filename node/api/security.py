@@ -20,6 +20,7 @@ from node.auth.service import SecurityAdmin
 from node.metadata.security.model import (
     CONSUMER_GROUP_PREFIX,
     DEFAULT_PRINCIPAL,
+    TRANSACTIONAL_ID_PREFIX,
     AclRule,
     StoredQuota,
 )
@@ -34,6 +35,7 @@ __all__ = [
     "ENTRIES_MAX",
     "SHA_256",
     "SHA_512",
+    "TRANSACTIONAL_ID_PREFIX",
     "AclRule",
     "SaltedPassword",
     "SecurityApi",

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from node.auth import server_named
 from node.auth.group_rules import GroupRules
 from node.auth.permissions import Action, Permission, Principal
-from node.metadata.security.model import AclRule
+from node.metadata.security.model import TRANSACTIONAL_ID_PREFIX, AclRule
 from node.metadata.security.tables import SecurityTables
 from node.metadata.topics.model import namespace_of
 
@@ -15,6 +15,7 @@ ALL_TOPICS = "*/*"
 
 _OWNER_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.DESCRIBE)
 _USING_ACTIONS = (Action.PRODUCE, Action.CONSUME, Action.READ, Action.ADMIN)
+_OVERSEEING = (Action.ADMIN, Action.DESCRIBE)
 _BLIND_ACTIONS = (Action.CREATE, Action.IDEMPOTENT_WRITE)  # These do not include `describe`.
 
 
@@ -32,8 +33,9 @@ class Authorizer:
         topic = permission.topic
         if topic is not None and server_named.has_owner(topic):
             return self._allows_owned(principal, permission, topic)
+        name = permission.transactional_id
         for index in self._indexes_of(principal):
-            for rule in index.matching(topic):
+            for rule in index.matching(topic) if name is None else index.matching_id(name):
                 if self._covers(rule, permission, principal):
                     return True
         return False
@@ -96,10 +98,11 @@ class _RuleIndex:
 
     def __init__(self, rules: Sequence[AclRule]) -> None:
         self.groups = GroupRules(rule for rule in rules if rule.is_on_groups)
+        self._on_ids = [rule for rule in rules if rule.is_on_transactional_ids]
         self._by_pattern: dict[str, list[AclRule]] = {}
         self._used_namespaces: set[str] = set()  # `*` stands for all
         for rule in rules:
-            if rule.is_on_groups:
+            if rule.is_on_groups or rule.is_on_transactional_ids:
                 continue
             self._by_pattern.setdefault(rule.topic, []).append(rule)
             if rule.action in _USING_ACTIONS:
@@ -111,6 +114,15 @@ class _RuleIndex:
     def is_user_of(self, namespace: str) -> bool:
         """Returns whether a rule allows producing or consuming anything in the namespace."""
         return namespace in self._used_namespaces or "*" in self._used_namespaces
+
+    def matching_id(self, transactional_id: str) -> Iterator[AclRule]:
+        """Of the entries on the cluster, only those for administrators and observers count."""
+        yield from (rule for rule in self._by_pattern.get("", ()) if rule.action in _OVERSEEING)
+        name = TRANSACTIONAL_ID_PREFIX + transactional_id
+        for rule in self._on_ids:
+            is_prefix = rule.topic.endswith("*")
+            if name.startswith(rule.topic[:-1]) if is_prefix else name == rule.topic:
+                yield rule
 
     def matching(self, topic: str | None) -> Iterator[AclRule]:
         patterns = [""]

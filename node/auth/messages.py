@@ -13,6 +13,7 @@ from node.metadata.security.model import (
     DEFAULT_PRINCIPAL,
     NAMESPACE_LIMITS,
     PRINCIPAL_LIMITS,
+    TRANSACTIONAL_ID_PREFIX,
     AclRule,
     StoredQuota,
     StoredToken,
@@ -84,7 +85,8 @@ def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
     if int(entry.action) not in tuple(Action):
         raise bad_request(f"{field}.action", "must be an action, such as produce or consume")
     is_on_groups = entry.topic.startswith(CONSUMER_GROUP_PREFIX)
-    is_complete = entry.cluster or is_on_groups or "/" in entry.topic
+    is_on_ids = entry.topic.startswith(TRANSACTIONAL_ID_PREFIX)
+    is_complete = entry.cluster or is_on_groups or is_on_ids or "/" in entry.topic
     topic = entry.topic if is_complete else f"default/{entry.topic}"
     _check_action(entry, field, is_on_groups=is_on_groups)
     if entry.cluster:
@@ -95,6 +97,8 @@ def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
     elif is_on_groups:
         if not 1 <= len(topic.removeprefix(CONSUMER_GROUP_PREFIX).encode()) <= NAME_BYTES_MAX:
             raise bad_request(f"{field}.topic", f"a group name has 1 to {NAME_BYTES_MAX} bytes")
+    elif is_on_ids:
+        _check_transactional_id(entry, field)
     elif not (topic == ALL_TOPICS or is_topic_name(topic) or _PREFIX.fullmatch(topic)):
         raise bad_request(
             f"{field}.topic",
@@ -108,6 +112,16 @@ def _acl_rule(entry: pb.AclEntry, field: str) -> AclRule:
         topic=topic,
         subscription=entry.subscription,
     )
+
+
+def _check_transactional_id(entry: pb.AclEntry, field: str) -> None:
+    if not 1 <= len(entry.topic.removeprefix(TRANSACTIONAL_ID_PREFIX).encode()) <= NAME_BYTES_MAX:
+        raise bad_request(f"{field}.topic", f"a transactional id has 1 to {NAME_BYTES_MAX} bytes")
+    if entry.subscription:
+        raise bad_request(f"{field}.subscription", "cannot be combined with a transactional id")
+    if Action(entry.action) not in (Action.PRODUCE, Action.DESCRIBE, Action.ADMIN):
+        text = "must be produce, describe or admin for transactional ids"
+        raise bad_request(f"{field}.action", text)
 
 
 def _check_action(entry: pb.AclEntry, field: str, *, is_on_groups: bool) -> None:

@@ -54,6 +54,7 @@ class Permission:
     Topic names include their namespace. With `via_subscription`, a right on any one subscription
     of the topic suffices. `is_for_sending` marks what a producer needs to send a message to the
     topic by its name, which a responder may do to the server-named queue of another principal.
+    With `transactional_id`, the resource is that id, and `topic` is None.
     """
 
     action: Action
@@ -61,9 +62,12 @@ class Permission:
     subscription: str | None = None
     via_subscription: bool = False
     is_for_sending: bool = False
+    transactional_id: str | None = None
 
     def __str__(self) -> str:
         resource = "the cluster" if self.topic is None else f"topic {self.topic[:401]}"
         if self.subscription is not None:
             resource = f"subscription {self.subscription[:200]} of {resource}"
+        if self.transactional_id is not None:
+            resource = f"transactional id {self.transactional_id[:401]}"
         return f"'{self.action.name.lower()}' on {resource}"

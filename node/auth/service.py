@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 
 from cluster import features
 from cluster.controller.commands import CatalogCommand, Done
@@ -228,6 +228,8 @@ async def _imported_hash(request: pb.AlterUserRequest) -> str:
     return await asyncio.to_thread(parsed.stored)
 
 
-def _version_of(rules: Iterable[AclRule]) -> int:
+def _version_of(rules: Collection[AclRule]) -> int:
+    if any(rule.is_on_transactional_ids for rule in rules):
+        return features.TRANSACTIONS
     is_new = any(rule.action > Action.ADMIN or rule.is_on_groups for rule in rules)
     return features.KAFKA_SECURITY if is_new else features.SECURITY

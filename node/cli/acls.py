@@ -44,6 +44,11 @@ _entry_parameters = options(
         metavar="PATTERN",
         help="A Kafka consumer group, or a prefix such as 'billing-*'.",
     ),
+    click.option(
+        "--transactional-id",
+        metavar="PATTERN",
+        help="A transactional id, or a prefix such as 'billing-*'.",
+    ),
     click.option("--cluster", is_flag=True, help="Nodes, users and quotas as well as all topics."),
 )
 
@@ -118,12 +123,14 @@ def _resource(
     namespace: str | None,
     subscription: str | None,
     consumer_group: str | None,
+    transactional_id: str | None,
     cluster: bool,
 ) -> dict[str, Any]:
-    if consumer_group is not None:
-        if not consumer_group or cluster or {topic, namespace, subscription} != {None}:
-            raise click.UsageError("--consumer-group takes a name, and excludes other resources")
-        topic = f"consumer-group:{consumer_group}"
+    for kind, name in (("consumer-group", consumer_group), ("transactional-id", transactional_id)):
+        if name is not None:
+            if not name or cluster or {topic, namespace, subscription} != {None}:
+                raise click.UsageError(f"--{kind} takes a name, and excludes other resources")
+            topic = f"{kind}:{name}"
     # An unset shell variable must not widen a grant.
     if "" in (topic, namespace, subscription):
         raise click.UsageError("--topic, --namespace and --subscription must not be empty")

@@ -14,6 +14,7 @@ QUOTAS_MAX = 20_000
 
 DEFAULT_PRINCIPAL = "*"  # Its quota supplies the limits that a principal does not set.
 CONSUMER_GROUP_PREFIX = "consumer-group:"  # No topic pattern has a colon.
+TRANSACTIONAL_ID_PREFIX = "transactional-id:"
 PRINCIPAL_LIMITS = ("produce_bytes_per_s", "consume_bytes_per_s", "connections_max")
 NAMESPACE_LIMITS = ("partitions_max", "stored_bytes_max")
 
@@ -99,6 +100,10 @@ class AclRule:
     @property
     def is_on_groups(self) -> bool:
         return self.topic.startswith(CONSUMER_GROUP_PREFIX)
+
+    @property
+    def is_on_transactional_ids(self) -> bool:
+        return self.topic.startswith(TRANSACTIONAL_ID_PREFIX)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

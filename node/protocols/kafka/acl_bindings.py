@@ -8,7 +8,14 @@ from typing import NamedTuple
 
 from node.api.context import DEFAULT_NAMESPACE
 from node.api.names import escape, unescape
-from node.api.security import ALL_TOPICS, CONSUMER_GROUP_PREFIX, AclRule, acl_entry, acl_rules
+from node.api.security import (
+    ALL_TOPICS,
+    CONSUMER_GROUP_PREFIX,
+    TRANSACTIONAL_ID_PREFIX,
+    AclRule,
+    acl_entry,
+    acl_rules,
+)
 from node.auth.permissions import Action
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.names import kafka_name, topic_name
@@ -27,6 +34,7 @@ class Resource(IntEnum):
     TOPIC = 2
     GROUP = 3
     CLUSTER = 4
+    TRANSACTIONAL_ID = 5
 
 
 class Operation(IntEnum):
@@ -56,12 +64,17 @@ _ACTIONS: dict[int, dict[Operation, Action]] = {
         Operation.DESCRIBE_CONFIGS: Action.DESCRIBE_CONFIGS,
     },
     Resource.GROUP: {**_COMMON, Operation.READ: Action.CONSUME, Operation.DELETE: Action.DELETE},
+    Resource.TRANSACTIONAL_ID: {**_COMMON, Operation.WRITE: Action.PRODUCE},
     Resource.CLUSTER: {
         **_COMMON,
         Operation.CREATE: Action.CREATE,
         Operation.DESCRIBE_CONFIGS: Action.DESCRIBE_CONFIGS,
         Operation.IDEMPOTENT_WRITE: Action.IDEMPOTENT_WRITE,
     },
+}
+_PREFIXES: dict[int, str] = {
+    Resource.GROUP: CONSUMER_GROUP_PREFIX,
+    Resource.TRANSACTIONAL_ID: TRANSACTIONAL_ID_PREFIX,
 }
 _OPERATIONS = {
     Action.CONSUME: Operation.READ,
@@ -126,9 +139,12 @@ def rule_of(binding: Binding) -> AclRule:
     if binding.pattern_type not in (LITERAL, PREFIXED) or not binding.resource_name:
         raise _invalid("an ACL needs a resource name, and the pattern type LITERAL or PREFIXED")
     if (actions := _ACTIONS.get(binding.resource_type)) is None:
-        raise _invalid("only topics, groups and the cluster have ACLs")
+        raise _invalid("only topics, groups, transactional ids and the cluster have ACLs")
     if binding.operation not in actions:
-        kind, names = Resource(binding.resource_type).name.lower(), [one.name for one in actions]
+        kind, names = (
+            Resource(binding.resource_type).name.lower().replace("_", " "),
+            [one.name for one in actions],
+        )
         raise _invalid(f"the operations that a {kind} ACL can allow are {', '.join(names)}")
     try:
         action = actions[Operation(binding.operation)]
@@ -152,8 +168,9 @@ def binding_of(rule: AclRule) -> Binding | None:
         kind, name = Resource.CLUSTER, _CLUSTER_NAME
     elif rule.topic in ("", ALL_TOPICS):
         name, is_prefix = WILDCARD, False
-    elif rule.topic.startswith(CONSUMER_GROUP_PREFIX):
-        kind, name = Resource.GROUP, rule.topic.removeprefix(CONSUMER_GROUP_PREFIX)
+    elif rule.is_on_groups or rule.is_on_transactional_ids:
+        kind = Resource.GROUP if rule.is_on_groups else Resource.TRANSACTIONAL_ID
+        name = rule.topic.removeprefix(_PREFIXES[kind])
         is_prefix = is_prefix and name != WILDCARD
         name = name[:-1] if is_prefix else name
     else:
@@ -181,8 +198,8 @@ def _pattern(binding: Binding) -> str:
     name, is_prefix = binding.resource_name, binding.pattern_type == PREFIXED
     if binding.resource_type == Resource.CLUSTER:
         return ""
-    if binding.resource_type == Resource.GROUP:
-        return CONSUMER_GROUP_PREFIX + name + WILDCARD * is_prefix
+    if binding.resource_type in _PREFIXES:
+        return _PREFIXES[binding.resource_type] + name + WILDCARD * is_prefix
     if not is_prefix:
         return ALL_TOPICS if name == WILDCARD else topic_name(name)
     namespace, _, prefix = name.rpartition("/")

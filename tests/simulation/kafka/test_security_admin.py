@@ -137,6 +137,7 @@ async def token_of(setup, user="ada"):
         (binding("READ GROUP a/b@c", principal="Group:ops"), "consume consumer-group:a/b@c"),
         (binding("DESCRIBE GROUP *", principal="User:oidc:x"), "describe consumer-group:*"),
         (binding("DELETE GROUP *", PREFIXED), "delete consumer-group:**"),
+        (binding("WRITE TRANSACTIONAL_ID a/b-", PREFIXED), "produce transactional-id:a/b-*"),
         (binding("IDEMPOTENT_WRITE CLUSTER kafka-cluster"), "idempotent_write "),
     ],
 )
@@ -150,7 +151,8 @@ def test_a_binding_reads_back_as_it_was_created(given, stored):
     [
         (binding("READ TOPIC t")._replace(permission_type=2), "only ALLOW"),
         (binding("READ TOPIC t")._replace(host="10.0.0.1"), "limited to a host"),
-        (binding("WRITE TOPIC t")._replace(resource_type=5), "only topics, groups"),
+        (binding("WRITE TOPIC t")._replace(resource_type=6), "only topics, groups"),
+        (binding("READ TRANSACTIONAL_ID t"), "transactional id ACL can allow"),
         (binding("READ TOPIC t", MATCH), "LITERAL or PREFIXED"),
         (binding("ALTER CLUSTER kafka-cluster"), "can allow are ALL"),
         (binding("ALL CLUSTER other"), "cannot be stored"),
