@@ -141,6 +141,10 @@ class DeliveryTimeout(RequestTimeout):
     reason = "DELIVERY_TIMEOUT"
 
 
+class TransactionOutcomeUnknown(OutcomeUnknown):
+    """No node confirmed a commit in time. The transaction takes effect entirely or not at all."""
+
+
 class NotSent(_KnownError):
     """Given up before it was ever sent, because its producer failed or was closed."""
 
@@ -212,6 +216,16 @@ class LeaseLost(FailedPrecondition):
     """The record was not held any more: its lease ended, or somebody took it away."""
 
     reason = "LEASE_LOST"
+
+
+class TransactionAborted(FailedPrecondition):
+    """Nothing of the transaction takes effect, now or later.
+
+    `abort_reason` is the reason of the failure that aborted it, such as LEASE_LOST, or UNSPECIFIED
+    if its client or an operator did. `retriable` says whether a new transaction may succeed."""
+
+    reason = "TRANSACTION_ABORTED"
+    abort_reason = "UNSPECIFIED"
 
 
 class AlreadyExists(_KnownError):
@@ -329,6 +343,10 @@ BY_REASON: dict[str, type[QuorumqError]] = {
     "NOT_ENOUGH_NODES": FailedPrecondition,
     "OPERATION_CONFLICT": FailedPrecondition,
     "ALREADY_EXISTS": AlreadyExists,
+    "TRANSACTION_ABORTED": TransactionAborted,
+    "TRANSACTION_TIMED_OUT": FailedPrecondition,
+    "LEASE_LOST": LeaseLost,
+    "TRANSACTION_NOT_OPEN": FailedPrecondition,
     "TOPIC_NOT_FOUND": TopicNotFound,
     "PARTITION_NOT_FOUND": PartitionNotFound,
     "SUBSCRIPTION_NOT_FOUND": NotFound,
@@ -339,6 +357,7 @@ BY_REASON: dict[str, type[QuorumqError]] = {
     "USER_NOT_FOUND": NotFound,
     "TOKEN_NOT_FOUND": NotFound,
     "EXCHANGE_NOT_FOUND": NotFound,
+    "TRANSACTION_NOT_FOUND": NotFound,
     "OFFSET_OUT_OF_RANGE": OffsetOutOfRange,
     "RECORD_TOO_LARGE": RecordTooLarge,
     "BATCH_TOO_LARGE": InvalidRequest,
@@ -401,6 +420,8 @@ def from_message(error: pb.Error) -> QuorumqError:
     if error.HasField("limit"):
         made.limit = error.limit.name, error.limit.value
     made.feature = error.feature
+    if isinstance(made, TransactionAborted):
+        made.abort_reason = _reason_name(error.cause)
     made.violations = tuple((v.field, v.description) for v in error.field_violations)
     return made
 

@@ -9,12 +9,15 @@ from quorumq.v1 import messaging_pb2 as messaging
 from quorumq.v1 import queues_pb2 as queues
 from quorumq.v1 import routing_pb2 as routing
 from quorumq.v1 import security_pb2 as security
+from quorumq.v1 import transactions_pb2 as transactions
 
 _MESSAGING = "/quorumq.v1.MessagingService/"
 _ADMIN = "/quorumq.v1.AdminService/"
 _SECURITY = "/quorumq.v1.SecurityService/"
 _ROUTING = "/quorumq.v1.RoutingService/"
+_TRANSACTIONS = "/quorumq.v1.TransactionService/"
 _SERVICE_OF_MODULE = {
+    transactions.TransactRequest.__module__: _TRANSACTIONS,
     security.WhoAmIRequest.__module__: _SECURITY,
     routing.BindRequest.__module__: _ROUTING,
     queues.GetQueueRequest.__module__: _ROUTING,
@@ -169,3 +172,18 @@ GET_QUEUE = _repeatable(queues.GetQueueRequest, queues.GetQueueResponse)
 LIST_QUEUES = _repeatable(queues.ListQueuesRequest, queues.ListQueuesResponse)
 DELETE_QUEUE = _once(queues.DeleteQueueRequest, queues.DeleteQueueResponse)
 PURGE_QUEUE = _once(queues.PurgeQueueRequest, queues.PurgeQueueResponse)
+
+OPEN_TRANSACTIONAL_PRODUCER = _repeatable(
+    transactions.OpenTransactionalProducerRequest, transactions.OpenTransactionalProducerResponse
+)
+TRANSACT = _repeatable(transactions.TransactRequest, transactions.TransactResponse)
+LIST_TRANSACTIONS = _repeatable(
+    transactions.ListTransactionsRequest, transactions.ListTransactionsResponse
+)
+DESCRIBE_TRANSACTION = _repeatable(
+    transactions.DescribeTransactionRequest, transactions.DescribeTransactionResponse
+)
+# A repeat could abort the next transaction of the same transactional id.
+ABORT_TRANSACTION = _once(
+    transactions.AbortTransactionRequest, transactions.AbortTransactionResponse
+)
