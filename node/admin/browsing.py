@@ -7,14 +7,13 @@ then may be told as it was a moment before, but every record comes once.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from heapq import nsmallest
 from itertools import islice
 from typing import NamedTuple
 
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
-from node.partition.queue_rows import DeadLetters, History, Lease, Row, Waiting, within
+from node.partition.queue_rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
@@ -94,9 +93,8 @@ async def browse(
 async def _rows_from(queue: Queue, position: int) -> list[_Place]:
     """Those with the next records, in order; at most _RECORDS_AT_ONCE."""
     found: list[_Place] = []
-    tables: tuple[Mapping[int, Row], ...] = (queue.leases, queue.waiting, queue.dead_letters)
     # All as of now: what goes from one table to another meanwhile would be in neither.
-    for rows in [iter(list(table.items())) for table in tables]:
+    for rows in [iter(list(table.items())) for table in queue.tables]:
         while some := list(islice(rows, _ROWS_AT_ONCE)):
             for row_id, row in some:
                 skipped = max(0, position - row.base_offset)
@@ -132,6 +130,8 @@ def _tell_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row) ->
             shown.state, shown.lease_id = pb.RECORD_STATE_LEASED, row_id
             if (session := queue.sessions.get(row.session)) is not None:
                 shown.session_id = session.session_id
+        case Prepared():
+            shown.state, shown.lease_id = pb.RECORD_STATE_LEASED, row.lease_id
         case DeadLetters():
             shown.state = pb.RECORD_STATE_DEAD_LETTERING
         case Waiting() if row.due_at_ms:

@@ -79,16 +79,17 @@ class SubscriptionUseProbe:
         machine = local.store.machine
         if (queue := machine.queues.get(subscription_id)) is not None:
             _, leader = self._dispatchers.queue_leader(local.group_id, subscription_id)
-            if queue.sessions or leader.supply.watchers:
+            if queue.sessions or queue.prepared or leader.supply.watchers:
                 return pb.SubscriptionUse(is_used=True)
             if mark := await leader.idle_mark.place():
                 return pb.SubscriptionUse(marks=(mark, queue.next_session))
             # Without a mark, pulls that found nothing are known to one leader only.
             marks = local.store.leader_term, leader.lifetime.pull_count, queue.next_session
             return pb.SubscriptionUse(marks=marks)
-        if (position := machine.positions.get(subscription_id)) is None:
+        positions = machine.positions
+        if (position := positions.get(subscription_id)) is None:
             return pb.SubscriptionUse()
         return pb.SubscriptionUse(
-            is_used=subscription_id in machine.positions.owners,
+            is_used=subscription_id in positions.owners or positions.is_staged(subscription_id),
             marks=(position.generation, position.log_time_ms),
         )

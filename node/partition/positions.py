@@ -6,11 +6,16 @@ the partitions, and each partition belongs to one session at a time. The generat
 whenever the owner changes, and a commit with an older generation is refused.
 
 The commits of a consumer group carry a mark instead, which orders them and stays with the position.
+
+A transaction stages a position under the same rules, except that a superseded one is refused. It
+takes effect when the transaction commits, unless a later commit or a seek has overtaken it. Until
+then no session gains the partition, because it would not know where to begin.
 """
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -26,6 +31,7 @@ from node.partition.commands import (
     PositionCommitted,
     Reason,
 )
+from node.partition.staged_positions import STAGED_SEGMENT, StagedPositions
 from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 
 _PREFIX = b"positions/"
@@ -34,6 +40,9 @@ _HEAD = struct.Struct("<HHQQQ")  # lengths of id and metadata, position, generat
 _HAS_MARK = 1 << 15  # set in the length of the metadata if a mark follows it
 _MARK = struct.Struct("<QQq")  # epoch, sequence, offset
 _OWNER = struct.Struct("<HHQQ")  # lengths of ids of subscription and session, timeout, stream
+_SUPERSEDED = CommandRefused(
+    Reason.STALE_GENERATION, "another commit has already reached this position"
+)
 
 
 class Position(NamedTuple):
@@ -68,6 +77,15 @@ class Positions(BucketTable[str, Position]):
         super().__init__(_PREFIX, SUBSCRIPTION_BUCKETS, encode=_encode, decode=_decode)
         self.owners: dict[str, Owner] = {}
         self._owners_changed = False
+        self._staged = StagedPositions()
+
+    def is_staged(self, subscription_id: str) -> bool:
+        """Returns whether an open transaction may still change the position."""
+        return subscription_id in self._staged
+
+    def staged_by(self, subscription_id: str) -> list[int]:
+        """Returns the transactions that have staged a position of the subscription."""
+        return sorted(self._staged.of(subscription_id))
 
     def get(self, subscription_id: str) -> Position | None:
         return self._rows(subscription_bucket(subscription_id)).get(subscription_id)
@@ -89,30 +107,32 @@ class Positions(BucketTable[str, Position]):
                 return answer
             at = min(commit.position, next_offset)
             marked = Position(at, generation, log_time_ms, commit.metadata, commit.mark)
+            self._discard_overtaken(commit)
             return self._put(commit.subscription_id, marked, count_max) or PositionCommitted(at)
-        if commit.generation is not None and commit.generation != generation:
-            return CommandRefused(
-                Reason.STALE_GENERATION,
-                f"generation {commit.generation} is not the present one, {generation}",
-            )
-        if commit.position > next_offset:
-            return CommandRefused(
-                Reason.OFFSET_OUT_OF_RANGE,
-                f"position {commit.position} is beyond the next offset, {next_offset}",
-                latest_offset=next_offset,
-            )
-        if (
-            known is not None
-            and commit.position < known.position
-            and commit.generation is not None
-            and commit.subscription_id in self.owners
-        ):
+        if refused := _refusal_of_unmarked(commit, generation, next_offset):
+            return refused
+        if known is not None and commit.position < known.position and self._is_owners(commit):
             return PositionCommitted(known.position)  # A later commit has overtaken this one.
         # The mark stays, so that a late commit of a group cannot undo this one.
         mark = replace(known.mark, offset=commit.position) if known and known.mark else None
         position = Position(commit.position, generation, log_time_ms, commit.metadata, mark)
+        self._discard_overtaken(commit)
         refused = self._put(commit.subscription_id, position, count_max)
         return refused or PositionCommitted(commit.position)
+
+    def _is_owners(self, commit: PositionCommit) -> bool:
+        return commit.generation is not None and commit.subscription_id in self.owners
+
+    def _follows(self, commit: PositionCommit, other: PositionCommit) -> bool:
+        """Returns whether `commit`, which is applied after `other`, was also made after it."""
+        if commit.mark is not None:
+            return other.mark is None or _order(commit.mark) > _order(other.mark)
+        return not self._is_owners(commit) or commit.position > other.position
+
+    def _discard_overtaken(self, commit: PositionCommit) -> None:
+        for transaction, staged in self._staged.of(commit.subscription_id).copy().items():
+            if self._follows(commit, staged):
+                self._staged.remove(transaction, commit.subscription_id)
 
     def _answer_if_superseded(
         self, commit: PositionCommit, mark: GroupMark, known: Position
@@ -127,6 +147,83 @@ class Positions(BucketTable[str, Position]):
         if commit.subscription_id in self.owners:
             return CommandRefused(Reason.OPERATION_CONFLICT, "a consumer session has the partition")
         return None
+
+    # --- transactions ----------------------------------------------------------------------------
+
+    def check_staging(
+        self, transaction: int, commits: Sequence[PositionCommit], *, next_offset: int
+    ) -> CommandRefused | None:
+        """Returns why the transaction may not stage these positions. A repeat is accepted."""
+        missing = sum(self.get(commit.subscription_id) is None for commit in commits)
+        new = sum(transaction not in self._staged.of(one.subscription_id) for one in commits)
+        if max(self.count + missing, self._staged.count + new) > POSITIONS_MAX:
+            return _full(POSITIONS_MAX)
+        refusals = (self._staging_refusal(transaction, one, next_offset) for one in commits)
+        return next(filter(None, refusals), None)
+
+    def _staging_refusal(
+        self, transaction: int, commit: PositionCommit, next_offset: int
+    ) -> CommandRefused | None:
+        known = self.get(commit.subscription_id) or Position(0, 0, 0, "")
+        if commit.mark is not None:
+            answer = self._answer_if_superseded(commit, commit.mark, known)
+            return _SUPERSEDED if isinstance(answer, PositionCommitted) else answer
+        if refused := _refusal_of_unmarked(commit, known.generation, next_offset):
+            return refused
+        if not self._is_owners(commit):
+            return None
+        # Its records would be processed twice if another commit also covered them.
+        staged = self._staged.of(commit.subscription_id).items()
+        others = [other.position for number, other in staged if number != transaction]
+        return _SUPERSEDED if commit.position <= max([known.position, *others]) else None
+
+    def stage(
+        self, transaction: int, commit: PositionCommit, *, first_offset: int, log_time_ms: int
+    ) -> None:
+        """Stages a position that `check_staging` has accepted."""
+        subscription_id, mark = commit.subscription_id, commit.mark
+        known = self.get(subscription_id)
+        if known is None:  # The entry is made now, so that the commit cannot fail.
+            known = Position(first_offset, 0, log_time_ms, "", mark and GroupMark(0, 0, -1))
+        if mark is not None and (known.mark is None or known.mark.epoch < mark.epoch):
+            known = known._replace(mark=GroupMark(mark.epoch, 0, known.group_offset))
+        self._put(subscription_id, known._replace(log_time_ms=log_time_ms), POSITIONS_MAX)
+        former = self._staged.of(subscription_id).get(transaction)
+        if former is None or self._follows(commit, former):
+            self._staged.put(transaction, commit)
+
+    def end_transaction(
+        self, transaction: int, *, is_committed: bool, next_offset: int, log_time_ms: int
+    ) -> None:
+        """Applies or discards the positions that the transaction has staged."""
+        for commit in self._staged.of_transaction(transaction):
+            if is_committed:
+                self._discard_earlier(transaction, commit)
+                self._apply_staged(commit, min(commit.position, next_offset), log_time_ms)
+            self._staged.remove(transaction, commit.subscription_id)
+
+    def _discard_earlier(self, transaction: int, commit: PositionCommit) -> None:
+        """Transactions may end in another order than that in which they staged their positions."""
+        is_earlier = True
+        for number, other in self._staged.of(commit.subscription_id).copy().items():
+            if number == transaction:
+                is_earlier = False
+            elif self._follows(commit, other) if commit.mark and other.mark else is_earlier:
+                self._staged.remove(number, commit.subscription_id)
+
+    def _apply_staged(self, commit: PositionCommit, at: int, log_time_ms: int) -> None:
+        known = self.get(commit.subscription_id)
+        assert known is not None, f"{commit.subscription_id} is staged and has no position"
+        mark = known.mark
+        if commit.mark is not None:  # A newer coordinator may have raised the epoch since.
+            latest = max(commit.mark, mark or commit.mark, key=_order)
+            mark = replace(latest, offset=commit.mark.offset)
+        elif mark is not None:
+            mark = replace(mark, offset=at)
+        position = Position(at, known.generation, log_time_ms, commit.metadata, mark)
+        self._put(commit.subscription_id, position, POSITIONS_MAX)
+
+    # --- owners ----------------------------------------------------------------------------------
 
     def assign(
         self,
@@ -149,6 +246,9 @@ class Positions(BucketTable[str, Position]):
                 f" {command.generation}, {command.stream}",
             )
         if owner is None or owner.session_id != session_id:
+            if session_id and self.is_staged(subscription_id):
+                text = "an open transaction may still change the position"
+                return CommandRefused(Reason.STALE_GENERATION, text)
             known, stream = known._replace(generation=known.generation + 1), 0
             if refused := self._put(subscription_id, known, count_max):
                 return refused
@@ -165,11 +265,7 @@ class Positions(BucketTable[str, Position]):
     ) -> CommandRefused | None:
         bucket = subscription_bucket(subscription_id)
         if subscription_id not in self._rows(bucket) and self.count >= count_max:
-            return CommandRefused(
-                Reason.QUOTA,
-                f"the partition has {count_max} positions, the maximum",
-                limit=("positions_per_partition", count_max),
-            )
+            return _full(count_max)
         self._change(bucket)[subscription_id] = position
         return None
 
@@ -183,6 +279,8 @@ class Positions(BucketTable[str, Position]):
                 dropped += 1
             if self.owners.pop(subscription_id, None) is not None:
                 self._owners_changed = True
+            for transaction in self.staged_by(subscription_id):
+                self._staged.remove(transaction, subscription_id)
         return dropped
 
     def skip_generations(self, count: int) -> None:
@@ -203,10 +301,11 @@ class Positions(BucketTable[str, Position]):
 
     def mark_all_changed(self) -> None:
         super().mark_all_changed()
+        self._staged.mark_all_changed()
         self._owners_changed = True
 
     def freeze(self) -> list[FrozenSegment]:
-        frozen = super().freeze()
+        frozen = super().freeze() + self._staged.freeze()
         if self._owners_changed:
             self._owners_changed = False
             owners = self.owners.copy()
@@ -216,8 +315,39 @@ class Positions(BucketTable[str, Position]):
     def restore(self, name: bytes, data: bytes) -> None:
         if name == _OWNERS:
             self.owners = _decode_owners(name, data)
+        elif name == STAGED_SEGMENT:
+            self._staged.restore(name, data)
         else:
             super().restore(name, data)
+
+
+def _order(mark: GroupMark) -> tuple[int, int]:
+    return mark.epoch, mark.sequence
+
+
+def _full(count_max: int) -> CommandRefused:
+    return CommandRefused(
+        Reason.QUOTA,
+        f"the partition has {count_max} positions, the maximum",
+        limit=("positions_per_partition", count_max),
+    )
+
+
+def _refusal_of_unmarked(
+    commit: PositionCommit, generation: int, next_offset: int
+) -> CommandRefused | None:
+    if commit.generation is not None and commit.generation != generation:
+        return CommandRefused(
+            Reason.STALE_GENERATION,
+            f"generation {commit.generation} is not the present one, {generation}",
+        )
+    if commit.position > next_offset:
+        return CommandRefused(
+            Reason.OFFSET_OUT_OF_RANGE,
+            f"position {commit.position} is beyond the next offset, {next_offset}",
+            latest_offset=next_offset,
+        )
+    return None
 
 
 def _encode(bucket: dict[str, Position]) -> bytes:

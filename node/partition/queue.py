@@ -6,6 +6,9 @@
                                        ▼   │
                                       Waiting       a Lease that failed too often ──► DeadLetters
 
+A transaction moves records from a Lease to a Prepared row (prepared_acks.py). They count as leased
+until it ends, and are then settled or fail.
+
 The leader decides which consumer gets which record. The machine only validates and records those
 decisions (turn_applier.py), so scheduling can change without a new machine version.
 """
@@ -13,7 +16,8 @@ decisions (turn_applier.py), so scheduling can change without a new machine vers
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from cluster import features
@@ -31,6 +35,7 @@ from node.partition.queue_rows import (
     DroppedRecords,
     History,
     Lease,
+    Prepared,
     QueueCounts,
     Row,
     Session,
@@ -42,6 +47,7 @@ from node.partition.queue_rows import (
 from node.partition.queue_tables import (
     DeadLetterTable,
     LeaseTable,
+    PreparedTable,
     RowIds,
     SessionTable,
     WaitingTable,
@@ -49,6 +55,31 @@ from node.partition.queue_tables import (
 from node.partition.queue_turn import SessionOpening, SettlementOutcome
 
 _NEVER_DELIVERED = History()
+_TRANSACTION_CHANGES_KEPT = 256
+
+
+class TransactionChanges:
+    """Tells the leader which queues and sessions transactions have changed, since that happens
+    outside its turns. It is not replicated state."""
+
+    __slots__ = ("_latest", "count")
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._latest: deque[tuple[int, str]] | None = None  # An empty deque takes 760 bytes.
+
+    def add(self, queue: int, session_id: str = "") -> None:
+        if self._latest is None:
+            self._latest = deque(maxlen=_TRANSACTION_CHANGES_KEPT)
+        self._latest.append((queue, session_id))
+        self.count += 1
+
+    def since(self, count: int) -> list[tuple[int, str]] | None:
+        """Returns the changes that followed the first `count`, or None if some are forgotten."""
+        latest = self._latest or ()
+        if not 0 <= self.count - count <= len(latest):
+            return None
+        return [latest[at] for at in range(count - self.count, 0)]
 
 
 @dataclass(slots=True)
@@ -59,6 +90,7 @@ class QueueContext:
     compacted: CompactedOffsets
     machine_version: int  # The machine keeps it equal to its own.
     counts: QueueCounts = field(default_factory=QueueCounts)
+    transaction_changes: TransactionChanges = field(default_factory=TransactionChanges)
 
 
 class Queue:
@@ -85,6 +117,7 @@ class Queue:
         self.leases = LeaseTable(self.ids, self.sessions)
         self.waiting = WaitingTable(self.ids)
         self.dead_letters = DeadLetterTable(self.ids)
+        self.prepared = PreparedTable(self.ids)
         self.dropped = DroppedRecords()
         self.seeks = 0
         self.withdrawals = 0  # counts removals by operators or retention; not checkpointed
@@ -118,7 +151,7 @@ class Queue:
 
     @property
     def leased_records(self) -> int:
-        return self.leases.records
+        return self.leases.records + self.prepared.records
 
     @property
     def waiting_records(self) -> int:
@@ -134,7 +167,16 @@ class Queue:
 
     @property
     def row_count(self) -> int:
-        return len(self.leases) + len(self.waiting) + len(self.dead_letters)
+        return len(self.leases) + len(self.waiting) + len(self.dead_letters) + len(self.prepared)
+
+    @property
+    def tables(self) -> tuple[Mapping[int, Row], ...]:
+        """The tables of all kinds of row."""
+        return self.leases, self.waiting, self.dead_letters, self.prepared
+
+    def held_row(self, row_id: int) -> Lease | Prepared | None:
+        """Returns a row whose records a consumer or its transaction holds."""
+        return self.leases.get(row_id) or self.prepared.get(row_id)
 
     @property
     def done_below(self) -> int:
@@ -146,14 +188,14 @@ class Queue:
         """The lowest base offset of the pending dead letters, or `cursor` if there are none."""
         return min((row.base_offset for row in self.dead_letters.values()), default=self.cursor)
 
-    def backlog_records(self, next_offset: int) -> int:
-        """Returns the number of records that wait for a lease."""
-        ahead = next_offset - self.cursor - self._removed_from(self.cursor) - len(self.cancelled)
-        return ahead + self.waiting.records
+    def backlog_records(self, end: int) -> int:
+        """Returns the number of records below `end` that wait for a lease."""
+        removed = self._removed_from(self.cursor) - self._removed_from(end)
+        return end - self.cursor - removed - len(self.cancelled) + self.waiting.records
 
     def pending_records(self, next_offset: int) -> int:
         """Returns the number of records that are neither settled nor given up."""
-        return self.backlog_records(next_offset) + self.leases.records
+        return self.backlog_records(next_offset) + self.leased_records
 
     def needed(self, base: int, bits: int) -> int:
         """Returns those of the records that are unsettled or pending dead letters."""
@@ -172,7 +214,8 @@ class Queue:
     @property
     def has_room_for_rows(self) -> bool:
         """Whether more records may enter the tables from the cursor."""
-        return len(self.leases) + len(self.waiting) + len(self.dead_letters) < QUEUE_ROWS_MAX
+        rows = len(self.leases) + len(self.waiting) + len(self.dead_letters) + len(self.prepared)
+        return rows < QUEUE_ROWS_MAX
 
     @property
     def is_backpressured(self) -> bool:
@@ -243,11 +286,11 @@ class Queue:
         if compacted := self.context.compacted:
             removed = compacted.bits(base_offset, count)
             self.settled.add(base_offset, removed)
-            self._skip_gap()
+            self.skip_gap()
             bits &= ~removed
         return bits
 
-    def _skip_gap(self) -> None:
+    def skip_gap(self) -> None:
         """Moves the cursor past records that are compacted or in a hole."""
         offset = skip_gaps(self.cursor, self.context.holes, self.context.compacted)
         if offset > self.cursor:
@@ -273,7 +316,7 @@ class Queue:
         self.has_changed = True
         self.withdrawals += 1
         taken: dict[int, None] = {}
-        for table in (self.leases, self.waiting):
+        for table in (self.leases, self.waiting, self.prepared):
             for base_offset, bits in table.remove_selected(lambda row: among(row, offsets, taken)):
                 self.settled.add(base_offset, bits)
         return bytes(
@@ -325,16 +368,24 @@ class Queue:
         return [lease for n in list(self.sessions) for lease in self.leases.end_session(n)]
 
     def seek(self, position: int) -> int:
-        """Applies SeekQueue. Returns how many skipped records were neither settled nor given up."""
+        """Applies SeekQueue. Returns how many skipped records were neither settled nor given up.
+
+        The result is the same as if open transactions had ended first, whatever their outcome.
+        """
         passed = max(0, position - self.cursor)
         if passed:
             passed -= self._removed_from(self.cursor) - self._removed_from(position)
         self.sessions.has_changed = True
         self.seeks += 1
-        rows: tuple[Row, ...] = (*self._end_sessions(), *self.waiting.values())
+        rows: tuple[Row, ...] = (
+            *self._end_sessions(),
+            *self.waiting.values(),
+            *self.prepared.values(),
+        )
         passed += sum(below(row, position).bit_count() for row in rows)
         passed -= sum(offset < position for offset in self.cancelled)
         self.waiting.remove_selected(lambda row: row.bits)
+        self.prepared.remove_selected(lambda row: row.bits)
         self.dead_letters.remove_selected(lambda row: row.bits ^ below(row, position))
         if position > self.cursor:
             self._forget_cancelled_below(position)
@@ -369,7 +420,7 @@ class Queue:
             self.settled.add_run(self.cursor, position)
             self.cursor = position
             self._forget_cancelled_below(position)
-            self._skip_gap()
+            self.skip_gap()
 
     def trim(self, first_offset: int) -> None:
         """Settles all records below an offset. Pending dead letters stay in their table."""
@@ -380,7 +431,7 @@ class Queue:
         self.settled.raise_to(first_offset)
         self._forget_cancelled_below(first_offset)
         if self.context.compacted:
-            self._skip_gap()
+            self.skip_gap()
 
     def cut_out(self, holes: Sequence[Hole]) -> None:
         """Settles the records of new holes, which are sorted and contain no pending dead letter.
@@ -400,7 +451,7 @@ class Queue:
                     self.cursor = end = self.context.holes.skip(end)
                 self.settled.add_run(first, end)
         if self.context.compacted:
-            self._skip_gap()
+            self.skip_gap()
 
     def count_trimmed(self, records: int) -> None:
         """Counts pending records that retention has removed."""
@@ -410,7 +461,7 @@ class Queue:
             self.context.counts.retention_dropped_records += records
 
     def _withdraw(self, ranges: Sequence[tuple[int, int]]) -> None:
-        """Removes sorted (first, end) ranges from the leases and the waiting rows. Each row is
+        """Removes sorted (first, end) ranges from all rows but the dead letters. Each row is
         visited once, because there may be 200,000."""
         self.has_changed = True
         self.withdrawals += 1
@@ -424,3 +475,4 @@ class Queue:
 
         self.leases.remove_selected(in_ranges)
         self.waiting.remove_selected(in_ranges)
+        self.prepared.remove_selected(in_ranges)

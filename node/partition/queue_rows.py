@@ -164,7 +164,24 @@ class DeadLetters:
     headers: bytes
 
 
-Row = Lease | Waiting | DeadLetters
+@dataclass(slots=True)
+class Prepared:
+    """Holds records that a transaction has taken from the lease `lease_id`, until it ends.
+
+    A commit settles them. If there is a `letter`, it gives them up with that reason and those
+    headers instead. An abort is a failed attempt.
+    """
+
+    base_offset: int
+    bits: int
+    history: History
+    transaction: int
+    lease_id: int
+    failed_attempts_max: int
+    letter: tuple[str, bytes] | None = None
+
+
+Row = Lease | Waiting | DeadLetters | Prepared
 
 
 def within(row: Row, first: int, count: int) -> int:
@@ -177,7 +194,7 @@ def within(row: Row, first: int, count: int) -> int:
     return row.bits & run_bits(shift, min(count, row.bits.bit_length()))
 
 
-def among(row: Lease | Waiting, offsets: tuple[int, ...], found: dict[int, None]) -> int:
+def among(row: Row, offsets: tuple[int, ...], found: dict[int, None]) -> int:
     """Returns the bits of the row's records among the sorted offsets, and adds them to `found`."""
     end, bits = row.base_offset + row.bits.bit_length(), 0
     for offset in offsets[bisect_left(offsets, row.base_offset) : bisect_left(offsets, end)]:
@@ -233,6 +250,8 @@ _LENGTHS = struct.Struct("<HI")  # of the reason and the headers of dead letters
 _ATTEMPT = struct.Struct("<QH")  # wall time, length of the reason
 _SESSION = struct.Struct("<QQHH")  # number, timeout, lengths of the id and the name
 _LEASE, _WAITING, _DEAD_LETTERS = 1, 2, 3
+_PREPARED = 4  # from version 12 on
+_PREPARED_TAIL = struct.Struct("<I?")  # the limit of failed attempts, whether a letter follows
 _HAS_ATTEMPTS = 0x80  # a flag in the kind: a count and the attempts follow the bits
 _WAS_LOST, _IS_SUSPECT, _HAS_DEADLINES = 0x40, 0x20, 0x10  # more flags, from version 5 on
 _HAS_DELIVERY_TIMES = 0x08  # from version 7 on
@@ -252,6 +271,8 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
                 kind, first, second = _WAITING, row.due_at_ms, 0
             case DeadLetters():
                 kind, first, second = _DEAD_LETTERS, row.first_number, row.given_up_at_ms
+            case Prepared():
+                kind, first, second = _PREPARED, row.transaction, row.lease_id
         history = row.history
         kind |= _HAS_ATTEMPTS if history.attempts else 0
         kind |= _WAS_LOST * history.was_lost | _IS_SUSPECT * history.is_suspect
@@ -283,8 +304,10 @@ def encode_rows(rows: list[tuple[int, Row]]) -> bytes:
             parts.append(_DELIVERY_TIMES.pack(*times))
         parts.append(deadlines)
         if type(row) is DeadLetters:
-            reason = row.reason.encode()
-            parts += (_LENGTHS.pack(len(reason), len(row.headers)), reason, row.headers)
+            parts.append(_encode_letter(row.reason, row.headers))
+        elif type(row) is Prepared:
+            parts.append(_PREPARED_TAIL.pack(row.failed_attempts_max, row.letter is not None))
+            parts.append(_encode_letter(*row.letter) if row.letter is not None else b"")
     return b"".join(parts)
 
 
@@ -308,12 +331,24 @@ def decode_rows(name: bytes, data: bytes) -> list[tuple[int, Row]]:
         elif kind == _WAITING:
             rows.append((row_id, Waiting(*common, first)))
         elif kind == _DEAD_LETTERS:
-            reason_bytes, header_bytes = reader.numbers(_LENGTHS)
-            reason, headers = reader.text(reason_bytes), reader.take(header_bytes)
-            rows.append((row_id, DeadLetters(*common, first, second, reason, headers)))
+            rows.append((row_id, DeadLetters(*common, first, second, *_decode_letter(reader))))
+        elif kind == _PREPARED:
+            failed_attempts_max, has_letter = reader.numbers(_PREPARED_TAIL)
+            letter = _decode_letter(reader) if has_letter else None
+            rows.append((row_id, Prepared(*common, first, second, failed_attempts_max, letter)))
         else:
             raise UnknownFormat(f"segment {name!r} has a row of unknown kind {kind}")
     return rows
+
+
+def _encode_letter(reason: str, headers: bytes) -> bytes:
+    text = reason.encode()
+    return _LENGTHS.pack(len(text), len(headers)) + text + headers
+
+
+def _decode_letter(reader: SegmentReader) -> tuple[str, bytes]:
+    reason_bytes, header_bytes = reader.numbers(_LENGTHS)
+    return reader.text(reason_bytes), reader.take(header_bytes)
 
 
 def _encode_deadlines(lease: Lease) -> bytes:

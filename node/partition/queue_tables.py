@@ -1,4 +1,4 @@
-"""Holds the sessions, leases, waiting rows and dead letters of one queue, each in its own table.
+"""Holds the sessions of one queue and each kind of its rows, in separate tables.
 
 A table is a dict, so that the queue's leader reads it without a Python call. Change it only through
 the methods defined here, which maintain its totals, its indexes and the checkpoint's change marks.
@@ -13,11 +13,19 @@ from typing import TypeVar
 
 from node.partition.lease_deadlines import reduced_to
 from node.partition.presence import SessionPresence
-from node.partition.queue_rows import ROWS_PER_BLOCK, DeadLetters, Lease, Session, Waiting
+from node.partition.queue_rows import (
+    ROWS_PER_BLOCK,
+    DeadLetters,
+    Lease,
+    Prepared,
+    Row,
+    Session,
+    Waiting,
+)
 
 SETTLED_LEASES_KEPT = 1_024
 
-R = TypeVar("R", bound=Lease | Waiting | DeadLetters)
+R = TypeVar("R", bound=Row)
 
 
 class SessionTable(dict[int, Session]):
@@ -214,6 +222,37 @@ class WaitingTable(RowTable[Waiting]):
             del self[row_id]
         else:
             self[row_id] = replace(row, bits=row.bits ^ bits)
+
+
+class PreparedTable(RowTable[Prepared]):
+    """Holds the records whose acknowledgement waits for the outcome of a transaction.
+
+    Invariant: `by_transaction` lists the ids of each transaction's rows in ascending order, and has
+    no empty entry.
+    """
+
+    __slots__ = ("by_transaction",)
+
+    def __init__(self, ids: RowIds) -> None:
+        super().__init__(ids)
+        self.by_transaction: dict[int, dict[int, None]] = {}
+
+    def add(self, row: Prepared, row_id: int = 0) -> None:
+        row_id = row_id or self.ids.allocate()
+        self[row_id] = row
+        self.records += row.bits.bit_count()
+        self.by_transaction.setdefault(row.transaction, {})[row_id] = None
+
+    def remove(self, row_id: int, row: Prepared, bits: int) -> None:
+        self.records -= bits.bit_count()
+        self.ids.changed_blocks[row_id // ROWS_PER_BLOCK] = None
+        if row.bits != bits:
+            self[row_id] = replace(row, bits=row.bits ^ bits)
+            return
+        row_ids = self.by_transaction[row.transaction]
+        del self[row_id], row_ids[row_id]
+        if not row_ids:
+            del self.by_transaction[row.transaction]
 
 
 class DeadLetterTable(RowTable[DeadLetters]):

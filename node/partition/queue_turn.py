@@ -49,6 +49,20 @@ class GiveUp:
 
 
 @dataclass(slots=True)
+class QueueAcks:
+    """Lists the records of one queue that a transaction settles when it commits.
+
+    `acknowledged` has three numbers for each run: lease id, first, count. No count is 0, here or in
+    `given_up`. An abort is a failed attempt, and the last if it reaches `failed_attempts_max`.
+    """
+
+    subscription_id: str
+    failed_attempts_max: int = 0
+    acknowledged: tuple[int, ...] = ()
+    given_up: tuple[GiveUp, ...] = ()
+
+
+@dataclass(slots=True)
 class RecordGroup:
     """Selects records of a run that are scheduled alike: bit i stands for the i-th record.
 

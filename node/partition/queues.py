@@ -7,7 +7,7 @@ The segments are `queues/<number>/core`, `/dropped`, `/presence`, `/rows/<block>
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import astuple
 from functools import partial
 
@@ -20,6 +20,7 @@ from node.partition.queue_rows import (
     ROWS_PER_BLOCK,
     DroppedRecords,
     Lease,
+    Prepared,
     QueueCounts,
     Row,
     Waiting,
@@ -126,7 +127,7 @@ class Queues:
         for queue in self:
             queue.has_changed = queue.sessions.has_changed = True
             queue.settled.mark_all_changed()
-            for table in (queue.leases, queue.waiting, queue.dead_letters):
+            for table in queue.tables:
                 queue.ids.changed_blocks.update((n // ROWS_PER_BLOCK, None) for n in table)
 
     def freeze(self) -> list[FrozenSegment]:
@@ -202,8 +203,7 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
 def _changed_rows(queue: Queue) -> dict[int, list[tuple[int, Row]]]:
     """Returns the current rows of each changed block."""
     found: dict[int, list[tuple[int, Row]]] = {block: [] for block in queue.ids.changed_blocks}
-    tables: tuple[Mapping[int, Row], ...] = (queue.leases, queue.waiting, queue.dead_letters)
-    for table in tables:
+    for table in queue.tables:
         for row_id, row in table.items():
             if (rows := found.get(row_id // ROWS_PER_BLOCK)) is not None:
                 rows.append((row_id, row))
@@ -216,6 +216,8 @@ def _restore_row(queue: Queue, row_id: int, row: Row) -> None:
         queue.leases.add(row, row_id)
     elif isinstance(row, Waiting):
         queue.waiting.add(row, row_id)
+    elif isinstance(row, Prepared):
+        queue.prepared.add(row, row_id)
     else:
         queue.dead_letters.add(row, row_id)
 

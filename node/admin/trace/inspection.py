@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from node.admin.trace.waits import Subject, is_excluded, queue_waits
@@ -22,7 +22,7 @@ from node.metadata.topics.subscription_settings import QueueRules, queue_setting
 from node.metadata.topics.topic_settings import settings_of
 from node.partition.lease_deadlines import deadline_of
 from node.partition.queue import Queue
-from node.partition.queue_rows import DeadLetters, History, Lease, Row, Waiting, within
+from node.partition.queue_rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
@@ -277,6 +277,9 @@ class Inspection:
             holder.consumer_name = sessions[row.session].consumer_name
             if self._local.store.leader_term and (ends_ms := deadline_of(row, self._offset)):
                 holder.remaining_ms = max(0, ends_ms - self._local.store.stamp().log_time_ms)
+        elif isinstance(row, Prepared):
+            delivery.state, delivery.holder.lease_id = pb.TRACE_STATE_LEASED, row.lease_id
+            delivery.notes.append("Its acknowledgement waits for the outcome of a transaction.")
         elif isinstance(row, DeadLetters):
             delivery.state = pb.TRACE_STATE_DEAD_LETTERING
             delivery.dead_letter.reason, delivery.dead_letter.at_ms = row.reason, row.given_up_at_ms
@@ -294,9 +297,8 @@ class Inspection:
 async def _find_row(queue: Queue, offset: int) -> tuple[int, Row]:
     """Returns the row of an unsettled record. Id 0 stands for one that the cursor has not met."""
     if offset < queue.cursor:
-        tables: tuple[Mapping[int, Row], ...] = (queue.leases, queue.waiting, queue.dead_letters)
         # Rows are immutable, so these copies stay consistent while the loop runs in between.
-        for table in [dict(table) for table in tables]:
+        for table in [dict(table) for table in queue.tables]:
             for number, (row_id, row) in enumerate(table.items(), start=1):
                 if row.base_offset <= offset and within(row, offset, 1):
                     return row_id, row

@@ -117,6 +117,8 @@ class PartitionOwners:
                 return own.TakePartitionResponse()
             if not is_owner and self._has_group(local, request.subscription_id):
                 return own.TakePartitionResponse()
+            if not is_owner and positions.is_staged(request.subscription_id):
+                return own.TakePartitionResponse()  # The position depends on a transaction.
             known = positions.get(request.subscription_id)
             if known is None and self._is_being_created(local, request.subscription_id):
                 return own.TakePartitionResponse()

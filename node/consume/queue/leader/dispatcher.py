@@ -27,6 +27,7 @@ from node.consume.queue.scheduling.budget import TURN_US
 from node.growth.order import GrowthOrder, QueueHold
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.partition.commands import Append, Deliver, Delivered, Stamp
+from node.partition.queue import TransactionChanges
 from node.produce.overflow import Overflow
 from node.replica import codec
 from node.replica.local import LocalReplica
@@ -69,6 +70,7 @@ class Dispatcher:
         self._queues: dict[int, QueueLeader] = {}  # by number
         self._declared: dict[int, QueueLeader] = {}  # those that have QueueRules
         self._synced_changes = -1  # the state machine's count of added and removed queues
+        self._transaction_changes = local.store.machine.queues.context.transaction_changes.count
         self._busy: dict[int, QueueLeader] = {}
         self._idle: dict[int, int] = {}  # the other queues, with the end offset at their last turn
         self._in_flight: list[QueueLeader] | None = None
@@ -262,6 +264,9 @@ class Dispatcher:
         self._sync_queues()
         if self._has_store_changed:
             self._has_store_changed = False
+            changes = self.local.store.machine.queues.context.transaction_changes
+            if changes.count != self._transaction_changes:
+                self._follow_transactions(changes)
             self._review(self._busy.values())
         if self._in_flight is None and self._pending:
             try:
@@ -270,6 +275,16 @@ class Dispatcher:
                 # The engine failed after this turn was scheduled, and the node is about to stop.
                 logger.warning("group %d: cannot lease records: %s", self.local.group_id, error)
                 self.end()
+
+    def _follow_transactions(self, changes: TransactionChanges) -> None:
+        """Returns the credit of prepared acknowledgements, and serves what an outcome frees."""
+        latest, self._transaction_changes = changes.since(self._transaction_changes), changes.count
+        if latest is None:
+            for each in self._queues.values():
+                each.changed()
+        for number, session_id in dict.fromkeys(latest or ()):
+            if (leader := self._queues.get(number)) is not None:
+                leader.transaction_changed(session_id)
 
     def _review(self, leaders: Iterable[QueueLeader]) -> None:
         """Sends the new leases of these queues, and arranges their next turns."""

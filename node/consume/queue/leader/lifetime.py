@@ -89,7 +89,7 @@ class QueueLifetime:
         return self.usage == Usage.ABANDONED
 
     def _next_usage(self, rules: QueueRules, elapsed_ms: int) -> Usage:
-        if self.waiting_pulls or self._queue.leases:
+        if self.waiting_pulls or self._queue.leased_records:
             self.renew()
         if not self._is_due(rules, elapsed_ms):
             return Usage.IN_USE

@@ -200,6 +200,12 @@ class QueueLeader:
         self.sessions.review_all()
         self.wake()
 
+    def transaction_changed(self, session_id: str) -> None:
+        """Must follow a transaction's step that took records from this session, or its end."""
+        self.sync_from_state()
+        self.sessions.review(session_id)
+        self.wake()
+
     def purged(self, spared_below: int) -> None:
         """Notes a purge that spared the leases below this id, unless they reach no client."""
         self.settlements.purged_below = spared_below

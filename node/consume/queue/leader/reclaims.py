@@ -94,8 +94,9 @@ class LeaseReclaims:
         return False
 
     def _is_reclaimed(self, lease_id: int) -> bool:
-        session = self._queue.sessions[self._queue.leases[lease_id].session]
-        return session.session_id in self._sessions
+        if (lease := self._queue.leases.get(lease_id)) is None:
+            return False  # It is a prepared row.
+        return self._queue.sessions[lease.session].session_id in self._sessions
 
     def _holder(self, lease_id: int, first: int, count: int) -> int:
         queue = self._queue

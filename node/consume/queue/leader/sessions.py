@@ -211,6 +211,11 @@ class QueueSessions:
         for consumer in dict.fromkeys((*affected, *self._consumers.opening)):
             self._review(consumer)
 
+    def review(self, session_id: str) -> None:
+        """Updates a session's consumer after a transaction has taken records from it."""
+        if (consumer := self._consumers.get(session_id)) is not None and consumer.number:
+            self._review(consumer)
+
     def review_all(self) -> None:
         """Updates the consumers after a command that may have changed any session."""
         self.closings.timeouts.advance(0)

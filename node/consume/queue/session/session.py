@@ -29,7 +29,11 @@ from node.consume.queue.session.credit import CreditAllocator
 from node.consume.queue.session.demand import DemandPool
 from node.consume.queue.session.heartbeats import HeartbeatRelay
 from node.consume.queue.session.node_link import LinkStream, NodeLink
-from node.consume.queue.session.settlements import SettlementForwarder, SettlementPlan
+from node.consume.queue.session.settlements import (
+    SettlementForwarder,
+    SettlementPlan,
+    plan_settlements,
+)
 from node.consume.queue.session.window import CreditWindow
 from node.metadata.partition_router import PartitionRouter
 from node.rpc.call import Deadline
@@ -256,7 +260,8 @@ class ConsumeSession:
     def _settle(self, settle: pb.Settle, *, delay_s: float = 0) -> None:
         """Sends acknowledgements over the links, where they can carry credit, and forwards other
         settlements. Raises RequestRefused if any is malformed."""
-        plan = self._settling.plan(self._topic, self._consumer.subscription_id, settle.settlements)
+        subscription_id = self._consumer.subscription_id
+        plan = plan_settlements(self._router, self._topic, subscription_id, settle.settlements)
         number = self._last_settle = self._last_settle + 1
         self._settles[number] = settle
         attached = self._window.credits

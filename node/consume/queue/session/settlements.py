@@ -113,45 +113,14 @@ class SettlementForwarder:
         """Returns a result for each range or receipt, or one for a settlement without any. Raises
         RequestRefused, before anything is settled, if the request is malformed."""
         try:
-            plan = self.plan(topic, subscription_id, settlements)
+            plan = plan_settlements(self._router, topic, subscription_id, settlements)
         except RequestRefused as refused:
             if refused.reason != "PARTITION_NOT_FOUND":
                 raise
             topic = await self._router.with_partition(topic, topic.partitions, deadline)
-            plan = self.plan(topic, subscription_id, settlements)
+            plan = plan_settlements(self._router, topic, subscription_id, settlements)
         await self.forward(topic, plan, deadline)
         return plan.results
-
-    def plan(
-        self, topic: Topic, subscription_id: str, settlements: Sequence[pb.Settlement]
-    ) -> SettlementPlan:
-        """Validates settlements and groups them by partition. Raises RequestRefused."""
-        if not 1 <= len(settlements) <= SETTLEMENTS_MAX:
-            raise bad_request(
-                "settlements", f"{len(settlements)} given, 1 to {SETTLEMENTS_MAX} are allowed"
-            )
-        ranges = sum([len(one.ranges) + len(one.receipts) for one in settlements])
-        if ranges > RANGES_MAX:
-            raise bad_request("settlements", f"have {ranges} ranges, {RANGES_MAX} are allowed")
-        results: list[pb.SettlementResult] = []
-        by_partition: dict[int, list[_Round]] = {}
-        for number, settlement in enumerate(settlements):
-            name = f"settlements[{number}]"
-            parts: tuple[pb.Settlement, ...] = (settlement,)
-            if settlement.receipts:
-                parts = without_receipts(settlement, subscription_id, name)
-            for part in parts:
-                partition = part.partition
-                rounds = by_partition.get(partition)
-                if rounds is None:
-                    self._router.group_id(topic, partition)  # raises RequestRefused
-                    rounds = by_partition[partition] = []
-                if not rounds or rounds[-1].must_end_before(part):
-                    request = own.SettleRequest(subscription_id=subscription_id)
-                    rounds.append(_Round(partition, request))
-                    rounds[-1].must_end_before(part)
-                _add(rounds[-1], part, name, results)
-        return SettlementPlan(results, by_partition)
 
     async def forward(self, topic: Topic, plan: SettlementPlan, deadline: Deadline) -> None:
         """Completes the plan's results with outcomes or errors."""
@@ -201,6 +170,41 @@ class SettlementForwarder:
         return own.CloseSessionResponse(
             was_open=await leader.sessions.closings.close(request.session_id)
         )
+
+
+def plan_settlements(
+    router: PartitionRouter,
+    topic: Topic,
+    subscription_id: str,
+    settlements: Sequence[pb.Settlement],
+) -> SettlementPlan:
+    """Validates settlements and groups them by partition. Raises RequestRefused."""
+    if not 1 <= len(settlements) <= SETTLEMENTS_MAX:
+        raise bad_request(
+            "settlements", f"{len(settlements)} given, 1 to {SETTLEMENTS_MAX} are allowed"
+        )
+    ranges = sum([len(one.ranges) + len(one.receipts) for one in settlements])
+    if ranges > RANGES_MAX:
+        raise bad_request("settlements", f"have {ranges} ranges, {RANGES_MAX} are allowed")
+    results: list[pb.SettlementResult] = []
+    by_partition: dict[int, list[_Round]] = {}
+    for number, settlement in enumerate(settlements):
+        name = f"settlements[{number}]"
+        parts: tuple[pb.Settlement, ...] = (settlement,)
+        if settlement.receipts:
+            parts = without_receipts(settlement, subscription_id, name)
+        for part in parts:
+            partition = part.partition
+            rounds = by_partition.get(partition)
+            if rounds is None:
+                router.group_id(topic, partition)  # raises RequestRefused
+                rounds = by_partition[partition] = []
+            if not rounds or rounds[-1].must_end_before(part):
+                request = own.SettleRequest(subscription_id=subscription_id)
+                rounds.append(_Round(partition, request))
+                rounds[-1].must_end_before(part)
+            _add(rounds[-1], part, name, results)
+    return SettlementPlan(results, by_partition)
 
 
 def _add(

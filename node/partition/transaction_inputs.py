@@ -1,0 +1,78 @@
+"""Applies the consuming side of a transaction: its acknowledgements and its stream positions.
+
+`transaction` is a number that no other open transaction of the partition has. The state belongs to
+the queues and the positions, and is checkpointed with them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from node.partition import prepared_acks
+from node.partition.commands import CommandRefused, PositionCommit, Reason
+from node.partition.positions import Positions
+from node.partition.queue_turn import QueueAcks
+from node.partition.queues import Queues
+
+
+class Participant(Protocol):
+    """Describes the parts of a PartitionMachine that are needed here."""
+
+    queues: Queues
+    positions: Positions
+    first_offset: int
+    next_offset: int
+    log_time_ms: int
+    wall_time_ms: int
+
+
+def check_inputs(
+    machine: Participant,
+    transaction: int,
+    acks: Sequence[QueueAcks],
+    positions: Sequence[PositionCommit],
+) -> CommandRefused | None:
+    """Returns why the inputs cannot be prepared, and changes nothing. A repeat is accepted."""
+    for one in acks:
+        if (queue := machine.queues.get(one.subscription_id)) is None:
+            return CommandRefused(Reason.LEASE_LOST, "the subscription was deleted")
+        if (lost := prepared_acks.first_lost(queue, transaction, one)) is not None:
+            first, last = lost
+            which = f"offset {first}" if first == last else f"offsets {first} to {last}"
+            return CommandRefused(Reason.LEASE_LOST, f"the lease of {which} has ended")
+    if not positions:
+        return None
+    return machine.positions.check_staging(transaction, positions, next_offset=machine.next_offset)
+
+
+def prepare_inputs(
+    machine: Participant,
+    transaction: int,
+    acks: Sequence[QueueAcks],
+    positions: Sequence[PositionCommit],
+) -> None:
+    """Prepares inputs that `check_inputs` has just accepted."""
+    for one in acks:
+        queue = machine.queues.get(one.subscription_id)
+        assert queue is not None, f"{one.subscription_id} was not checked"
+        prepared_acks.prepare(queue, transaction, one)
+    for commit in positions:
+        machine.positions.stage(
+            transaction, commit, first_offset=machine.first_offset, log_time_ms=machine.log_time_ms
+        )
+
+
+def end_inputs(machine: Participant, transaction: int, *, is_committed: bool) -> None:
+    """Applies the outcome to whatever the transaction has prepared here."""
+    for queue in machine.queues:
+        if transaction in queue.prepared.by_transaction:
+            prepared_acks.end(
+                queue, transaction, is_committed=is_committed, wall_time_ms=machine.wall_time_ms
+            )
+    machine.positions.end_transaction(
+        transaction,
+        is_committed=is_committed,
+        next_offset=machine.next_offset,
+        log_time_ms=machine.log_time_ms,
+    )
