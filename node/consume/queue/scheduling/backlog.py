@@ -49,7 +49,7 @@ class BacklogIndex:
         if settings.ordered_by_key:
             self.key_order = KeyOrderPolicy(queue, reader, self.delay, self._stale.setdefault)
             self._policies.append(self.key_order)
-            for lease_id in queue.leases:
+            for lease_id in (*queue.leases, *queue.prepared):
                 self.key_order.track_lease(lease_id)
 
     @property

@@ -1,9 +1,10 @@
 """Lets the records of a key be leased one at a time and in offset order.
 
-A key is blocked while one of its records is leased or waits for a retry. A record that was produced
-with a delay takes its place by offset when it is due, and blocks nothing before. A pull may ask for
-a run of consecutive records of a key. A record that returns from a run is delivered again once
-no earlier one is left, even while later ones are leased. All others wait until none is leased.
+A key is blocked while one of its records is leased or waits for a retry. A record whose
+acknowledgement is prepared in a transaction counts as leased. A record that was produced with a
+delay takes its place by offset when it is due, and blocks nothing before. A pull may ask for a run
+of consecutive records of a key. A record that returns from a run is delivered again once no earlier
+one is left, even while later ones are leased. All others wait until none is leased.
 
 The index has one entry for each group: the records of one key in one waiting row, as bits. A
 million consecutive records of one key are thus a few hundred entries.
@@ -128,7 +129,7 @@ class KeyOrderPolicy:
     def blocker(self, key: int, offset: int) -> int | None:
         """Returns the indexed record that `offset` waits for: the leased one, or else the first."""
         for held, lease_id in self._held.get(key, {}).items():
-            lease = self._queue.leases.get(lease_id)
+            lease = self._queue.held_row(lease_id)
             if lease is not None and held != offset and within(lease, held, 1):
                 return held
         first = offset
@@ -142,7 +143,7 @@ class KeyOrderPolicy:
         """Returns the leases that hold records of the key, or None if some are not indexed."""
         if self._new_leases:
             return None
-        return {one for one in self._held.get(key, {}).values() if one in self._queue.leases}
+        return {one for one in self._held.get(key, {}).values() if self._queue.held_row(one)}
 
     def followers(self, head_row_id: int, head: int) -> Iterator[tuple[int, int]]:
         """Yields the row and offset of the records that may join the head of a key, in order."""
@@ -217,10 +218,10 @@ class KeyOrderPolicy:
             self._stale_groups -= len(heap) - len(kept)
 
     def _sync_leases(self) -> None:
-        leases = self._queue.leases
+        leases, prepared = self._queue.leases, self._queue.prepared
         self._reader.budget.spend(len(self._leases) // 8)
         for lease_id, indexed in list(self._leases.items()):
-            lease = leases.get(lease_id)
+            lease = leases.get(lease_id) or prepared.get(lease_id)
             if lease is None:
                 self._release(self._leases.pop(lease_id), indexed.bits)
             elif lease.bits != indexed.bits:
@@ -236,8 +237,8 @@ class KeyOrderPolicy:
         """Releases the keys of acknowledgements that the state machine is certain to accept."""
         numbers = iter(settled)
         for lease_id, first, count in zip(numbers, numbers, numbers, strict=True):
-            if (indexed := self._leases.get(lease_id)) is not None:
-                lease = self._queue.leases[lease_id]
+            indexed, lease = self._leases.get(lease_id), self._queue.leases.get(lease_id)
+            if indexed is not None and lease is not None:
                 bits = within(lease, first, count) if count else lease.bits
                 if bits.bit_count() >= count:
                     self._release(indexed, bits & indexed.bits)
@@ -252,7 +253,8 @@ class KeyOrderPolicy:
         self._changed_keys += {key: None for _, key in keyed}
 
     def _index_lease(self, lease_id: int) -> None:
-        if (lease := self._queue.leases.get(lease_id)) is None:
+        queue = self._queue
+        if (lease := queue.leases.get(lease_id) or queue.prepared.get(lease_id)) is None:
             return
         offsets = offsets_of(lease.base_offset, lease.bits)
         keys: Sequence[int | None] = list(map(self._former_heads.get, offsets))
