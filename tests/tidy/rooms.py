@@ -62,6 +62,7 @@ LAYERS = (
     "node.api",
     "node.auth",
     "node.backup.service",
+    "node.transactions",
     "node.routing",
     "node.queues",
     "node.admin",
@@ -176,6 +177,13 @@ ROOMS = (
         "partition",
         ("node.partition",),
         ("node.partition", "cluster.features"),
+        pure=True,
+    ),
+    Room(
+        "coordinator",
+        ("node.partition.coordinator",),
+        ("node.partition", "node.v1", "quorumq.v1"),
+        PROTOBUF,
         pure=True,
     ),
     Room(

@@ -1,0 +1,1 @@
+"""The state machine of a transaction coordinator, which runs in the internal partitions."""

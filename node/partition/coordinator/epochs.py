@@ -1,0 +1,144 @@
+"""Applies the commands of producers that are identified by their epoch alone, as Kafka's are.
+
+Each function modifies its row in place, and returns the reply or raises Refusal.
+"""
+
+from __future__ import annotations
+
+from node.partition.coordinator import rows
+from node.partition.coordinator.rows import (
+    ABORTS,
+    COMMITS,
+    ENDING,
+    NEEDS_ID,
+    OPEN,
+    WAIT,
+    Circumstances,
+    Refusal,
+    reply,
+)
+from node.v1 import transactions_pb2 as own
+from quorumq.v1 import errors_pb2 as errors
+
+_ENDED = {True: own.EPOCH_CHANGE_COMMITTED, False: own.EPOCH_CHANGE_ABORTED}
+
+
+def open_id(
+    row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
+) -> own.CoordinatorReply:
+    """A command that names a producer renews that one. Any other takes the id over."""
+    current, is_renewal = command.client.producer, command.client.HasField("producer")
+    is_repeat = bool(row.key) and row.opening_attempt == command.attempt
+    if is_renewal and row.key and current != row.producer and not is_repeat:
+        if current != row.previous or not row.change:
+            raise _fenced(row)
+        is_repeat = row.change == own.EPOCH_CHANGE_RENEWED
+    if is_repeat:
+        return reply(row, WAIT if row.transaction.state in ENDING else rows.DONE)
+    if _needs_id(row, command):
+        return reply(row, NEEDS_ID)
+    if not row.key:
+        rows.create(row, command, now)
+    if row.transaction.state == OPEN:
+        text = "a newer producer has opened its transactional id"
+        rows.abort(row, errors.REASON_PRODUCER_FENCED, text)
+    _raise_epoch(row, command, own.EPOCH_CHANGE_RENEWED if is_renewal else None)
+    row.owner = command.principal or row.owner
+    row.timeout_ms = command.open.timeout_ms
+    row.opening_attempt, row.is_unused = command.attempt, True
+    return reply(row, WAIT if row.transaction.state in ENDING else rows.DONE)
+
+
+def join(
+    row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
+) -> own.CoordinatorReply:
+    if command.client.producer != row.producer or not row.key:
+        return _outdated(row, command)
+    transaction, wanted = row.transaction, command.join.participants
+    is_open = transaction.state == OPEN
+    if is_open and transaction.HasField("client"):
+        raise _not_open("the open transaction belongs to a native client")
+    if command.join.only_verifies:
+        if not is_open or not set(wanted) <= set(transaction.participants):
+            raise _not_open("the partition was not added to an open transaction")
+        return reply(row)
+    if transaction.state in ENDING:
+        return reply(row, WAIT)
+    if not is_open:
+        rows.check_room(now)
+        rows.begin(row, row.producer.producer_id, row.timeout_ms, now)
+    rows.enlist(row.transaction, wanted)
+    return reply(row)
+
+
+def decide(
+    row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
+) -> own.CoordinatorReply:
+    commits, raises_epoch = command.decide.commit, command.decide.raises_epoch
+    producer, state = command.client.producer, row.transaction.state
+    if producer != row.producer or not row.key:
+        is_previous = raises_epoch and producer == row.previous
+        if is_previous and row.change in _ENDED.values():
+            if row.change != _ENDED[commits]:
+                raise _not_open("the transaction has ended with the other outcome")
+            return reply(row)
+        if not is_previous or commits or row.change != own.EPOCH_CHANGE_INTERRUPTED:
+            return _outdated(row, command)
+    elif state == OPEN and row.transaction.HasField("client"):
+        raise _not_open("the open transaction belongs to a native client")
+    if state != OPEN and (commits or not raises_epoch):
+        is_repeat = not row.is_unused and state in (COMMITS if commits else ABORTS)
+        if raises_epoch or not is_repeat:
+            raise _not_open("the producer has no open transaction")
+        return reply(row)
+    if commits and now.holds_commits:
+        return reply(row, WAIT)
+    if raises_epoch and _needs_id(row, command):
+        return reply(row, NEEDS_ID)
+    if commits:
+        rows.commit(row)
+    elif state == OPEN:
+        rows.abort(row, errors.REASON_UNSPECIFIED, "its producer aborted it")
+    if raises_epoch:
+        _raise_epoch(row, command, _ENDED[commits])
+    return reply(row)
+
+
+def _needs_id(row: own.CoordinatorRow, command: own.CoordinatorCommand) -> bool:
+    return (not row.key or row.producer.epoch >= rows.EPOCH_MAX) and not command.spare_producer_id
+
+
+def _raise_epoch(
+    row: own.CoordinatorRow, command: own.CoordinatorCommand, change: own.EpochChange | None
+) -> None:
+    """With a `change`, the command's producer may repeat its request."""
+    row.ClearField("previous")
+    row.change, row.opening_attempt = change or own.EPOCH_CHANGE_UNSPECIFIED, 0
+    if change:
+        row.previous.CopyFrom(command.client.producer)
+    if row.producer.producer_id and row.producer.epoch < rows.EPOCH_MAX:
+        row.producer.epoch += 1
+    else:
+        row.producer.producer_id, row.producer.epoch = command.spare_producer_id, 0
+
+
+def _outdated(row: own.CoordinatorRow, command: own.CoordinatorCommand) -> own.CoordinatorReply:
+    producer = command.client.producer
+    if producer == row.previous and row.change == own.EPOCH_CHANGE_INTERRUPTED:
+        return own.CoordinatorReply(error=rows.aborted(row.transaction))
+    if not row.key or producer.producer_id not in (
+        row.producer.producer_id,
+        row.previous.producer_id,
+    ):
+        text = f"the transactional id does not have the producer id {producer.producer_id}"
+        raise Refusal(errors.REASON_PRODUCER_EXPIRED, text)
+    raise _fenced(row)
+
+
+def _fenced(row: own.CoordinatorRow) -> Refusal:
+    text = f"the transactional id has the newer epoch {row.producer.epoch}"
+    return Refusal(errors.REASON_PRODUCER_FENCED, text)
+
+
+def _not_open(text: str) -> Refusal:
+    return Refusal(errors.REASON_TRANSACTION_NOT_OPEN, text)
