@@ -47,6 +47,7 @@ class Translation:
 
         Subscriptions with numbers below `older_below` existed before the partition was added.
         """
+        machine.abort_transactions()
         self._begin_new_subscriptions(machine, older_below)
         self._translate_queues(machine)
         self._translate_positions(machine)

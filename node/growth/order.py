@@ -149,7 +149,7 @@ class QueueHold:
 async def _boundary_here(local: LocalReplica, request: own.BoundaryRequest) -> own.BoundaryResponse:
     machine = local.store.machine
     # After forced recovery, the log may end below the boundary.
-    boundary = min(request.boundary_offset, machine.shared_end)
+    boundary = min(request.boundary_offset, machine.redrives.shared_end(machine.next_offset))
     position = machine.live_offset(machine.done_below(request.subscription_id))
     # A stream never receives redriven dead letters, and so cannot commit them.
     is_reached = position >= boundary or machine.redrives.departed.holds_run(position, boundary)

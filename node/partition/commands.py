@@ -12,7 +12,7 @@ from enum import IntEnum, StrEnum
 
 from cluster import features
 from node.partition.holes import Hole
-from node.partition.queue_turn import QueueTurn, SessionOpening
+from node.partition.queue_turn import QueueAcks, QueueTurn, SessionOpening
 
 # These bound one partition's state. The code that checks a limit describes its effect.
 PRODUCER_WINDOW_BATCHES = 64
@@ -32,6 +32,9 @@ CANCELLED_MAX = 10_000
 DEPARTED_AHEAD_MAX = 100_000
 DEAD_LETTERS_MAX = 10_000
 DEAD_LETTER_REASON_BYTES_MAX = 1_000
+OPEN_TRANSACTIONS_MAX = 10_000
+OPEN_BATCHES_MAX = 200_000
+ENDED_PRODUCERS_MAX = 10_000
 
 # This bit of Append.features, in addition to those of quorumq.v1.Feature, addresses the batch to
 # the one queue subscription that its columns name.
@@ -68,6 +71,8 @@ class Reason(StrEnum):
     FEATURE_NOT_ENABLED = "FEATURE_NOT_ENABLED"
     OPERATION_CONFLICT = "OPERATION_CONFLICT"
     STALE_PARTITIONS = "STALE_PARTITIONS"
+    TRANSACTION_NOT_OPEN = "TRANSACTION_NOT_OPEN"
+    LEASE_LOST = "LEASE_LOST"
     # node/records/ingest.py detects these before a command is proposed.
     RECORD_TOO_LARGE = "RECORD_TOO_LARGE"
     BATCH_TOO_LARGE = "BATCH_TOO_LARGE"
@@ -97,6 +102,8 @@ class SequenceRules(IntEnum):
     SELF_FENCING = 1
     # Like SELF_FENCING, but a producer that the partition does not know may start at any sequence.
     RESUMING = 2
+    # The sequence is a number that is unique within the batch's transaction. Epochs are not used.
+    BATCH_NUMBERS = 3
 
 
 @dataclass(slots=True)
@@ -108,6 +115,17 @@ class ProducerSequence:
     epoch: int
     base_sequence: int
     rules: SequenceRules = SequenceRules.OPENED
+
+
+@dataclass(frozen=True, slots=True)
+class TransactionRef:
+    """Identifies a transaction. The `number`s of one producer start at 1 or above and increase
+    across its epochs. `started_ms` is the coordinator's wall time, and `name` is for display."""
+
+    producer_id: int
+    number: int
+    started_ms: int
+    name: str = ""
 
 
 @dataclass(slots=True)
@@ -136,6 +154,8 @@ class Append:
     - `columns` is copied to the record index.
     - `grants` leases the new records to waiting consumers, in entries of five numbers: queue,
       session, lease_ms, first (relative to the batch), count. An outdated entry is ignored.
+    - `transaction` hides the records until it ends. It requires a `producer` without OPENED rules,
+      and excludes dedup ids. With `commits`, storing the batch also commits the transaction.
 
     With `dedup_ids`, one for each record, the batch is stored without its repeated and refused
     records. It is uncompressed and has no `dedup_id`, `origin` or `expected_next_offset`.
@@ -157,6 +177,8 @@ class Append:
     origin: DeadLetterOrigin | None = None
     partition_epoch: int = 0  # of the slot map that chose the partition; 0 is not checked
     dedup_ids: tuple[bytes, ...] = ()  # b"" for a record without id
+    transaction: TransactionRef | None = None
+    commits: bool = False
 
 
 @dataclass(slots=True)
@@ -455,8 +477,32 @@ class MarkIdle:
     idle_ms: int
 
 
+@dataclass(slots=True)
+class StageInputs:
+    """Adds acknowledgements and stream positions to a transaction, all or none. They take effect
+    when it commits. With `commits`, staging them also commits it. A repeat changes nothing."""
+
+    stamp: Stamp
+    transaction: TransactionRef
+    acks: tuple[QueueAcks, ...] = ()
+    positions: tuple[PositionCommit, ...] = ()
+    commits: bool = False
+
+
+@dataclass(slots=True)
+class EndTransaction:
+    """Commits or aborts a transaction, and refuses its later commands even if it was never open
+    here. It takes no offset and is never refused. A repeat changes nothing."""
+
+    stamp: Stamp
+    transaction: TransactionRef
+    commit: bool
+
+
 Command = (
     Append
+    | StageInputs
+    | EndTransaction
     | SkipOffsets
     | StageState
     | FinishImport
@@ -651,8 +697,17 @@ class Noted:
     """Confirms a command that has no result."""
 
 
+@dataclass(slots=True)
+class TransactionEnded:
+    """Reports whether the transaction was committed here, by this command or an earlier one. That
+    is None if it was not open, and a later transaction of the producer has ended."""
+
+    committed: bool | None
+
+
 Reply = (
     Appended
+    | TransactionEnded
     | AppendedInPart
     | Imported
     | SlotMapFenced

@@ -1,8 +1,9 @@
-"""Tracks the offsets whose records key compaction has removed (machine version 8).
+"""Tracks the offsets whose records key compaction (machine version 8) or an abort has removed.
 
 The set is replicated state. Reads, queues and counts follow it at once, and each replica frees the
 disk space later. It is stored in chunks of offsets. Neighbouring chunks without survivors share one
 piece, and any other chunk takes two bytes per survivor, or one bit per offset if that is less.
+A chunk with a few aborted transactions takes four bytes for each.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from functools import lru_cache, partial
-from itertools import accumulate
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -22,10 +22,15 @@ from node.partition.state import VERSION_BYTE, FrozenSegment, SegmentReader
 CHUNK_OFFSETS = 16_384
 # Once a partition's set takes this much memory, no record is removed from a further chunk.
 STATE_BYTES_MAX = 16 << 20
+# An abort cannot be refused, so transactional appends are refused at this size instead.
+ABORTED_BYTES_MAX = 64 << 20
 _PIECE_BYTES = 400  # the memory of a piece without its offsets
 
 _FULL = run_bits(0, CHUNK_OFFSETS)
 _LISTED_MAX = CHUNK_OFFSETS // 16  # a longer list of offsets is larger than the bitmap
+_RUN = struct.Struct("<HH")  # the first and the end place of a run within its chunk
+_RUNS_TAG = b"r"  # precedes a list of runs, whose length is therefore odd
+_RUNS_BYTES_MAX = 128 * _RUN.size
 _PIECE = b"compacted/%016x"
 _SERIAL = b"compacted/serial"
 _PIECE_HEAD = struct.Struct("<QQQQQH")
@@ -65,7 +70,7 @@ class CompactedOffsets:
     def __init__(self) -> None:
         self.serial = 0
         self._pieces: list[_Piece] = []
-        self._totals: list[tuple[int, int]] = []  # cached records and bytes before each piece
+        self._totals = [(0, 0)]  # cached records and bytes before each of the first pieces
         self._size_bytes = 0
         self._changed: dict[int, _Piece | None] = {}  # by first offset
         self._stored_serial = 0
@@ -76,6 +81,10 @@ class CompactedOffsets:
     @property
     def is_full(self) -> bool:
         return self._size_bytes >= STATE_BYTES_MAX
+
+    @property
+    def has_room_for_aborts(self) -> bool:
+        return self._size_bytes < ABORTED_BYTES_MAX
 
     def bits(self, base: int, count: int) -> int:
         """Returns which of `count` offsets from `base` on are removed."""
@@ -112,12 +121,11 @@ class CompactedOffsets:
         pieces = self._pieces
         if not pieces or offset >= pieces[-1].end:
             return 0, 0
-        if not self._totals:
-            counts = accumulate(piece.records for piece in pieces)
-            sizes = accumulate(piece.stored_bytes for piece in pieces)
-            self._totals = [(0, 0), *zip(counts, sizes, strict=True)]
+        totals = self._totals
+        for piece in pieces[len(totals) - 1 :]:
+            totals.append((totals[-1][0] + piece.records, totals[-1][1] + piece.stored_bytes))
         at = bisect_right(pieces, offset, key=_end)
-        piece, total, below = pieces[at], self._totals[-1], self._totals[at + 1]
+        piece, total, below = pieces[at], totals[-1], totals[at + 1]
         records = piece.records_from(max(offset, piece.first))
         return total[0] - below[0] + records, total[1] - below[1] + piece.share(records)
 
@@ -145,8 +153,26 @@ class CompactedOffsets:
             bits |= _unpack(known.packed, known.records)
             stored_bytes += known.stored_bytes
         self.serial += 1
+        self._put(at, _chunk(base, bits, stored_bytes, self.serial))
+        return True
+
+    def add_run(self, first: int, end: int, stored_bytes: int) -> None:
+        """Adds new offsets from `first` to `end`, even if the set is at its limit."""
+        self.serial += 1
+        while first < end:
+            base = first - first % CHUNK_OFFSETS
+            stop = min(end, base + CHUNK_OFFSETS)
+            share = stored_bytes * (stop - first) // (end - first)
+            at = self._overlapping(base, base + CHUNK_OFFSETS)
+            known = self._pieces[at.start] if at else _Piece(base, base + CHUNK_OFFSETS, 0, 0, 0)
+            records, size = known.records + stop - first, known.stored_bytes + share
+            packed = _with_run(known, first, stop) if records < CHUNK_OFFSETS else b""
+            self._put(at, _Piece(base, known.end, records, size, self.serial, packed))
+            first, stored_bytes = stop, stored_bytes - share
+
+    def _put(self, at: range, piece: _Piece) -> None:
+        """Stores a chunk in place of the pieces `at`, and joins it with its neighbours."""
         begin, end = at.start, at.stop
-        piece = _chunk(base, bits, stored_bytes, self.serial)
         if begin and _can_join(self._pieces[begin - 1], piece):
             begin -= 1
             piece = _joined(self._pieces[begin], piece)
@@ -154,7 +180,6 @@ class CompactedOffsets:
             piece = _joined(piece, self._pieces[end])
             end += 1
         self._replace(range(begin, end), [piece])
-        return True
 
     def discard(self, first: int, end: int) -> int:
         """Forgets the offsets from `first` to `end`, which a trim covers. Returns their bytes."""
@@ -180,7 +205,7 @@ class CompactedOffsets:
             self._size_bytes += _PIECE_BYTES + len(piece.packed)
             self._changed[piece.first] = piece
         self._pieces[at.start : at.stop] = pieces
-        self._totals = []
+        del self._totals[at.start + 1 :]
 
     def _overlapping(self, first: int, end: int) -> range:
         begin = bisect_right(self._pieces, first, key=_end)
@@ -236,11 +261,23 @@ def _chunk(base: int, bits: int, stored_bytes: int, serial: int) -> _Piece:
     return _Piece(base, base + CHUNK_OFFSETS, records, stored_bytes, serial, packed)
 
 
+def _with_run(chunk: _Piece, first: int, end: int) -> bytes:
+    """Returns the packed offsets of a chunk with a further run."""
+    first, end, packed = first - chunk.first, end - chunk.first, chunk.packed
+    if not chunk.records or (len(packed) % 2 and len(packed) < _RUNS_BYTES_MAX):
+        return (packed or _RUNS_TAG) + _RUN.pack(first, end)
+    is_bitmap = len(packed) == CHUNK_OFFSETS // 8  # Each version would only fill the cache.
+    bits = int.from_bytes(packed, "little") if is_bitmap else _unpack(packed, chunk.records)
+    return (bits | run_bits(first, end - first)).to_bytes(CHUNK_OFFSETS // 8, "little")
+
+
 @lru_cache(maxsize=256)
 def _unpack(packed: bytes, records: int) -> int:
     """Returns the removed offsets of a chunk."""
     if len(packed) == CHUNK_OFFSETS // 8:
         return int.from_bytes(packed, "little")
+    if len(packed) % 2:
+        return sum(run_bits(first, end - first) for first, end in _RUN.iter_unpack(packed[1:]))
     listed = bits_at(struct.unpack(f"<{len(packed) // 2}H", packed), CHUNK_OFFSETS)
     return listed if records < _LISTED_MAX else listed ^ _FULL
 

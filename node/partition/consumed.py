@@ -44,7 +44,7 @@ class ConsumedBatches:
         `expired_end`, only pending dead letters and the `delayed` records, which are given as bits
         by block number, are needed."""
         removable = _RemovableRecords(machine, subscription_ids, expired_end, delayed or {})
-        end = min(removable.end, machine.next_offset - 1)
+        end = min(removable.end, machine.stable_offset, machine.next_offset - 1)
         begin = max(first_offset, self._resume_offset)
         self._resume_offset = begin + _OFFSETS_PER_SCAN if end - begin > _OFFSETS_PER_SCAN else 0
         end = min(end, begin + _OFFSETS_PER_SCAN)

@@ -29,7 +29,7 @@ class DueTrims:
         end = first_offset_by_time(
             batch_at,
             first_offset=machine.first_offset,
-            next_offset=machine.next_offset,
+            next_offset=machine.stable_offset,
             append_time_ms_min=cutoff_ms,
         )
         self._delayed.advance(self._scan, machine.first_offset, end, cutoff_ms)
@@ -54,7 +54,7 @@ class DueTrims:
             first_offset = first_offset_by_bytes(
                 batch_at,
                 first_offset=first_offset,
-                next_offset=machine.next_offset,
+                next_offset=machine.stable_offset,
                 stored_bytes_ever=machine.stored_bytes_ever,
                 bytes_max=retention_bytes,
             )

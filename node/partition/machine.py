@@ -39,6 +39,7 @@ from node.partition.commands import (
     Effect,
     EndCompaction,
     EndRedrive,
+    EndTransaction,
     ExpireProducers,
     FenceSlotMap,
     FinishImport,
@@ -61,16 +62,20 @@ from node.partition.commands import (
     Redrive,
     Reply,
     SeekQueue,
+    SequenceRules,
     SetMachineVersion,
     Settings,
     SkipOffsets,
+    StageInputs,
     StageState,
     Stamp,
+    TransactionEnded,
+    TransactionRef,
     Trim,
     Trimmed,
     check_machine_version,
 )
-from node.partition.compacted import CHUNK_OFFSETS, CompactedOffsets, skip_gaps
+from node.partition.compacted import ABORTED_BYTES_MAX, CHUNK_OFFSETS, CompactedOffsets, skip_gaps
 from node.partition.compaction_progress import CompactionProgress
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.dedup import DedupWindow
@@ -93,6 +98,8 @@ from node.partition.state import (
     check_version,
 )
 from node.partition.time_corrections import TimeCorrections
+from node.partition.transaction_inputs import check_inputs, end_inputs, prepare_inputs
+from node.partition.transactions import OpenTransaction, Transactions
 from node.partition.turn_applier import TurnApplier
 
 _CORE = b"core"
@@ -102,6 +109,11 @@ _CORE_LAYOUT = struct.Struct("<BIQQQQQQQQQIBQQ")
 
 _LOST_IDS_MAX = 1 << 32  # lease ids or generations that a lost majority may have issued
 _UNKNOWN_QUEUE = CommandRefused(Reason.BAD_REQUEST, "the partition does not know the subscription")
+_NO_ROOM = CommandRefused(
+    Reason.QUOTA,
+    "the partition retains too many aborted records; shorten the topic's retention",
+    limit=("aborted_state_bytes_per_partition", ABORTED_BYTES_MAX),
+)
 
 Outcome = tuple[Reply, tuple[Effect, ...]]
 
@@ -112,12 +124,16 @@ class PartitionMachine:
     Its records have first_offset <= offset < next_offset, except those in `holes` and `compacted`.
     No hole begins at `first_offset`. `log_time_ms` never decreases, and `wall_time_ms` only by
     CorrectTime. `stored_bytes_ever` is the size of all batches, including trimmed ones.
+
+    `stable_offset` is the first offset of the oldest open transaction, or else `next_offset`. Only
+    the records below it may be delivered, settled, compacted or trimmed.
     """
 
     def __init__(self, machine_version: int = features.MACHINE_VERSION_MIN) -> None:
         self.applied_index = 0
         self.machine_version = machine_version
         self.next_offset = 0
+        self.stable_offset = 0
         self.first_offset = 0
         self.log_time_ms = 0
         self.wall_time_ms = 0
@@ -139,6 +155,7 @@ class PartitionMachine:
         self.fence = SlotMapFence()
         self.time_corrections = TimeCorrections()
         self.idle_marks = IdleMarks()
+        self.transactions = Transactions()
 
     def apply(self, index: int, term: int, command: Command) -> Outcome:
         """Applies the command of the entry at `index`. A command may depend on the entry's `term`,
@@ -158,13 +175,18 @@ class PartitionMachine:
             return queue.done_below
         known = self.positions.get(subscription_id)
         if known is not None and known.position >= self.shared_end:
-            return self.next_offset
+            return self.stable_offset
         return 0 if known is None else known.position
 
     @property
     def shared_end(self) -> int:
-        """The offset from which every record is addressed to a single queue subscription."""
-        return self.redrives.shared_end(self.next_offset)
+        """The offset from which every stable record is addressed to a single queue."""
+        return min(self.redrives.shared_end(self.next_offset), self.stable_offset)
+
+    @property
+    def compaction_serial(self) -> int:
+        """Counts the removals by compaction. Those of aborts never affect a stable record."""
+        return self.compacted.serial - self.transactions.removals
 
     @property
     def is_consumed(self) -> bool:
@@ -172,9 +194,9 @@ class PartitionMachine:
         return bool(len(self.queues) or self.positions.owners or self.redrives.departing)
 
     def count_records(self, first: int = 0, end: int | None = None) -> int:
-        """Returns the number of records with first <= offset < end."""
+        """Returns the number of records with first <= offset < end, by default stable ones."""
         first, end = (
-            self.live_offset(at) for at in (first, self.next_offset if end is None else end)
+            self.live_offset(at) for at in (first, self.stable_offset if end is None else end)
         )
         gone = self.holes.above(first)[0] - self.holes.above(end)[0]
         if self.compacted:
@@ -205,7 +227,8 @@ class PartitionMachine:
     def removable(self, base: int, bits: int) -> int:
         """Returns those of the records that compaction may remove. The last record stays, so that
         the end of the partition can be read, and so does all that a queue or a redrive needs."""
-        bits &= run_bits(0, max(0, min(bits.bit_length(), self.next_offset - 1 - base)))
+        end = min(self.stable_offset, self.compacted.skip_back(self.next_offset - 1))
+        bits &= run_bits(0, max(0, min(bits.bit_length(), end - base)))
         for queue in self.queues:
             bits ^= queue.needed(base, bits)
         if (letters := self.redrives.departing) and self.redrives.needs(
@@ -228,12 +251,21 @@ class PartitionMachine:
             self.queues.skip_ids(_LOST_IDS_MAX)
             self.positions.skip_generations(_LOST_IDS_MAX)
 
+    def abort_transactions(self) -> None:
+        """Aborts the open transactions of a backup, and forgets the ended ones. Their coordinator
+        is gone, and their producer ids may belong to others in the new cluster."""
+        for interrupted in list(self.transactions.open.values()):
+            self._end_transaction(interrupted.ref, False)
+        self.transactions = Transactions()
+
     def _apply_other(self, index: int, command: Command) -> Outcome:
         match command:
+            case EndTransaction():
+                reply: Reply = self._end_transaction(command.transaction, command.commit)
+            case StageInputs():
+                reply = self._stage_inputs(index, command)
             case OpenProducer():
-                reply: Reply = self.producers.open(
-                    command.producer_id, command.epoch, self.log_time_ms
-                )
+                reply = self.producers.open(command.producer_id, command.epoch, self.log_time_ms)
             case CommitPositions():
                 reply = self._commit_positions(command)
             case AssignPartition():
@@ -296,7 +328,7 @@ class PartitionMachine:
                 self.first_offset = command.next_offset
             elif not self.holes.add(Hole(self.next_offset, command.next_offset, 0, index, index)):
                 return CommandRefused(Reason.BAD_REQUEST, "the records have too many gaps")
-            self.next_offset = command.next_offset
+            self.next_offset = self.stable_offset = command.next_offset
         return None
 
     def _finish_import(self, command: FinishImport) -> CommandRefused | None:
@@ -310,7 +342,9 @@ class PartitionMachine:
             state.next_offset != self.next_offset or state.first_offset < self.first_offset
         ):
             return CommandRefused(Reason.BAD_REQUEST, "the state does not match the records")
+        state.abort_transactions()
         self.first_offset, self.next_offset = state.first_offset, state.next_offset
+        self.stable_offset = self.next_offset
         self._advance_clocks(Stamp(state.log_time_ms, state.wall_time_ms))
         self.settings, self.producers, self.dedup = state.settings, state.producers, state.dedup
         self.positions, self.queues, self.redrives = state.positions, state.queues, state.redrives
@@ -340,6 +374,7 @@ class PartitionMachine:
             self.time_corrections.revoke_refuted(now)
         self.wall_time_ms = now.wall_time_ms
         self.compaction.restart_retention(now.wall_time_ms)
+        self.transactions.correct_time(now.wall_time_ms)
         for queue in self.queues:
             queue.reschedule(now.wall_time_ms, step_ms)
         return Noted()
@@ -355,12 +390,16 @@ class PartitionMachine:
         base_offset = self.next_offset
         if append.dedup_ids:
             reply, skipped = self._assign_runs(append)
-        else:
+        elif append.transaction is None:
             reply, skipped = self._assign_offsets(append), 0
+        else:
+            reply, skipped = self._assign_in_transaction(index, append, append.transaction), 0
         if self.next_offset == base_offset:
             return reply, ()
-        if append.grants and not skipped:  # They refer to places in the whole batch.
-            self._grant(append, base_offset)
+        if not self.transactions.writing:
+            self.stable_offset = self.next_offset
+            if append.grants and not skipped:  # They refer to places in the whole batch.
+                self._grant(append, base_offset)
         start_bytes, now_ms = self.stored_bytes_ever, self.wall_time_ms
         self.stored_bytes_ever = start_bytes + len(append.batch)
         created_min_ms, created_max_ms = _created_range(append, now_ms)
@@ -404,6 +443,74 @@ class PartitionMachine:
                 self.redrives.returned(base_offset, base_offset + count)
         self.next_offset = base_offset + count
         return Appended(base_offset, count, now_ms)
+
+    def _assign_in_transaction(
+        self, index: int, append: Append, ref: TransactionRef
+    ) -> Appended | CommandRefused:
+        """Stores a transactional batch or refuses it. A refused one does not open a transaction."""
+        transactions, producer = self.transactions, append.producer
+        assert producer is not None, "a transactional append without producer"
+        number = producer.base_sequence if producer.rules is SequenceRules.BATCH_NUMBERS else None
+        if (refused := transactions.check(ref)) is not None:
+            return (transactions.repeated_commit(ref) if append.commits else None) or refused
+        if number is not None and (repeat := transactions.repeated_batch(ref, number)):
+            return repeat
+        refused = transactions.check_room() if self.compacted.has_room_for_aborts else _NO_ROOM
+        if refused is not None:
+            answer = self.producers.check(producer, append.record_count) if number is None else None
+            return answer or refused
+        reply = self._assign_offsets(append if number is None else replace(append, producer=None))
+        if isinstance(reply, Appended) and not reply.duplicate:
+            transactions.add_batch(self._join(ref, index), reply, len(append.batch), number)
+            if append.commits:
+                self._end_transaction(ref, True, reply)
+        return reply
+
+    def _stage_inputs(self, index: int, command: StageInputs) -> Noted | CommandRefused:
+        ref, transactions = command.transaction, self.transactions
+        if (refused := transactions.check(ref)) is not None:
+            return Noted() if command.commits and transactions.outcome(ref) else refused
+        known = transactions.get(ref)
+        opened_at = index if known is None else known.index
+        if (refused := check_inputs(self, opened_at, command.acks, command.positions)) is not None:
+            return refused
+        prepare_inputs(self, self._join(ref, index).index, command.acks, command.positions)
+        if command.commits:
+            self._end_transaction(ref, True)
+        return Noted()
+
+    def _join(self, ref: TransactionRef, index: int) -> OpenTransaction:
+        return self.transactions.join(
+            ref, index=index, log_time_ms=self.log_time_ms, wall_time_ms=self.wall_time_ms
+        )
+
+    def _end_transaction(
+        self, ref: TransactionRef, is_committed: bool, reply: Appended | None = None
+    ) -> TransactionEnded:
+        transactions = self.transactions
+        ended = transactions.end(
+            ref,
+            is_committed,
+            log_time_ms=self.log_time_ms,
+            wall_time_ms=self.wall_time_ms,
+            reply=reply,
+        )
+        if ended is None:
+            return TransactionEnded(transactions.outcome(ref))
+        self.stable_offset = transactions.stable_offset(self.next_offset)
+        if ended.records and not is_committed:
+            self._remove_records(ended)
+        end_inputs(self, ended.index, is_committed=is_committed)
+        return TransactionEnded(is_committed)
+
+    def _remove_records(self, aborted: OpenTransaction) -> None:
+        """Turns the records into gaps, which readers and queues treat like compacted ones."""
+        for first, end, stored_bytes in aborted.ranges():
+            self.compacted.add_run(first, end, stored_bytes)
+            self.transactions.removals += 1
+        for queue in self.queues:
+            queue.has_changed = True
+            queue.skip_gap()
 
     def _assign_runs(self, append: Append) -> tuple[Reply, int]:
         """Returns the reply to an Append with `dedup_ids`, and the records that it has skipped."""
@@ -514,7 +621,7 @@ class PartitionMachine:
                 outcomes.append(b"")
             else:
                 applier = TurnApplier(queue, turn, self.log_time_ms, self.wall_time_ms)
-                outcomes.append(applier.apply(self.next_offset))
+                outcomes.append(applier.apply(self.stable_offset))
         return Delivered(tuple(outcomes))
 
     def _seek(self, command: SeekQueue) -> Reply:
@@ -529,12 +636,12 @@ class PartitionMachine:
         if queue is None:
             return _UNKNOWN_QUEUE
         position = self._clamp_position(command.position)
-        pending = queue.pending_records(self.next_offset)
+        pending = queue.pending_records(self.stable_offset)
         if command.spares_leases and self.machine_version >= features.DECLARED_QUEUES:
             queue.purge_ready(position)
         else:
             queue.trim(position)
-        return QueueSought(position, pending - queue.pending_records(self.next_offset))
+        return QueueSought(position, pending - queue.pending_records(self.stable_offset))
 
     def _redrive(self, command: Redrive | EndRedrive) -> Reply:
         """From machine version 7 on, queues stop delivering dead letters as they depart."""
@@ -546,13 +653,13 @@ class PartitionMachine:
         base_offset, bits = (letters.base_offset, letters.bits) if letters else (0, 0)
         bits = redrives.departed.unsettled(base_offset, bits)
         if isinstance(command, Redrive):
-            reply = redrives.begin(command, next_offset=self.next_offset)
+            reply = redrives.begin(command, next_offset=self.stable_offset)
         else:
             reply = redrives.end(command)
         bits ^= redrives.departed.unsettled(base_offset, bits)
         if bits and self.machine_version >= features.LEASE_OPTIONS:
             for queue in self.queues:
-                queue.remove_departed(offsets_of(base_offset, bits), next_offset=self.next_offset)
+                queue.remove_departed(offsets_of(base_offset, bits), next_offset=self.stable_offset)
         return reply
 
     def _cancel(self, command: CancelRecords) -> Reply:
@@ -567,10 +674,10 @@ class PartitionMachine:
                 f" {CANCELLED_MAX} that can be",
                 limit=("cancelled_records_per_queue", CANCELLED_MAX),
             )
-        return RecordsCancelled(queue.cancel(command.offsets, next_offset=self.next_offset))
+        return RecordsCancelled(queue.cancel(command.offsets, next_offset=self.stable_offset))
 
     def _clamp_position(self, position: int) -> int:
-        return self.live_offset(min(position, self.next_offset))
+        return self.live_offset(min(position, self.stable_offset))
 
     def _drop_subscriptions(self, subscription_ids: tuple[str, ...]) -> PositionsDropped:
         dropped = self.positions.drop(subscription_ids)
@@ -599,7 +706,7 @@ class PartitionMachine:
     def _trim(self, command: Trim) -> Outcome:
         """Keeps pending dead letters, even those given up after the leader proposed the trim."""
         records = self.count_records()
-        pending = [(queue, queue.pending_records(self.next_offset)) for queue in self.queues]
+        pending = [(queue, queue.pending_records(self.stable_offset)) for queue in self.queues]
         counts_drops = self.machine_version >= features.DROP_COUNTS
         is_counted = counts_drops and not self._is_operator_trim(command)
         letters = self.queues.dead_letter_offsets(self.machine_version)
@@ -607,6 +714,7 @@ class PartitionMachine:
             hole
             for hole in command.holes
             if self.first_offset <= hole.first_offset < hole.next_offset < self.next_offset
+            and hole.next_offset <= self.stable_offset
             and not self.redrives.needs(hole.first_offset, hole.next_offset)
             and bisect_left(letters, hole.first_offset) == bisect_left(letters, hole.next_offset)
             and self._add_hole(hole)
@@ -614,7 +722,7 @@ class PartitionMachine:
         in_order = sorted(added)
         for queue in self.queues:
             queue.cut_out(in_order)
-        first_offset = min(command.first_offset, self.next_offset, *letters[:1])
+        first_offset = min(command.first_offset, self.stable_offset, *letters[:1])
         first_offset = self.redrives.needed_from(first_offset)
         first_offset = self.holes.trim(max(first_offset, self.first_offset))
         if first_offset > self.first_offset:
@@ -626,7 +734,7 @@ class PartitionMachine:
         elif not added:
             return Trimmed(first_offset), ()
         for queue, before in pending if is_counted else ():
-            queue.count_trimmed(before - queue.pending_records(self.next_offset))
+            queue.count_trimmed(before - queue.pending_records(self.stable_offset))
         trimmed = Trimmed(first_offset, tuple(added), records - self.count_records())
         return trimmed, (trimmed,)
 
@@ -668,6 +776,8 @@ class PartitionMachine:
     def _expire_producers(self, command: ExpireProducers) -> ProducersExpired:
         ids = command.producer_ids
         assert len(ids) <= EXPIRE_PRODUCERS_MAX, f"{len(ids)} producers to expire at once"
+        if writing := {producer_id for producer_id, _ in self.transactions.open}:
+            ids = tuple(producer_id for producer_id in ids if producer_id not in writing)
         return ProducersExpired(
             self.producers.expire(ids, idle_ms=command.idle_ms, log_time_ms=self.log_time_ms)
         )
@@ -710,6 +820,7 @@ class PartitionMachine:
             b"queues": self.queues,
             b"redrives": self.redrives,
             b"time": self.time_corrections,
+            b"transactions": self.transactions,
         }
 
     @classmethod
@@ -734,6 +845,7 @@ class PartitionMachine:
             raise UnknownFormat("a checkpoint that lacks dedup ids")
         machine.redrives.restored(machine.first_offset)
         machine.letters_end = machine.next_offset
+        machine.stable_offset = machine.transactions.stable_offset(machine.next_offset)
         return machine
 
     def _encode_core(self) -> bytes:

@@ -68,7 +68,7 @@ def _first_kept(
     last_base = first_offset
     high = next_offset
     while low < high:
-        probe = min(low + step - 1, high - 1) if found == next_offset else (low + high) // 2
+        probe = min(low + step - 1, high - 1) if high == next_offset else (low + high) // 2
         batch = find(probe)
         if batch is None or batch.base_offset >= high:
             high = probe
@@ -80,5 +80,5 @@ def _first_kept(
             low, step = batch.next_offset, step * 2
     if found == next_offset and keep_last:
         return max(last_base, first_offset)
-    # Offsets that compaction has emptied stay valid positions until a batch after them expires.
-    return found if found == next_offset else low
+    # Compacted and aborted offsets stay valid positions until a batch after them expires.
+    return low

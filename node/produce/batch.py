@@ -18,10 +18,11 @@ from node.metadata.topics.model import Topic
 from node.metadata.topics.topic_settings import settings_of
 from node.partition import commands
 from node.partition.append_runs import run_places
-from node.partition.commands import Append, ProducerSequence
+from node.partition.commands import Append, ProducerSequence, TransactionRef
 from node.partition.dedup import COMMAND_RECORDS_MAX
 from node.records.compression import COMPRESSED, decompressed
 from node.records.ingest import BatchRefused, Ingested, ingest
+from node.replica import codec
 from node.v1 import wire_pb2 as wire
 
 # Before features.SHARED_DEDUP each id takes a command. This many are made in one turn of the loop.
@@ -49,7 +50,8 @@ class ProducedBatch:
     client did. `append`: the command that stores it, once it was checked. `in_doubt`: an earlier
     copy may be stored. `attempt` tells the answers to one copy from those to another.
     `result_count`: its part of a split answer, which has a result for each record; 0 = it has an
-    answer of its own. `ingested`: the result of validating it, if its sender has done that."""
+    answer of its own. `ingested`: the result of validating it, if its sender has done that.
+    `transaction` and `commits` are as in Append."""
 
     __slots__ = (
         "_ingested",
@@ -60,6 +62,7 @@ class ProducedBatch:
         "attempt",
         "batch",
         "begun_at",
+        "commits",
         "expected_next_offset",
         "finished",
         "group_id",
@@ -74,6 +77,7 @@ class ProducedBatch:
         "size",
         "state",
         "topic",
+        "transaction",
     )
 
     def __init__(
@@ -104,6 +108,8 @@ class ProducedBatch:
         self.batch = batch
         self.size = len(batch)
         self.producer = producer
+        self.transaction: TransactionRef | None = None
+        self.commits = False
         self.expected_next_offset = expected_next_offset
         self.request_id = request_id
         self.leader_term = leader_term
@@ -133,7 +139,12 @@ class ProducedBatch:
         else:
             whole, ids = self._ingest(allows_protocol_data=allows_protocol_data)
         count, is_shared = whole.record_count, machine_version >= features.SHARED_DEDUP
-        if count > 1 and any(ids):
+        if self.transaction is not None:
+            if any(ids):  # The id of an aborted record would suppress its retry.
+                text = "records in a transaction cannot have a dedup_id"
+                raise BatchRefused(commands.Reason.BAD_REQUEST, text)
+            whole.transaction, whole.commits = self.transaction, self.commits
+        elif count > 1 and any(ids):
             step = COMMAND_RECORDS_MAX if is_shared else _DIVIDED_RECORDS_MAX
             if count > step:
                 return [range(first, min(first + step, count)) for first in range(0, count, step)]
@@ -191,6 +202,9 @@ class ProducedBatch:
             request.producer.epoch = self.producer.epoch
             request.producer.base_sequence = self.producer.base_sequence
             request.producer.sequence_rules = self.producer.rules
+            if self.transaction is not None:
+                request.producer.transaction = codec.encode_transaction(self.transaction)
+                request.producer.commits_transaction = self.commits
         return request
 
 

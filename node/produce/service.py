@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 
+from cluster import features
 from cluster.api import RandomSource
 from cluster.interfaces import Engine
 from cluster.tasks import TaskGroup
@@ -17,7 +18,7 @@ from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.model import Topic
 from node.metadata.topics.topic_settings import settings_of
 from node.observability.counters import NodeCounters
-from node.partition.commands import ProducerSequence, SequenceRules
+from node.partition.commands import ProducerSequence, SequenceRules, TransactionRef
 from node.produce.batch import Budget, ProducedBatch
 from node.produce.keyed_requests import KeyedRequest, KeyedRequests, KeyedShares
 from node.produce.links import Links
@@ -26,6 +27,7 @@ from node.produce.send_queue import SendQueue
 from node.produce.split_answer import Answer
 from node.produce.stream import ProduceSession, StreamRequest
 from node.records.ingest import ENVELOPE_BYTES_MAX, NUMBER_MAX
+from node.replica import codec
 from node.rpc.call import HOLD_S, Deadline, Send
 from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, bad_request
 from node.rpc.produce_request import ReceivedProduce
@@ -125,11 +127,20 @@ class ProduceService:
         return response
 
     async def enqueue(
-        self, received: ReceivedProduce, deadline: Deadline
+        self,
+        received: ReceivedProduce,
+        deadline: Deadline,
+        *,
+        transaction: TransactionRef | None = None,
     ) -> asyncio.Future[wire.ProduceResponse]:
         """Returns when the batch has its place in its partition's queue, for which it waits until
-        the deadline. The future's response holds any later error. Raises RequestRefused."""
+        the deadline. The future's response holds any later error. A batch in a `transaction` needs
+        a producer with sequence rules. Raises RequestRefused."""
         loop = asyncio.get_running_loop()
+        if transaction is not None:
+            assert received.request.producer.sequence_rules, "a transaction without sequence rules"
+            await self._router.ensure_cluster_version(features.TRANSACTIONS)
+            received.request.producer.transaction = codec.encode_transaction(transaction)
         begun_at, size = loop.time(), len(received.batch or b"")
         topic = await self._topic(received, deadline)
         answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
@@ -143,6 +154,47 @@ class ProduceService:
         await self._room(batches, size, deadline.at)
         self._start(batches, size, answer_by=deadline.at)
         return answered
+
+    async def append_transactional(
+        self,
+        topic: Topic,
+        partition: int,
+        batch: bytes | memoryview,
+        transaction: TransactionRef,
+        batch_number: int,
+        deadline: Deadline,
+        *,
+        partition_epoch: int = 0,
+        commits: bool = False,
+    ) -> wire.ProduceResponse:
+        """Stores a batch in a transaction. A repeat with the same `batch_number` gets the original
+        answer. With `commits`, it also commits the transaction here. Raises RequestRefused."""
+        await self._router.ensure_cluster_version(features.TRANSACTIONS)
+        _check_size(len(batch), topic)
+        loop = asyncio.get_running_loop()
+        answered: asyncio.Future[wire.ProduceResponse] = loop.create_future()
+        rules = SequenceRules.BATCH_NUMBERS
+        produced = ProducedBatch(
+            topic=topic,
+            partition=partition,
+            partition_epoch=partition_epoch,
+            group_id=self._router.group_id(topic, partition),
+            batch=batch,
+            producer=ProducerSequence(transaction.producer_id, 1, batch_number, rules),
+            answer=lambda response: None if answered.done() else answered.set_result(response),
+            finished=partial(self._budget.give, len(batch)),
+            begun_at=loop.time(),
+        )
+        produced.transaction, produced.commits = transaction, commits
+        await self._room([produced], produced.size, deadline.at)
+        self._start([produced], produced.size, answer_by=deadline.at)
+        try:
+            response = await answered
+        finally:
+            self._drop([produced])
+        if response.HasField("error"):
+            raise RequestRefused.from_error(response.error)
+        return response
 
     def has_room(self, group_id: int, size: int) -> bool:
         """Returns whether a batch of this size would be queued at once."""
@@ -351,6 +403,9 @@ class ProduceService:
                     producer.base_sequence,
                     SequenceRules(rules) if rules else SequenceRules.OPENED,
                 )
+                if rules and producer.transaction:  # The API clears the rules of clients.
+                    whole.transaction = codec.decode_transaction(producer.transaction)
+                    whole.commits = producer.commits_transaction
             if request.HasField("expected_next_offset"):
                 whole.expected_next_offset = request.expected_next_offset
             return [whole]

@@ -1,7 +1,8 @@
 """Serves fetches: single reads of many partitions at given offsets, which may wait for records.
 
 A partition is read from the replica on this node, or through a Read if there is none. Only its
-leader knows where it ends, so any other node asks the leader before it reports an end.
+leader knows where it ends, so any other node asks the leader before it reports an end. Whatever
+stable offset is reported, a replica returns committed records only below its own.
 """
 
 from __future__ import annotations
@@ -11,8 +12,10 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import ExitStack, aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple
 
+from cluster import features
 from cluster.api import Leadership
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
@@ -42,7 +45,10 @@ _ROWS_MAX = 1_000
 
 @dataclass(slots=True, eq=False)
 class FetchedPartition:
-    """Tracks one partition of a fetch. Its bounds are valid unless it is `refused`."""
+    """Tracks one partition of a fetch. Its bounds are valid unless it is `refused`.
+
+    With `committed_only`, reading stops at `stable_offset`, and otherwise at `end_offset`.
+    """
 
     name: str
     partition: int
@@ -53,10 +59,22 @@ class FetchedPartition:
     topic: Topic | None = None
     group_id: int = 0
     local: LocalReplica | None = None
+    committed_only: bool = True
+    stable_offset: int = 0
+
+    @property
+    def readable_end(self) -> int:
+        return self.stable_offset if self.committed_only else self.end_offset
+
+    def readable_in(self, local: LocalReplica) -> int:
+        """Returns the offset up to which this replica can serve the fetch."""
+        machine = local.store.machine
+        return machine.stable_offset if self.committed_only else machine.next_offset
 
 
 class _Confirmation(NamedTuple):
     leadership: Leadership | None
+    stable_offset: int
     end_offset: int
     expires_at: float
 
@@ -134,7 +152,7 @@ class FetchService:
         known = self._confirmed.get(one.group_id)
         if known is None or known.expires_at <= asyncio.get_running_loop().time():
             return False
-        one.end_offset = known.end_offset
+        one.stable_offset, one.end_offset = known.stable_offset, known.end_offset
         is_same_leader = known.leadership == self._router.leadership(one.group_id)
         return is_same_leader and self._router.keeps_up(local)
 
@@ -143,45 +161,51 @@ class FetchService:
             admin.OffsetQuery(start=pb.StartPosition(earliest=pb.Earliest())),
             admin.OffsetQuery(),
         ]
+        if self._router.catalog.counters.machine_version >= features.TRANSACTIONS:
+            queries.append(admin.OffsetQuery(include_uncommitted=True))
         leadership = self._router.leadership(one.group_id)
         try:
-            first, end = await self._offsets.of_partition(
+            first, *ends = await self._offsets.of_partition(
                 one.group_id, queries, pb.TIME_BY_APPENDED, deadline
             )
         except RequestRefused as refused:
             one.refused = refused
             return
-        one.first_offset, one.end_offset = first.offset, end.offset
+        one.first_offset = first.offset
+        one.stable_offset, one.end_offset = ends[0].offset, ends[-1].offset
         if len(self._confirmed) >= _CONFIRMATIONS_MAX:
             self._confirmed.clear()
         expires_at = asyncio.get_running_loop().time() + CONFIRMED_S
-        self._confirmed[one.group_id] = _Confirmation(leadership, end.offset, expires_at)
+        self._confirmed[one.group_id] = _Confirmation(
+            leadership, one.stable_offset, one.end_offset, expires_at
+        )
         self._update(one, one.local)
 
     def _update(self, one: FetchedPartition, local: LocalReplica | None) -> None:
-        """Both bounds only rise, so the higher of two values is the newer one."""
+        """The bounds only rise, so the higher of two values is the newer one."""
         if local is not None:
             machine = local.store.machine
             one.first_offset = max(one.first_offset, machine.first_offset)
             one.end_offset = max(one.end_offset, machine.next_offset)
+            one.stable_offset = max(one.stable_offset, machine.stable_offset)
         if not one.first_offset <= one.offset <= one.end_offset:
             text = f"offset {one.offset} is not within {one.first_offset} to {one.end_offset}"
             one.refused = RequestRefused("OFFSET_OUT_OF_RANGE", text)
 
     def _is_behind(self, one: FetchedPartition, local: LocalReplica) -> bool:
         """Returns whether an empty result would hide records that other replicas may have."""
-        if one.offset < local.store.machine.next_offset:
+        if one.offset < one.readable_in(local):
             return False
-        return one.offset < one.end_offset or not self._router.keeps_up(local)
+        return one.offset < one.readable_end or not self._router.keeps_up(local)
 
     def _missing_bytes(self, partitions: Sequence[FetchedPartition], min_bytes: int) -> int:
         for one in partitions:
-            if min_bytes <= 0 or one.offset == one.end_offset:
+            if min_bytes <= 0 or one.offset >= one.readable_end:
                 continue
             if one.local is None:
                 return 0
-            if one.offset < one.local.store.machine.next_offset:
-                min_bytes -= _stored_bytes(one.local, one.offset, min_bytes)
+            if one.offset < (end := one.readable_in(one.local)):
+                min_bytes -= _stored_bytes(one.local, one.offset, end, min_bytes)
         return min_bytes
 
     async def _await_bytes(
@@ -192,14 +216,21 @@ class FetchService:
         deadline: Deadline,
         woken: asyncio.Event,
     ) -> None:
-        counted: dict[FetchedPartition, int] = {}
+        # The bytes ever stored, the readable end, and whether that is the partition's end.
+        counted: dict[FetchedPartition, tuple[int, int, bool]] = {}
 
         def moved(one: FetchedPartition, local: LocalReplica) -> None:
             nonlocal missing
             machine = local.store.machine
-            if machine.next_offset > one.offset:
-                missing -= machine.stored_bytes_ever - counted[one]
-            counted[one] = machine.stored_bytes_ever
+            end = machine.stable_offset if one.committed_only else machine.next_offset
+            stored_bytes, counted_end, was_whole = counted[one]
+            is_whole = end == machine.next_offset
+            if end > max(one.offset, counted_end):
+                if was_whole and is_whole:
+                    missing -= machine.stored_bytes_ever - stored_bytes
+                else:  # The end of a transaction reveals records without adding bytes.
+                    missing -= _stored_bytes(local, max(one.offset, counted_end), end, missing)
+            counted[one] = machine.stored_bytes_ever, end, is_whole
             if missing <= 0 or machine.first_offset > one.offset:
                 woken.set()
 
@@ -211,7 +242,8 @@ class FetchService:
                         tasks.start(self._watch_remote(one, call, woken.set), name="watch")
                         continue
                     store, listener = one.local.store, partial(moved, one, one.local)
-                    counted[one] = store.machine.stored_bytes_ever
+                    machine, end = store.machine, one.readable_in(one.local)
+                    counted[one] = machine.stored_bytes_ever, end, end == machine.next_offset
                     store.listeners.append(listener)
                     listening.callback(store.listeners.remove, listener)
                 async with asyncio.timeout_at(deadline.at):
@@ -224,9 +256,10 @@ class FetchService:
     ) -> list[wire.Delivery]:
         assert one.topic is not None
         self._update(one, local)  # Retention may have passed the offset meanwhile.
-        if one.refused is not None or one.offset >= local.store.machine.next_offset:
+        if one.refused is not None or one.offset >= one.readable_in(local):
             return []
         cursor = Cursor(one.partition, one.group_id, one.offset)
+        cursor.includes_uncommitted = not one.committed_only
         try:
             if bytes_max < TURN_BYTES:
                 cursor.until = _end_within(local, one.offset, bytes_max)
@@ -242,10 +275,10 @@ class FetchService:
         self, one: FetchedPartition, call: Call, bytes_max: int
     ) -> list[wire.Delivery]:
         deliveries: list[wire.Delivery] = []
-        if one.offset >= one.end_offset:
+        if one.offset >= one.readable_end:
             return deliveries
         try:
-            responses = self._follow(one, call, until_offset=one.end_offset)
+            responses = self._follow(one, call, until_offset=one.readable_end)
             async with asyncio.timeout(ASK_S), aclosing(responses):
                 async for response in responses:
                     if response.HasField("delivery"):
@@ -256,7 +289,7 @@ class FetchService:
                     elif response.HasField("end_of_partition"):
                         if response.end_of_partition.HasField("error"):
                             raise RequestRefused.from_error(response.end_of_partition.error)
-                        one.offset = one.end_offset
+                        one.offset = one.readable_end
         except (TimeoutError, RequestRefused) as error:
             if not deliveries:
                 raise RequestRefused("NOT_LEADER", f"no replica can be read: {error}") from error
@@ -269,7 +302,9 @@ class FetchService:
             async with aclosing(self._follow(one, call, until_offset=None)) as responses:
                 async for response in responses:
                     if response.HasField("delivery"):
-                        one.end_offset = response.delivery.next_offset
+                        one.end_offset = max(one.end_offset, response.delivery.next_offset)
+                        if one.committed_only:
+                            one.stable_offset = response.delivery.next_offset
                         break
         except RequestRefused as refused:
             one.refused = RequestRefused("NOT_LEADER", f"no replica can be read: {refused}")
@@ -287,18 +322,20 @@ class FetchService:
             partitions=[wanted],
             follow=True,
             max_message_bytes=MESSAGE_BYTES_MAX,
+            include_uncommitted=not one.committed_only,
         )
         # Every response is taken at once, so this reader never has to be dropped.
         return self._reading.read(request, call, drop=lambda: None)
 
 
-def _stored_bytes(local: LocalReplica, offset: int, enough: int) -> int:
-    """Counts the bytes from `offset` on. If that is not cheap, it assumes that there are enough."""
+def _stored_bytes(local: LocalReplica, offset: int, end: int, enough: int) -> int:
+    """Counts the bytes from `offset` to `end`. If that is not cheap, it assumes enough."""
     if enough == 1:
         return enough
     size = 0
     with suppress(CorruptRow):  # Reading will repair the row.
-        for count, row in enumerate(local.store.live_rows(offset)):
+        rows = takewhile(lambda row: row.base_offset < end, local.store.live_rows(offset))
+        for count, row in enumerate(rows):
             size += row_bytes(row)
             if size >= enough or count == _ROWS_MAX:
                 break

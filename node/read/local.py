@@ -40,6 +40,7 @@ class Cursor:
     next_offset: int = 0  # Everything below it has been sent.
     until: int | None = None  # The Read ends before this offset.
     known_end: int = 0  # The partition is known to reach this offset.
+    includes_uncommitted: bool = False  # It also reads the records of open transactions.
     has_ended: bool = False
     behind_since: float | None = None  # Since then only other replicas may have its next record.
     failures: int = 0  # consecutive failures to reach another node, since `failing_since`
@@ -80,8 +81,10 @@ class LocalSource:
         """Returns up to about TURN_BYTES of responses, and advances the cursor. Raises CorruptEntry
         or CorruptRow only when all records before the damage have been returned."""
         cursor, machine = self.cursor, self.local.store.machine
+        # This replica filters the aborted records, so only its own stable offset is safe.
+        readable = machine.next_offset if cursor.includes_uncommitted else machine.stable_offset
         begin, until = machine.live_offset(cursor.next_offset), cursor.until
-        end = machine.next_offset if until is None else min(machine.next_offset, until)
+        end = readable if until is None else min(readable, until)
         responses: list[wire.ReadResponse] = []
         at, size = begin, 0
         try:
@@ -105,7 +108,7 @@ class LocalSource:
         if until is not None and at >= until:
             ended = wire.EndOfPartition(partition=cursor.partition, next_offset=at)
             responses.append(wire.ReadResponse(end_of_partition=ended))
-        self.has_more = has_found and at < machine.next_offset
+        self.has_more = has_found and at < readable
         return responses
 
     def _batch(self, row: RecordRow) -> bytes:

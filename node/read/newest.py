@@ -42,10 +42,11 @@ async def _find_here(local: LocalReplica, _request: admin.OffsetQuery) -> admin.
     await local.group.read_index()
     store, newest_ms = local.store, -1
     candidates: list[RecordRow] = []
-    offset, end = store.machine.first_offset, store.machine.next_offset
+    offset, end = store.machine.first_offset, store.machine.stable_offset
     while offset < end and (rows := list(islice(store.live_rows(offset), _STEP_ROWS))):
         rows, offset = [*candidates, *rows], rows[-1].next_offset
-        candidates = heapq.nlargest(_CANDIDATES_MAX, rows, key=lambda row: row.created_max_ms)
+        stable = (row for row in rows if row.base_offset < end)
+        candidates = heapq.nlargest(_CANDIDATES_MAX, stable, key=lambda row: row.created_max_ms)
         await asyncio.sleep(0)
     for row in candidates:
         if row.created_max_ms > newest_ms:

@@ -100,8 +100,9 @@ class Offsets:
         # The bounds are read before the next await, so that all results describe one moment.
         machine, times = local.store.machine, _RecordTimes(local.store, by_created=by_created)
         first_offset, next_offset = machine.first_offset, machine.next_offset
+        stable_offset = machine.stable_offset
         for query in request.queries:
-            start = query.start
+            start, end = query.start, next_offset if query.include_uncommitted else stable_offset
             match start.WhichOneof("at"):
                 case "offset" if start.offset > next_offset:
                     refused = out_of_range(
@@ -114,12 +115,12 @@ class Offsets:
                 case "earliest":
                     offset = first_offset
                 case "time_ms" if by_created:
-                    offset = await self._created_at(local, start.time_ms, next_offset)
+                    offset = await self._created_at(local, start.time_ms, end)
                 case "time_ms":
-                    offset = min(local.store.offset_appended_at(start.time_ms), next_offset)
+                    offset = min(local.store.offset_appended_at(start.time_ms), end)
                 case _:
-                    offset = next_offset
-            time_ms = await times.at(machine.live_offset(offset)) if offset < next_offset else None
+                    offset = end
+            time_ms = await times.at(machine.live_offset(offset)) if offset < end else None
             response.results.add(
                 partition=local.partition, offset=offset, time_ms=time_ms, leader_epoch=term
             )
@@ -231,5 +232,5 @@ def _first_created(store: PartitionStore, first_offset: int, time_ms: int) -> in
 
 def _stored(store: PartitionStore, offset: int) -> StoredBatch | None:
     """Returns the batch that holds the offset, or None if it was trimmed."""
-    found = store.read(offset, bytes_max=0)
+    found = store.read(offset, bytes_max=0, end_offset=offset + 1)
     return found[0] if found and found[0].row.base_offset <= offset else None

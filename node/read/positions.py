@@ -159,7 +159,7 @@ async def _commit_here(local: LocalReplica, request: pb.CommitRequest) -> pb.Com
 async def _get_here(local: LocalReplica, request: pb.GetPositionsRequest) -> pb.PartitionPosition:
     await local.group.read_index()
     machine = local.store.machine
-    answer = pb.PartitionPosition(partition=local.partition, end_offset=machine.next_offset)
+    answer = pb.PartitionPosition(partition=local.partition, end_offset=machine.stable_offset)
     known = machine.positions.get(request.subscription_id)
     if known is not None:
         answer.position, answer.generation = known.position, known.generation

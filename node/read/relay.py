@@ -150,4 +150,5 @@ def relay_request(
         max_message_bytes=request.max_message_bytes,
         follow=True,
         accept_codecs=request.accept_codecs,
+        include_uncommitted=request.include_uncommitted,
     )

@@ -160,6 +160,7 @@ class ReadSession:
     def _begin(self, wanted: pb.ReadPartition) -> None:
         """Creates a cursor. Bounds that only the leader knows are resolved in the background."""
         cursor = Cursor(wanted.partition, self._topic.group_ids[wanted.partition])
+        cursor.includes_uncommitted = self._request.include_uncommitted
         self._cursors[cursor.partition] = cursor
         if wanted.HasField("until_offset"):
             cursor.until = wanted.until_offset
@@ -205,8 +206,12 @@ class ReadSession:
 
     async def _resolve(self, cursor: Cursor, wanted: pb.ReadPartition) -> None:
         queries = [
-            admin.OffsetQuery(partition=wanted.partition, start=wanted.start),
-            admin.OffsetQuery(partition=wanted.partition),
+            admin.OffsetQuery(
+                partition=wanted.partition,
+                start=start,
+                include_uncommitted=cursor.includes_uncommitted,
+            )
+            for start in (wanted.start, None)
         ]
         results = await self._query_offsets(cursor, queries)
         self._unchecked.pop(cursor.partition, None)
@@ -288,9 +293,10 @@ class ReadSession:
         """Returns this node's replica if it is a voter and appears to keep up."""
         if (local := local_voter(self._router, cursor.group_id)) is None:
             return None
-        next_offset = local.store.machine.next_offset
-        if next_offset > cursor.next_offset or (
-            next_offset >= cursor.known_end and self._router.keeps_up(local)
+        machine = local.store.machine
+        readable = machine.next_offset if cursor.includes_uncommitted else machine.stable_offset
+        if readable > cursor.next_offset or (
+            machine.next_offset >= cursor.known_end and self._router.keeps_up(local)
         ):
             cursor.behind_since = None
             return local

@@ -31,6 +31,7 @@ from node.partition.commands import (
     DropPositions,
     EndCompaction,
     EndRedrive,
+    EndTransaction,
     ExpireProducers,
     FenceSlotMap,
     FinishImport,
@@ -47,8 +48,10 @@ from node.partition.commands import (
     SetMachineVersion,
     Settings,
     SkipOffsets,
+    StageInputs,
     StageState,
     Stamp,
+    TransactionRef,
     Trim,
     check_machine_version,
 )
@@ -58,6 +61,7 @@ from node.partition.queue_turn import (
     Eviction,
     GiveUp,
     GrantsAhead,
+    QueueAcks,
     QueueTurn,
     RecordGroup,
     Selection,
@@ -132,6 +136,10 @@ def encode_append(append: Append) -> bytes:
     if append.dedup_ids:
         body.dedup_ids.extend(append.dedup_ids)
         message.machine_version = features.SHARED_DEDUP
+    if append.transaction is not None:
+        _fill_transaction(body.transaction, append.transaction)
+        body.commits = append.commits
+        message.machine_version = features.TRANSACTIONS
     header = message.SerializeToString()
     # Field 15's tag and length. The length is a varint padded to five bytes, which every protobuf
     # parser reads, so that the batch's place follows from header_bytes alone.
@@ -199,7 +207,7 @@ def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> 
     producer_id = body.producer_id
     if (rules := _SEQUENCE_RULES.get(body.sequence_rules)) is None:
         raise UnknownCommand(f"sequence_rules {body.sequence_rules} is not known")
-    return Append(
+    append = Append(
         stamp,
         batch,
         body.record_count,
@@ -221,6 +229,9 @@ def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> 
         partition_epoch=body.partition_epoch,
         dedup_ids=tuple(body.dedup_ids[:]),
     )
+    if rules and body.HasField("transaction"):
+        append.transaction, append.commits = _read_transaction(body.transaction), body.commits
+    return append
 
 
 def bits_of(data: bytes) -> int:
@@ -339,26 +350,85 @@ _TURN_LISTS: dict[str, tuple[Callable[[Any], object], Callable[[Any], object]]] 
 }
 
 
+# --- transactions --------------------------------------------------------------------------------
+
+
+def encode_transaction(ref: TransactionRef) -> bytes:
+    """Returns a serialized TransactionRef message, as nodes forward it with a batch."""
+    body = pb.TransactionRef()
+    _fill_transaction(body, ref)
+    return body.SerializeToString()
+
+
+def decode_transaction(data: bytes) -> TransactionRef:
+    return _read_transaction(pb.TransactionRef.FromString(data))
+
+
+def _fill_transaction(body: pb.TransactionRef, ref: TransactionRef) -> None:
+    body.producer_id, body.number = ref.producer_id, ref.number
+    body.started_ms, body.name = ref.started_ms, ref.name
+
+
+def _read_transaction(body: pb.TransactionRef) -> TransactionRef:
+    return TransactionRef(body.producer_id, body.number, body.started_ms, body.name)
+
+
+def acks_message(acks: QueueAcks) -> pb.QueueAcks:
+    return pb.QueueAcks(**_values(acks) | {"given_up": map(_values, acks.given_up)})
+
+
+def acks_of(body: pb.QueueAcks) -> QueueAcks:
+    given_up = tuple(_read(GiveUp, one) for one in body.given_up)
+    return QueueAcks(
+        body.subscription_id, body.failed_attempts_max, tuple(body.acknowledged), given_up
+    )
+
+
+def _encode_inputs(message: pb.Command, command: StageInputs) -> None:
+    message.machine_version = features.TRANSACTIONS
+    body = message.stage_inputs
+    _fill_transaction(body.transaction, command.transaction)
+    body.acks.extend(map(acks_message, command.acks))
+    body.positions.extend(map(position_message, command.positions))
+    body.commits = command.commits
+
+
+def _decode_inputs(body: pb.StageInputs, stamp: Stamp) -> StageInputs:
+    acks, positions = tuple(map(acks_of, body.acks)), tuple(map(position_of, body.positions))
+    return StageInputs(stamp, _read_transaction(body.transaction), acks, positions, body.commits)
+
+
+def _encode_end(message: pb.Command, command: EndTransaction) -> None:
+    message.machine_version = features.TRANSACTIONS
+    _fill_transaction(message.end_transaction.transaction, command.transaction)
+    message.end_transaction.commit = command.commit
+
+
 # --- other commands ------------------------------------------------------------------------------
 
 
 def _encode_commits(message: pb.Command, command: CommitPositions) -> None:
     message.commit_positions.SetInParent()
-    for commit in command.commits:
-        body = message.commit_positions.commits.add(
-            subscription_id=commit.subscription_id,
-            position=commit.position,
-            generation=commit.generation,
-            metadata=commit.metadata,
-        )
-        if commit.mark is not None:
-            message.machine_version = features.GROUPS
-            body.mark.epoch = commit.mark.epoch
-            body.mark.sequence = commit.mark.sequence
-            body.mark.offset = commit.mark.offset
+    message.commit_positions.commits.extend(map(position_message, command.commits))
+    if any(commit.mark is not None for commit in command.commits):
+        message.machine_version = features.GROUPS
 
 
-def _decode_commit(body: pb.PositionCommit) -> PositionCommit:
+def position_message(commit: PositionCommit) -> pb.PositionCommit:
+    body = pb.PositionCommit(
+        subscription_id=commit.subscription_id,
+        position=commit.position,
+        generation=commit.generation,
+        metadata=commit.metadata,
+    )
+    if commit.mark is not None:
+        body.mark.epoch = commit.mark.epoch
+        body.mark.sequence = commit.mark.sequence
+        body.mark.offset = commit.mark.offset
+    return body
+
+
+def position_of(body: pb.PositionCommit) -> PositionCommit:
     generation = body.generation if body.HasField("generation") else None
     mark = None
     if body.HasField("mark"):
@@ -391,14 +461,20 @@ _ENCODERS: dict[type, Callable[..., None]] = {
     CommitPositions: _encode_commits,
     Deliver: _encode_deliver,
     Trim: _encode_trim,
+    StageInputs: _encode_inputs,
+    EndTransaction: _encode_end,
     Configure: lambda message, command: _fill(message.configure, command.settings),
 }
 _DECODERS: dict[str, Callable[[Any, Stamp], Command]] = {
     "commit_positions": lambda body, stamp: CommitPositions(
-        stamp, tuple(map(_decode_commit, body.commits))
+        stamp, tuple(map(position_of, body.commits))
     ),
     "deliver": lambda body, stamp: Deliver(stamp, tuple(map(_decode_turn, body.turns))),
     "trim": _decode_trim,
+    "stage_inputs": _decode_inputs,
+    "end_transaction": lambda body, stamp: EndTransaction(
+        stamp, _read_transaction(body.transaction), body.commit
+    ),
     "configure": _decode_configure,
 }
 

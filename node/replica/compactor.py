@@ -84,9 +84,11 @@ class KeyCompactor:
             return
         store, machine = local.store, local.store.machine
         progress, now_ms = machine.compaction, store.confirmed_ms()
-        old_end = machine.next_offset
+        old_end = machine.stable_offset
         if settings.compaction_lag_ms:
-            old_end = store.offset_appended_at(now_ms - settings.compaction_lag_ms + 1)
+            old_end = min(
+                old_end, store.offset_appended_at(now_ms - settings.compaction_lag_ms + 1)
+            )
         expired_until_ms = max(0, now_ms - settings.tombstone_retention_ms)
         if progress.expired_offset(expired_until_ms) > old_end:  # the lag has been raised
             expired_until_ms = 0

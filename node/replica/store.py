@@ -36,6 +36,7 @@ from node.partition.commands import (
     CorrectTime,
     DropPositions,
     EndRedrive,
+    EndTransaction,
     ExpireProducers,
     FinishImport,
     RecordsAppended,
@@ -43,6 +44,7 @@ from node.partition.commands import (
     Redrive,
     SetMachineVersion,
     Settings,
+    StageInputs,
     Stamp,
     Trim,
     Trimmed,
@@ -77,8 +79,10 @@ _AHEAD_MS_MAX = 2_000  # Beyond the skew of two leaders, a wall time this far ah
 _IDLE_MS_MIN = 1_000  # A new leader does not make up for less idle time than this.
 _LEASE_LEFT_MS = 60_000  # It leaves consumers this long to extend their leases.
 _SEEK_ROWS = 8  # a seek in the record index costs about as much as this many steps
-# These commands remove queues or their records, which the queues' leaders have to learn.
-_AFFECTS_CONSUMERS = (DropPositions, Redrive, EndRedrive, CorrectTime)
+# These commands reveal or remove records or queues, which readers and queue leaders have to learn.
+_AFFECTS_CONSUMERS = frozenset(
+    (DropPositions, Redrive, EndRedrive, CorrectTime, StageInputs, EndTransaction)
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -449,7 +453,7 @@ class PartitionStore:
     # --- reading ---------------------------------------------------------------------------------
 
     def live_rows(self, offset: int, reader: EngineReader | None = None) -> Iterator[RecordRow]:
-        """Like `index.rows`, but leaves out the batches that compaction has emptied."""
+        """Like `index.rows`, but leaves out the batches that are aborted or wholly compacted."""
         if not self.machine.compacted:
             return self.index.rows(offset, reader)
         return self._surviving_rows(offset, reader)
@@ -471,12 +475,12 @@ class PartitionStore:
         """Returns applied batches, from the one that holds `offset` or else the next one.
 
         Their total size is at most `bytes_max`, but the first is always included. None begins at or
-        beyond `end_offset` or the next offset. The first may begin below `offset`, and the caller
-        must cut it. Raises CorruptEntry or CorruptRow.
+        beyond `end_offset`, by default the stable offset. The first may begin below `offset`, and
+        the caller must cut it. Raises CorruptEntry or CorruptRow.
         """
-        next_offset = self.machine.next_offset
-        end = next_offset if end_offset is None else min(next_offset, end_offset)
-        offset = max(offset, self.machine.first_offset)
+        machine = self.machine
+        end = machine.stable_offset if end_offset is None else min(machine.next_offset, end_offset)
+        offset = max(offset, machine.first_offset)
         found: list[StoredBatch] = []
         size, rows = 0, self.live_rows(offset)
         while offset < end and (row := next(rows, None)) is not None:

@@ -73,7 +73,7 @@ def test_a_twin_has_the_numbers_and_wire_forms_of_the_public_message(
 ) -> None:
     twin: Descriptor = wire.DESCRIPTOR.message_types_by_name[name]
     expected = {f.number: (f.name, wire_form(f)) for f in public.fields if f.number not in left_out}
-    shared = [f for f in twin.fields if f.full_name != "node.v1.ProducerIdentity.sequence_rules"]
+    shared = [f for f in twin.fields if f.number < 1000]  # Only nodes use the others.
     assert {f.number: (f.name, wire_form(f)) for f in shared} == expected
 
 

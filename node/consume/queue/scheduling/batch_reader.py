@@ -134,8 +134,8 @@ class BatchReader:
         return batch.cutter.select(places)
 
     def scan(self, offset: int) -> Iterator[RecordRow]:
-        """Yields the applied batches from the one that holds `offset`."""
-        end = self.store.machine.next_offset
+        """Yields the stable batches from the one that holds `offset`."""
+        end = self.store.machine.stable_offset
         while (cached := self._cached_row(offset)) is not None:
             self.budget.spend(ROW_US)
             yield cached

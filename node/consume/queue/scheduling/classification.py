@@ -132,7 +132,7 @@ class Classifier:
 
     def is_plain_ahead(self) -> bool:
         """Returns whether every offset from the cursor on is known to hold a ready record."""
-        queue, end = self._queue, self._reader.store.machine.next_offset
+        queue, end = self._queue, self._reader.store.machine.stable_offset
         if queue.backlog_records(end) - queue.waiting_records < end - queue.cursor:
             return False  # Some were cancelled or compacted.
         if queue.cursor == end:

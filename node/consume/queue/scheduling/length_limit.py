@@ -11,12 +11,12 @@ from node.consume.queue.scheduling.backlog import BacklogIndex
 from node.consume.queue.scheduling.batch_reader import BatchReader
 from node.consume.queue.scheduling.budget import ROW_US
 from node.consume.queue.scheduling.consumers import ConsumerSelector
-from node.consume.queue.scheduling.ready_bytes import ReadyBytes
+from node.consume.queue.scheduling.ready_bytes import ReadyBytes, UnstableBytes
 from node.consume.queue.scheduling.ready_rows import ReadyRows
 from node.filters.cel import record_filter
 from node.filters.subjects import SubjectTrie
 from node.metadata.topics.subscription_settings import QueueRules, QueueSettings
-from node.partition.commands import Append, Appended
+from node.partition.commands import Append, Appended, SequenceRules
 from node.partition.offset_bits import lowest
 from node.partition.queue import Queue
 from node.partition.queue_turn import Eviction
@@ -41,13 +41,15 @@ class LengthLimit:
 
     Whether a record is ready is certain only after its classification. No record is evicted or
     refused on account of unclassified ones, unless they are known to be plain or the queue has no
-    rows left to classify them. Reads raise as BatchReader's.
+    rows left to classify them. Records that wait for a transaction count against an append, because
+    a commit cannot be refused. Reads raise as BatchReader's.
     """
 
     def __init__(self, queue: Queue, reader: BatchReader) -> None:
         self._queue = queue
         self._reader = reader
         self._bytes = ReadyBytes(queue, reader)
+        self._unstable = UnstableBytes(reader)
         self._admitted: deque[_Admitted] = deque()  # appends that are not applied yet
 
     def sync_from_state(self, backlog: BacklogIndex, rules: QueueRules) -> bool:
@@ -56,7 +58,7 @@ class LengthLimit:
 
     def ready_records(self, backlog: BacklogIndex) -> int:
         """Returns the queue's length, in which unclassified records count as ready."""
-        unleased = self._queue.backlog_records(self._reader.store.machine.next_offset)
+        unleased = self._queue.backlog_records(self._reader.store.machine.stable_offset)
         return unleased - self._queue.waiting_records + backlog.due_records
 
     def evict(
@@ -136,10 +138,14 @@ class LengthLimit:
             return True
         sizes = [0] * append.record_count
         if rules.length_bytes_max is not None:
+            if not self._unstable.sync_from_state():
+                return False
             sizes = [len(record.value) for record in records_in(append)]
         if append.dedup_ids:
             sizes = [sizes[place] for place in self._new_places(append)]
         waiting = self.ready_records(backlog) + sum(one.records for one in admitted)
+        if (machine := store.machine).stable_offset < machine.next_offset:
+            waiting += machine.count_records(machine.stable_offset, machine.next_offset)
         # Records for which a consumer has credit never become ready.
         waiting -= consumers.proposed_records + consumers.credit
         is_plain = not (
@@ -175,7 +181,7 @@ class LengthLimit:
     def _is_exact(self, backlog: BacklogIndex, now_ms: int, *, can_classify: bool) -> bool:
         """Returns whether all counted records are ready. If not, the next turns find out."""
         if can_classify and not backlog.classifier.is_plain_ahead():
-            backlog.classifier.require(self._reader.store.machine.next_offset)
+            backlog.classifier.require(self._reader.store.machine.stable_offset)
             return False
         return backlog.is_current(now_ms) and all(one.is_exact for one in self._admitted)
 
@@ -203,6 +209,7 @@ class LengthLimit:
             room_bytes = rules.length_bytes_max
             if waiting > 0:
                 room_bytes -= self._bytes.total + sum(one.body_bytes for one in self._admitted)
+                room_bytes -= self._unstable.total
             for place in range(max(0, -waiting), fitting):
                 if sizes[place] > room_bytes:
                     fitting = place
@@ -233,5 +240,10 @@ def _is_stored(store: PartitionStore, append: Append) -> bool:
         return True
     if append.producer is None:
         return False
+    if (ref := append.transaction) is not None:
+        if machine.transactions.check(ref) is not None:
+            return True  # It is late, and takes no room either.
+        if append.producer.rules is SequenceRules.BATCH_NUMBERS:
+            return bool(machine.transactions.repeated_batch(ref, append.producer.base_sequence))
     answer = machine.producers.check(append.producer, append.record_count)
     return isinstance(answer, Appended) or (answer is not None and answer.already_stored)

@@ -17,7 +17,7 @@ class ProposedAppend:
     index: int
     record_count: int
     size_bytes: int
-    is_plain: bool  # it needs no classification
+    is_plain: bool  # it needs no classification, and is in no transaction
     decompressed_bytes: int | None  # None if no consumer needed to know
     granted_records: int = 0  # leased by the Append itself
 

@@ -109,5 +109,39 @@ class ReadyBytes:
         self.in_rows += change
 
 
+class UnstableBytes:
+    """Derives `total`, the size of the bodies from the partition's stable offset on."""
+
+    def __init__(self, reader: BatchReader) -> None:
+        self._reader = reader
+        self._batches: deque[tuple[int, int]] = deque()  # next offset and size
+        self._removals = 0
+        self.total = 0
+
+    def sync_from_state(self) -> bool:
+        """Works for a time slice, and returns whether it is done. Raises as BatchReader does."""
+        reader, batches = self._reader, self._batches
+        machine = reader.store.machine
+        if self._removals != machine.transactions.removals:
+            self._removals, self.total = machine.transactions.removals, 0
+            batches.clear()
+        while batches and batches[0][0] <= machine.stable_offset:
+            self.total -= batches.popleft()[1]
+        offset = batches[-1][0] if batches else machine.stable_offset
+        if offset >= machine.next_offset:
+            return True
+        has_time = reader.budget.time_slice()
+        for stored in reader.store.live_rows(offset):
+            if stored.base_offset >= machine.next_offset:
+                break
+            size = sum(len(record.value) for record in reader.records(stored))
+            reader.budget.spend(RECORD_US * stored.record_count)
+            batches.append((stored.next_offset, size))
+            self.total += size
+            if not has_time():
+                return False
+        return True
+
+
 def _rank(bits: int, place: int) -> int:
     return (bits & run_bits(0, place)).bit_count()

@@ -120,7 +120,7 @@ class LeaseScheduler:
             or backlog.has_work
             or self.plan.is_partial
             or self.plan.plain_records
-            or (self._queue.cursor < self._store.machine.next_offset and self._can_classify())
+            or (self._queue.cursor < self._store.machine.stable_offset and self._can_classify())
         )
 
     @property
@@ -175,8 +175,9 @@ class LeaseScheduler:
                     backlog.withhold(row_id, bits)
                 if settings.rules is not None and (due := backlog.delay.take_newly_due()):
                     self._promised = min(self._promised + due, consumers.credit)
-                new_records = machine.next_offset - queue.cursor + self._appends.records
-                new_records -= machine.compacted.above(queue.cursor)[0]
+                new_records = machine.stable_offset - queue.cursor + self._appends.records
+                if machine.compacted:
+                    new_records -= machine.compacted.count(queue.cursor, machine.stable_offset)
                 available = backlog.ready.records + new_records
                 leases = self._lease_builder(consumers, settings, index, available)
                 self._fill_plan(leases, now_ms, settings, late_acks, deque(reserves))
@@ -230,7 +231,9 @@ class LeaseScheduler:
         size: int | None = len(append.batch)
         if append.features & COMPRESSED:
             size = None if consumers.all_accept_zstd else decompressed_bytes(append.batch)
-        is_plain = not needs_classification(append.features, settings)
+        is_plain = append.transaction is None and not needs_classification(
+            append.features, settings
+        )
         proposed = ProposedAppend(index, append.record_count, len(append.batch), is_plain, size)
         grants: list[int] = []
         if appends.is_caught_up and not budget.is_exhausted and not self.backlog.has_work:
@@ -278,7 +281,7 @@ class LeaseScheduler:
         reserves: deque[tuple[Reserve, AttachedConsumer]],
     ) -> None:
         queue, backlog, plan = self._queue, self.backlog, self.plan
-        end = self._store.machine.next_offset
+        end = self._store.machine.stable_offset
         if backlog.expiry.expired_rows:
             plan.dropped = self._rows_to_drop(now_ms, settings)
         # A single active consumer expects its predecessor's records before newer ones.
@@ -298,12 +301,13 @@ class LeaseScheduler:
         self._lease_suspects(leases, now_ms)
         plan.has_more_work |= leases.is_full or bool(plan.dropped)
         is_drained = not (backlog.ready or backlog.suspects or plan.sorted or backlog.key_order)
-        if position == end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
+        is_at_end = position == self._store.machine.next_offset  # No transaction is in the way.
+        if is_at_end and is_drained and queue.row_count < QUEUE_ROWS_MAX:
             plan.ahead = self._appends.lease_ahead(leases, queue.cursor, end)
 
     def _rows_to_drop(self, now_ms: int, settings: QueueSettings) -> tuple[int, ...]:
         store = self._store
-        confirmed_ms, newer_from = store.confirmed_ms(), store.machine.next_offset
+        confirmed_ms, newer_from = store.confirmed_ms(), store.machine.stable_offset
         if 0 < confirmed_ms < now_ms:
             margin_ms = min(_UNSAVED_MS_MAX, (now_ms - confirmed_ms) // 2)
             newer_from = store.offset_appended_at(confirmed_ms + margin_ms + 1)
@@ -351,7 +355,7 @@ class LeaseScheduler:
         """
         cursor = self._queue.cursor
         if is_head_needed and not self._classify_until:
-            self._classify_until = self._store.machine.next_offset
+            self._classify_until = self._store.machine.stable_offset
         if not is_head_needed or cursor >= self._classify_until or not self._can_classify():
             self._classify_until = 0
         return self._classify_until > 0
@@ -421,7 +425,7 @@ class LeaseScheduler:
         self, leases: LeaseBuilder, reserves: deque[tuple[Reserve, AttachedConsumer]], position: int
     ) -> int:
         """Reserves plain records from `position` on, and returns the offset after them."""
-        if self._store.machine.compacted:
+        if self._store.machine.compacted.above(position)[0]:
             return position
         for stored in self._reader.scan(position):
             if stored.base_offset > position or self.backlog.classifier.is_needed_for(stored):
@@ -472,7 +476,7 @@ class LeaseScheduler:
         """
         queue, classifier, plan = self._queue, self.backlog.classifier, self.plan
         machine = self._store.machine
-        position, end = queue.cursor, machine.next_offset
+        position, end = queue.cursor, machine.stable_offset
         if queue.row_count >= QUEUE_ROWS_MAX:
             return position
         for stored in () if classifier.is_needed_at(position) else self._reader.scan(position):
@@ -490,7 +494,9 @@ class LeaseScheduler:
                 if machine.compacted:
                     position = machine.live_offset(position)  # where the cursor will rest
             if position < stored.next_offset or position == end or not leases.is_open:
-                plan.plain_records = end - position - machine.compacted.above(position)[0]
+                plan.plain_records = end - position
+                if machine.compacted:
+                    plan.plain_records -= machine.compacted.count(position, end)
                 return position
         if self._can_classify() and not self._can_postpone_classifying(leases):
             plan.is_partial = True
