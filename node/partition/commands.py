@@ -499,8 +499,17 @@ class EndTransaction:
     commit: bool
 
 
+@dataclass(slots=True)
+class Coordinate:
+    """Carries a command for the table of a transaction coordinator (node/partition/coordinator)."""
+
+    stamp: Stamp
+    data: bytes
+
+
 Command = (
     Append
+    | Coordinate
     | StageInputs
     | EndTransaction
     | SkipOffsets
@@ -705,8 +714,16 @@ class TransactionEnded:
     committed: bool | None
 
 
+@dataclass(slots=True)
+class Coordinated:
+    """Carries the answer of the coordinator's table."""
+
+    result: object
+
+
 Reply = (
     Appended
+    | Coordinated
     | TransactionEnded
     | AppendedInPart
     | Imported

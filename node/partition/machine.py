@@ -31,6 +31,8 @@ from node.partition.commands import (
     Compact,
     Configure,
     Configured,
+    Coordinate,
+    Coordinated,
     CorrectTime,
     DedupOverflow,
     Deliver,
@@ -77,6 +79,7 @@ from node.partition.commands import (
 )
 from node.partition.compacted import ABORTED_BYTES_MAX, CHUNK_OFFSETS, CompactedOffsets, skip_gaps
 from node.partition.compaction_progress import CompactionProgress
+from node.partition.coordinator.table import CoordinatorTable
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.dedup import DedupWindow
 from node.partition.fence import SlotMapFence
@@ -156,6 +159,7 @@ class PartitionMachine:
         self.time_corrections = TimeCorrections()
         self.idle_marks = IdleMarks()
         self.transactions = Transactions()
+        self.coordinator = CoordinatorTable()
 
     def apply(self, index: int, term: int, command: Command) -> Outcome:
         """Applies the command of the entry at `index`. A command may depend on the entry's `term`,
@@ -250,6 +254,7 @@ class PartitionMachine:
         if self.machine_version >= features.RECOVERY_FENCING:
             self.queues.skip_ids(_LOST_IDS_MAX)
             self.positions.skip_generations(_LOST_IDS_MAX)
+        self.coordinator.lost_majority()
 
     def abort_transactions(self) -> None:
         """Aborts the open transactions of a backup, and forgets the ended ones. Their coordinator
@@ -264,6 +269,9 @@ class PartitionMachine:
                 reply: Reply = self._end_transaction(command.transaction, command.commit)
             case StageInputs():
                 reply = self._stage_inputs(index, command)
+            case Coordinate():
+                result = self.coordinator.apply(command.data, self.log_time_ms, self.wall_time_ms)
+                reply = Coordinated(result)
             case OpenProducer():
                 reply = self.producers.open(command.producer_id, command.epoch, self.log_time_ms)
             case CommitPositions():
@@ -809,6 +817,7 @@ class PartitionMachine:
         return {
             b"compacted": self.compacted,
             b"compaction": self.compaction,
+            b"coordinator": self.coordinator,
             b"dedup": self.dedup,
             b"fence": self.fence,
             b"holes": self.holes,

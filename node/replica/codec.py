@@ -24,6 +24,7 @@ from node.partition.commands import (
     CommitPositions,
     Compact,
     Configure,
+    Coordinate,
     CorrectTime,
     DeadLetterOrigin,
     DedupOverflow,
@@ -508,3 +509,4 @@ _register(EndCompaction, "end_compaction", features.COMPACTION)
 _register(FenceSlotMap, "fence_slot_map", features.GROWTH)
 _register(CorrectTime, "correct_time", features.TIME_CORRECTION)
 _register(MarkIdle, "mark_idle", features.QUEUE_IDLE_MARKS)
+_register(Coordinate, "coordinate", features.TRANSACTIONS)
