@@ -96,15 +96,15 @@ class LeaderSampler:
 
     def _add_queue(self, sums: pb.SubscriptionStatistics, local: LocalReplica, queue: Queue) -> int:
         """Adds a queue's figures and returns the number of rows that it visited."""
-        next_offset = local.store.machine.next_offset
+        end = local.store.machine.stable_offset
         sums.consumers = max(sums.consumers, consumers_of(queue))
         sums.polled_partitions += local.is_polled(queue.subscription_id)
         sums.given_up_records += queue.next_dead_letter - 1
         sums.retention_dropped_records += queue.dropped.retention
         sums.expired_records += queue.dropped.ttl
-        if queue.settled.floor >= next_offset:
+        if queue.settled.floor >= end:
             return 0
-        sums.backlog_records += queue.backlog_records(next_offset)
+        sums.backlog_records += queue.backlog_records(end)
         sums.leased_records += queue.leased_records
         sums.delayed_records += queue.delayed_records
         sums.dead_lettering_records += queue.dead_letter_records

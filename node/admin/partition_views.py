@@ -11,6 +11,7 @@ from cluster.api import Cluster, Group
 from node.metadata.partition_router import PartitionRouter, propose
 from node.metadata.workers import worker_of
 from node.partition.commands import Trim, Trimmed
+from node.partition.machine import PartitionMachine
 from node.read.offsets import out_of_range
 from node.records.batches import cut
 from node.records.ingest import BYTES_LIMIT
@@ -102,19 +103,24 @@ class PartitionViews:
     ) -> pb.GetRecordResponse:
         """Raises RequestRefused RECORD_NOT_FOUND, OFFSET_OUT_OF_RANGE, CorruptEntry, CorruptRow."""
         offset, machine = request.offset, local.store.machine
-        if offset >= machine.next_offset:  # what is applied may be read without asking anybody
+        if offset >= machine.stable_offset:  # what is applied may be read without asking anybody
             await local.group.read_index()
         earliest, latest = machine.first_offset, machine.next_offset
         if offset >= latest:
             raise out_of_range(local.partition, offset, earliest=earliest, latest=latest)
+        is_compacted = machine.compacted.bits(offset, 1)
+        if offset >= machine.stable_offset and not is_compacted:
+            text = f"record {offset} waits for the transaction at offset {machine.stable_offset}"
+            raise RequestRefused(
+                "RECORD_NOT_FOUND", text, earliest_offset=earliest, latest_offset=latest
+            )
         found = local.store.read(offset, bytes_max=0)
         is_trimmed = offset < earliest or not found or found[0].row.base_offset > offset
-        is_compacted = machine.compacted.bits(offset, 1)
         if is_trimmed or is_compacted or not machine.redrives.present(offset, 1):
             cause = "trimmed" if is_trimmed else "redriven or purged"
             raise RequestRefused(
                 "RECORD_NOT_FOUND",
-                f"record {offset} was {'removed by compaction' if is_compacted else cause}",
+                f"record {offset} was {_removal(machine) if is_compacted else cause}",
                 earliest_offset=earliest,
                 latest_offset=latest,
             )
@@ -178,7 +184,16 @@ class PartitionViews:
         return named.name if named is not None else ""
 
 
+def _removal(machine: PartitionMachine) -> str:
+    """The set of removed offsets does not say which of the two causes applies to one."""
+    causes = {
+        "aborted with its transaction": machine.transactions.removals,
+        "removed by compaction": machine.compaction_serial,
+    }
+    return " or ".join(text for text, count in causes.items() if count)
+
+
 def _last_append_time_ms(store: PartitionStore) -> int:
     """0 = there is no record."""
-    row = store.find(store.machine.next_offset - 1)
+    row = store.find(store.machine.compacted.skip_back(store.machine.next_offset - 1))
     return row.append_time_ms if row is not None else 0

@@ -154,12 +154,12 @@ class SubscriptionViews:
         return messaging.PartitionPosition(
             partition=local.partition,
             position=position,
-            end_offset=local.store.machine.next_offset,
+            end_offset=local.store.machine.stable_offset,
         )
 
     async def _purge(self, local: LocalReplica, request: pb.PurgeRequest) -> pb.PurgeResponse:
         await local.group.read_index()
-        end = local.store.machine.next_offset
+        end = local.store.machine.stable_offset
         if request.keep_sessions and local.store.machine.queues.get(request.subscription):
             await self._router.ensure_machine_version(local, features.LEASE_OPTIONS)
             _, leader = self._find(local.group_id, request.subscription)
@@ -242,6 +242,7 @@ def _start_offset(local: LocalReplica, start: messaging.StartPosition) -> int:
         case "earliest":
             return local.store.machine.first_offset
         case "time_ms":
-            return local.store.offset_appended_at(start.time_ms)
+            stable_offset = local.store.machine.stable_offset
+            return min(local.store.offset_appended_at(start.time_ms), stable_offset)
         case _:
-            return local.store.machine.next_offset
+            return local.store.machine.stable_offset

@@ -162,7 +162,7 @@ def letters_digest(machine: PartitionMachine) -> bytes:
 def _summarize(machine: PartitionMachine, summary: pb.CapturePartitionResponse) -> None:
     summary.ranges.extend(offset for run in machine.live_ranges() for offset in run)
     summary.compacted_records, _ = machine.compacted.above(machine.first_offset)
-    summary.compaction_serial = machine.compacted.serial
+    summary.compaction_serial = machine.compaction_serial
     summary.wall_time_ms = machine.wall_time_ms
     summary.next_offset = machine.next_offset
     summary.letters_digest = letters_digest(machine)

@@ -145,22 +145,26 @@ class BackupExporter:
         for _ in range(_PAGE_BATCHES // _SLICE_BATCHES):
             with self._reading(local, request.capture_id) as snapshot:
                 machine = local.store.machine
-                if snapshot is None and machine.compacted.serial != request.compaction_serial:
+                if snapshot is None and machine.compaction_serial != request.compaction_serial:
                     break  # records of the capture may be gone
                 end = min(request.end_offset, machine.next_offset)
                 rows = _rows(local, snapshot, offset, end)
                 for row in rows:
-                    if _is_compacted_gap(local, snapshot, offset, min(row.base_offset, end)):
-                        offset = _add_gap(page, offset, min(row.base_offset, end), row)
-                    if row.base_offset >= end or len(page.batches) >= _PAGE_BATCHES:
-                        return pb.ExportRecordsResponse(batches=page.SerializeToString())
+                    if row.base_offset >= end:
+                        break
+                    if _is_compacted_gap(local, snapshot, offset, row.base_offset):
+                        offset = _add_gap(page, offset, row.base_offset, row.append_time_ms)
                     size += row_bytes(row) + len(row.columns)
-                    if size > PAGE_BYTES and page.batches:
+                    if len(page.batches) >= _PAGE_BATCHES or (size > PAGE_BYTES and page.batches):
                         return pb.ExportRecordsResponse(batches=page.SerializeToString())
                     _add_batch(page, row, _batch(local, snapshot, row))
                     offset = row.next_offset
-            if len(rows) < _SLICE_BATCHES:
-                break
+                if len(rows) < _SLICE_BATCHES or rows[-1].base_offset >= end:
+                    # A later batch may be younger than the capture, so it cannot date this gap.
+                    if _is_compacted_gap(local, snapshot, offset, end):
+                        time_ms = page.batches[-1].append_time_ms if page.batches else 0
+                        _add_gap(page, offset, end, time_ms)
+                    break
             await asyncio.sleep(0)
         return pb.ExportRecordsResponse(batches=page.SerializeToString())
 
@@ -180,7 +184,7 @@ class BackupExporter:
             with self._reading(local, request.capture_id) as snapshot:
                 rows = (local.store.index.find(offset, snapshot) for offset in request.offsets)
                 # Chunks of other backups lack records, or keep all that compaction has removed.
-                is_reusable = not local.store.machine.compacted.serial
+                is_reusable = not local.store.machine.compaction_serial
                 response.append_times_ms.extend(
                     row.append_time_ms if row and is_reusable else 0 for row in rows
                 )
@@ -240,20 +244,20 @@ def _rows(
 def _is_compacted_gap(
     local: LocalReplica, snapshot: EngineSnapshot | None, first: int, end: int
 ) -> bool:
-    """Only compaction leaves gaps in a capture's ranges. Later, a trim may do so too."""
+    """Only compaction and aborts leave gaps in a capture's ranges. Later, a trim may do so too."""
     machine = local.store.machine
     if first >= end or not machine.compacted.serial:
         return False
     return snapshot is not None or machine.compacted.skip(first) >= end
 
 
-def _add_gap(page: pb.BackupBatches, first: int, end: int, next_row: RecordRow) -> int:
+def _add_gap(page: pb.BackupBatches, first: int, end: int, append_time_ms: int) -> int:
     """Adds empty batches for offsets without records, and returns `end`."""
     for base_offset in range(first, end, _GAP_OFFSETS_MAX):
         page.batches.add(
             base_offset=base_offset,
             record_count=min(_GAP_OFFSETS_MAX, end - base_offset),
-            append_time_ms=next_row.append_time_ms,
+            append_time_ms=append_time_ms,
         )
     return end
 

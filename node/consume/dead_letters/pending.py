@@ -42,14 +42,14 @@ class PendingLetters:
             queue = None if row is None else machine.queues.get(row.subscription_id)
             self._queues = [] if queue is None else [queue]
         elif with_settled:
-            self._first_offset = machine.next_offset
+            self._first_offset = machine.stable_offset
         elif (topic := catalog.topic(local.topic)) is not None:
             starts = []
             for row in _deciding_subscriptions(catalog, topic):
                 if (queue := machine.queues.get(row.subscription_id)) is not None:
                     self._queues.append(queue)
                     starts.append(_start_of(local, topic, row, queue))
-            self._first_offset = min(starts, default=machine.next_offset)
+            self._first_offset = min(starts, default=machine.stable_offset)
 
     def among(self, first: int, count: int) -> int:
         """Returns the pending records of `count` offsets from `first` on, a bit each."""
@@ -77,10 +77,10 @@ class PendingLetters:
             early += sum(departed.count(*hole[:2]) for hole in machine.holes if hole[1] <= end)
         if len(self._queues) > 1 and not machine.origins.is_empty:  # It may hold dead letters.
             first = self.next_candidate(max(self._first_offset, machine.first_offset))
-            span = max(0, machine.next_offset - first)
+            span = max(0, machine.stable_offset - first)
             if span * len(self._queues) <= _UNION_BITS_MAX:
                 return max(0, early) + (span and self.among(first, span).bit_count())
-        counts = (queue.pending_records(machine.next_offset) for queue in self._queues)
+        counts = (queue.pending_records(machine.stable_offset) for queue in self._queues)
         return max(0, early) + max(counts, default=0)
 
 

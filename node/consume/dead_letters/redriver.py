@@ -168,7 +168,7 @@ class Redriver:
         async with self._lock(local):
             await self._finish(local)
             if wanted.dry_run:
-                state = Redriven(local.store.machine.next_offset, 0)
+                state = Redriven(local.store.machine.stable_offset, 0)
             else:
                 known = local.store.machine.redrives.state_of(request.operation)
                 state = known or await self._redrive(local, Redrive(UNSTAMPED, request.operation))

@@ -141,7 +141,7 @@ class QueueViews:
         leader = await self._leader(local, request.subscription_id)
         await _route_dead_letters(leader)
         info = await self._count(local, request)
-        info.ready_messages = leader.queue.backlog_records(local.store.machine.next_offset)
+        info.ready_messages = leader.queue.backlog_records(local.store.machine.stable_offset)
         return info
 
     async def _purge(
@@ -149,7 +149,7 @@ class QueueViews:
     ) -> pb.PurgeQueueResponse:
         await self._router.ensure_machine_version(local, features.DECLARED_QUEUES)
         leader = await self._leader(local, request.name)
-        end = local.store.machine.next_offset
+        end = local.store.machine.stable_offset
         purge = commands.PurgeQueue(local.store.stamp(), request.name, end, spares_leases=True)
         spared_below = leader.queue.next_id
         reply = await propose(local, purge)

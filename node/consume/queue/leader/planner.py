@@ -55,7 +55,7 @@ class LeasePlanner:
         """Whether a turn would be wasted: no consumer has credit, and since the supply was reported
         records have only been leased and acknowledged."""
         return (
-            self._planned_at == (self._store.machine.next_offset, self._queue.withdrawals)
+            self._planned_at == (self._store.machine.stable_offset, self._queue.withdrawals)
             and self._supply.current.records > 0
             and not self._consumers.selector
         )
@@ -142,7 +142,7 @@ class LeasePlanner:
         if plan.has_more_work:
             self._wake()
         self._report_supply()
-        position = self._store.machine.next_offset, self._queue.withdrawals
+        position = self._store.machine.stable_offset, self._queue.withdrawals
         self._planned_at = None if requeues else position
         turn.granted, turn.selected, turn.ahead = plan.granted, plan.selected, plan.ahead
         turn.sorted, turn.dropped, turn.evicted = tuple(plan.sorted), plan.dropped, plan.evicted
