@@ -154,12 +154,12 @@ class Dispatcher:
             leader.pass_time(elapsed_ms)
         if not self._idle or self._is_deposed():
             return
-        now, next_offset = self.local.store.stamp(), self.local.store.machine.next_offset
+        now, stable_offset = self.local.store.stamp(), self.local.store.machine.stable_offset
         for number, seen_offset in list(islice(self._idle.items(), _IDLE_POLLS_PER_TICK)):
             del self._idle[number]
             self._idle[number] = seen_offset  # moves it behind the others
             due_ms = self._queues[number].next_due_ms(now)
-            if seen_offset != next_offset or (due_ms is not None and due_ms <= 0):
+            if seen_offset != stable_offset or (due_ms is not None and due_ms <= 0):
                 self._request_turn(number)
 
     def report_damage(self) -> None:
@@ -324,7 +324,7 @@ class Dispatcher:
             leader.turn_failed(index)
             if leader.is_idle and number not in self._pending:
                 del self._busy[number]
-                self._idle[number] = self.local.store.machine.next_offset
+                self._idle[number] = self.local.store.machine.stable_offset
             else:
                 self._set_timer(leader, now)
         if not turns:

@@ -94,7 +94,7 @@ class QueueLifetime:
         if not self._is_due(rules, elapsed_ms):
             return Usage.IN_USE
         if self.usage == Usage.IN_USE:
-            self._unused_at_offset = self._store.machine.next_offset
+            self._unused_at_offset = self._store.machine.stable_offset
         is_draining = self._dead_letters.may_be_in_transit(self._unused_at_offset)
         return Usage.UNUSED if is_draining else Usage.ABANDONED
 
