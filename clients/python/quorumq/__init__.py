@@ -12,6 +12,7 @@ async with quorumq.connect("a:9000,b:9000,c:9000") as client:
 #   producing   producer.py, accumulator.py, batching.py, delivery.py, produce_link.py, wire.py
 #   reading     reader.py, fetching.py, read_batch.py
 #   consuming   consumer.py, consume_link.py, inbox.py, consumed.py, settling.py
+#   transacting transaction.py, transaction_{steps,inputs,owners}.py, enlisting.py, rewinding.py
 #   security    security_options.py, channel_security.py, tls_files.py, tls_diagnosis.py
 #   tracing     otel.py
 #   blocking    blocking.py, loop_thread.py
@@ -40,6 +41,7 @@ from quorumq.enums import ReplicaRole as ReplicaRole
 from quorumq.enums import SettlementOutcome as SettlementOutcome
 from quorumq.enums import SubscriptionKind as SubscriptionKind
 from quorumq.enums import TraceState as TraceState
+from quorumq.enums import TransactionState as TransactionState
 from quorumq.enums import WaitReason as WaitReason
 from quorumq.errors import QuorumqError as QuorumqError
 from quorumq.offsets import Start as Start
@@ -57,5 +59,6 @@ from quorumq.records import RecordOptions as RecordOptions
 from quorumq.routing import Routing as Routing
 from quorumq.security import Security as Security
 from quorumq.servers import DEFAULT_SERVERS as DEFAULT_SERVERS
+from quorumq.transaction import Transaction as Transaction
 
 __version__ = "0.2.0"

@@ -10,7 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from quorumq.consumed import HELD
+from quorumq.consumed import ENLISTED, HELD
 from quorumq.inbox import Inbox
 from quorumq.settling import Settler
 
@@ -134,7 +134,9 @@ class AdaptiveWindow:
         return (taken - taken_before) / (now - since) if now - since >= _RATE_PERIOD_S else None
 
     def _unsettled(self) -> int:
-        return sum([held.states.count(HELD) for held in self._settler.held])
+        return sum(
+            [one.states.count(HELD) + one.states.count(ENLISTED) for one in self._settler.held]
+        )
 
     def _set(self, records: int) -> None:
         records = min(records, WINDOW_MAX)

@@ -30,7 +30,7 @@ from quorumq.merged_pages import merged_summary, merged_trace
 from quorumq.offsets import Start, start_position
 from quorumq.records import Record, record_of
 from quorumq.v1 import admin_pb2 as pb
-from quorumq.v1 import connections_pb2, errors_pb2, messaging_pb2
+from quorumq.v1 import connections_pb2, errors_pb2, messaging_pb2, transactions_pb2
 
 PAGE_SIZE = 1000
 _MATCHES_MAX = 20
@@ -568,6 +568,56 @@ class Admin(ServiceCalls):
             self._connection, topic, subscription, partitions, timeout_s=self._timeout_s
         )
 
+    # -------------------------------------------------------------------------------- transactions
+
+    async def list_transactions(
+        self, *, prefix: str = "", older_than_ms: Duration = 0, include_idle: bool = False
+    ) -> transactions_pb2.ListTransactionsResponse:
+        """Lists the unfinished transactions, and with `include_idle` all transactional ids.
+
+        `prefix` selects transactional ids. The list is incomplete if the result has
+        `unavailable_coordinators`."""
+        request = transactions_pb2.ListTransactionsRequest(
+            prefix=prefix,
+            older_than_ms=milliseconds("older_than_ms", older_than_ms),
+            include_idle=include_idle,
+        )
+        merged = transactions_pb2.ListTransactionsResponse()
+        async for page in self._pages(methods.LIST_TRANSACTIONS, request):
+            merged.transactions.extend(page.transactions)
+            merged.unavailable_coordinators = max(
+                merged.unavailable_coordinators, page.unavailable_coordinators
+            )
+        return merged
+
+    async def describe_transaction(
+        self,
+        transaction_id: str | None = None,
+        *,
+        transactional_id: str | None = None,
+        namespace: str = "default",
+    ) -> transactions_pb2.TransactionInfo:
+        """Describes an unfinished transaction, or the latest one of a transactional id, with its
+        partitions. Raises NotFound."""
+        request = transactions_pb2.DescribeTransactionRequest(
+            **_transaction_target(transaction_id, transactional_id), namespace=namespace
+        )
+        return (await self._call(methods.DESCRIBE_TRANSACTION, request)).transaction
+
+    async def abort_transaction(
+        self,
+        transaction_id: str | None = None,
+        *,
+        transactional_id: str | None = None,
+        namespace: str = "default",
+    ) -> transactions_pb2.TransactionInfo:
+        """Aborts a transaction that is named as for `describe_transaction`. Raises NotFound, and
+        FailedPrecondition if it has committed."""
+        request = transactions_pb2.AbortTransactionRequest(
+            **_transaction_target(transaction_id, transactional_id), namespace=namespace
+        )
+        return (await self._call(methods.ABORT_TRANSACTION, request)).transaction
+
     # --------------------------------------------------------------------------------- connections
 
     async def list_connections(
@@ -707,3 +757,11 @@ class Admin(ServiceCalls):
         request = pb.ListOperationsRequest(running_only=running_only)
         pages = self._pages(methods.LIST_OPERATIONS, request)
         return [found async for page in pages for found in page.operations]
+
+
+def _transaction_target(transaction_id: str | None, transactional_id: str | None) -> dict[str, str]:
+    if transaction_id is not None and transactional_id is None:
+        return {"transaction_id": transaction_id}
+    if transactional_id is not None and transaction_id is None:
+        return {"transactional_id": transactional_id}
+    raise ValueError("give either a transaction_id or a transactional_id")

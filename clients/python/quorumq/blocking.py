@@ -31,11 +31,20 @@ from quorumq.arguments import (
 from quorumq.batching import RecordFuture
 from quorumq.channel_security import ChannelSecurity
 from quorumq.client import Client, connect_with, security_for, spans_of
-from quorumq.consumed import Action, ConsumedRecord, HeldRecords
+from quorumq.consumed import Action, ConsumedRecord, HeldRecords, RecordHolder
 from quorumq.consumer import Consumer
 from quorumq.errors import Closed
 from quorumq.handling import ErrorHandler
-from quorumq.loop_thread import Blocking, LoopThread, calling, closing, iterating, making, waiting
+from quorumq.loop_thread import (
+    Blocking,
+    LoopThread,
+    calling,
+    closing,
+    iterating,
+    making,
+    overridable,
+    waiting,
+)
 from quorumq.opening import OpenedPartition
 from quorumq.producer import Producer
 from quorumq.reader import Reader
@@ -50,6 +59,7 @@ from quorumq.security import Security
 from quorumq.security_options import ConnectOptions, FilePath, Token
 from quorumq.servers import bootstrap_endpoints
 from quorumq.settling import Settler
+from quorumq.transaction import Transaction
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
@@ -107,6 +117,9 @@ class BlockingAdmin(_BlockingService[Admin]):
     get_statistics = waiting(Admin.get_statistics)
     commit = waiting(Admin.commit)
     positions = waiting(Admin.positions)
+    list_transactions = waiting(Admin.list_transactions)
+    describe_transaction = waiting(Admin.describe_transaction)
+    abort_transaction = waiting(Admin.abort_transaction)
     list_connections = waiting(Admin.list_connections)
     list_consumers = waiting(Admin.list_consumers)
     describe_connection = waiting(Admin.describe_connection)
@@ -256,6 +269,48 @@ class BlockingProducer(Blocking[Producer]):
         self._exit(kind, error, traceback)
 
 
+class BlockingTransaction(Blocking[Transaction]):
+    """`with client.transaction() as tx` commits at the end of the block, or aborts if it raises."""
+
+    send = overridable(Transaction.send)
+    publish = overridable(Transaction.publish)
+    ack = calling(Transaction.ack)
+    set_positions = calling(Transaction.set_positions)
+    flush = waiting(Transaction.flush)
+    commit = waiting(Transaction.commit)
+    abort = closing(Transaction.abort)
+    _start = waiting(Transaction.start)
+    _exit = waiting(Transaction.__aexit__)
+    _exit_after_error = closing(Transaction.__aexit__)
+
+    @property
+    def id(self) -> str:
+        return self._there.id
+
+    @property
+    def transactional_id(self) -> str | None:
+        return self._there.transactional_id
+
+    def start(self) -> Self:
+        """See `Transaction.start`."""
+        self._start()
+        return self
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if kind is None:
+            self._exit(None, None, None)
+        else:
+            self._exit_after_error(kind, error, traceback)
+
+
 class BlockingReader(Blocking[Reader]):
     """Iterate over it for records, from one thread."""
 
@@ -319,6 +374,10 @@ class _Crossing:
     def __init__(self, settler: Settler, thread: LoopThread) -> None:
         self._settler = settler
         self._thread = thread
+
+    @property
+    def holder(self) -> RecordHolder:
+        return self._settler.holder  # Transactions use it where the loop runs.
 
     def wait(self, held: HeldRecords) -> None:
         held.is_waiting = True
@@ -506,6 +565,7 @@ class BlockingClient(Blocking[Client]):
     producer = making(Client.producer, BlockingProducer)
     reader = making(Client.reader, BlockingReader)
     consumer = making(Client.consumer, BlockingConsumer)
+    transaction = making(Client.transaction, BlockingTransaction)
     send = waiting(Client.send)
     pull = waiting(Client.pull)
     settle = waiting(Client.settle)

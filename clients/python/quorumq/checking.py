@@ -7,6 +7,7 @@ from typing import Any
 from quorumq.arguments import (
     check_types,
     milliseconds,
+    wrong_type,
 )
 from quorumq.records import (
     Headers,
@@ -78,3 +79,12 @@ def _option_fields(options: RecordOptions) -> dict[str, Any]:
         if at is not None and not 0 <= at <= NUMBER_MAX:
             raise ValueError(f"{absolute} is 0 to 2^53-1, not {at}")
     return {name: value for name, value in fields.items() if value}
+
+
+def as_bytes(name: str, given: bytes | None) -> bytes | None:
+    """Only bytes can be kept until they are sent without a copy."""
+    if given is None or type(given) is bytes:
+        return given
+    if isinstance(given, bytes | bytearray | memoryview):
+        return bytes(given)
+    raise wrong_type(name, "bytes or None", given)

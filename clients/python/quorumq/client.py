@@ -36,6 +36,8 @@ from quorumq.security import Security
 from quorumq.security_options import ConnectOptions, FilePath, Token
 from quorumq.servers import bootstrap_endpoints, unreachable_hint
 from quorumq.stream_positions import PartitionListener
+from quorumq.transaction import Transaction
+from quorumq.transaction_owners import TransactionOwners
 from quorumq.v1 import messaging_pb2
 
 if TYPE_CHECKING:
@@ -61,6 +63,7 @@ class Client:
         self._readers: list[Reader] = []
         self._consumers: list[Consumer] = []
         self._senders: dict[str, Producer] = {}  # by topic, of `send`
+        self._transaction_owners = TransactionOwners(connection)
         self._requests = Requests(
             connection,
             send=self.send,
@@ -193,6 +196,31 @@ class Client:
         self._consumers.append(consumer)
         return consumer
 
+    @names_arguments
+    def transaction(
+        self,
+        transactional_id: str | None = None,
+        *,
+        timeout_ms: Duration = 60_000,
+        commit_timeout_ms: Duration = 120_000,
+        namespace: str = "default",
+    ) -> Transaction:
+        """Returns a transaction to be started: `async with client.transaction() as tx`.
+
+        A `transactional_id`, which belongs to `namespace`, fences older processes that use the same
+        id, and runs one transaction at a time. Without one, any number can be open. The cluster
+        aborts a transaction that is still open after `timeout_ms`. Each request, including the
+        commit, is repeated through failures for up to `commit_timeout_ms`."""
+        new_transaction = Transaction if self._spans is None else self._spans.transaction
+        return new_transaction(
+            self.connection,
+            self._transaction_owners,
+            transactional_id,
+            namespace=namespace,
+            timeout_ms=timeout_ms,
+            commit_timeout_ms=commit_timeout_ms,
+        )
+
     async def send(
         self,
         topic: str,
@@ -308,11 +336,13 @@ class Client:
         )
 
     async def close(self) -> None:
-        """Close the consumers, flush and close the producers, close the readers and all
-        connections. Raises the first error of a producer, as its `close` does, after everything is
-        closed."""
+        """Abort open transactions, close the consumers, flush and close the producers, close the
+        readers and all connections. Raises the first error of a producer, as its `close` does,
+        after everything is closed."""
         failed: QuorumqError | None = None
         try:
+            if not self.connection.inherited:
+                await self._transaction_owners.close()
             for consumer in self._consumers:
                 await consumer.close()
             for producer in self._producers:
@@ -373,6 +403,7 @@ class Client:
         if self.connection.inherited:
             return
         self._warn_of_losses(cause)
+        await self._transaction_owners.close()
         await self._requests.close()
         for producer in self._producers:
             producer.abort()

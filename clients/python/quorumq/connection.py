@@ -426,6 +426,10 @@ class Connection:
             route.update(topic)
         return route
 
+    async def known_topic(self, name: str, *, timeout_s: float) -> TopicRoute:
+        """Returns what was last learned about the topic, and asks only the first time."""
+        return self._routes.get(name) or await self.topic(name, timeout_s=timeout_s)
+
     def new_id(self) -> str:
         """Nobody else's: for a session, or for a request that is answered elsewhere."""
         return f"{self.rng.getrandbits(128):032x}"

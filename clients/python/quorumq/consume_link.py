@@ -22,6 +22,7 @@ from quorumq.connection import (
     is_throttled,
     report,
 )
+from quorumq.enlisting import EnlistedRecords
 from quorumq.errors import (
     Closed,
     ConnectionLost,
@@ -78,6 +79,9 @@ class ConsumeLink:
             window_records=opening.window_records,
             lease_ms=opening.lease_ms,
         )
+        self.settler.holder = EnlistedRecords(opening, inbox, self.settler, self._replace_session)
+        self._stream: _Stream | None = None
+        self._is_session_unwanted = False
         self._connection = connection
         self._opening = opening
         self._inbox = inbox
@@ -134,6 +138,12 @@ class ConsumeLink:
         self.settler.positions.tell_all_again()  # what was refused a moment ago
         self._wake_writer()
 
+    def _replace_session(self) -> None:
+        """Leaves the session to its timeout, and opens another one."""
+        self._is_session_unwanted = True
+        if self._stream is not None:
+            self._stream.cancel()
+
     async def close(self) -> None:
         self._losses.close()
         await self._tasks.close()
@@ -141,13 +151,18 @@ class ConsumeLink:
     # ------------------------------------------------------------------------------------ streams
 
     async def _talk(self, node: NodeConnection) -> None:
-        stream = node.channel.bidi_stream(_CONSUME)
+        if self._is_session_unwanted:
+            self._is_session_unwanted = False
+            self._opening.ClearField("session_id")
+            self._inbox.lose_all(self.settler)
+        stream = self._stream = node.channel.bidi_stream(_CONSUME)
         self.settler.begin_stream()
         writer = self._tasks.start(self._write_all(stream), name=f"writer to {node.endpoint}")
         responses = Responses(stream, node, silence_s_max=lambda: SILENCE_S_MAX)
         try:
             await self._take_all(node, responses)
         finally:
+            self._stream = None
             responses.close()
             writer.cancel()
             self._check_heartbeat()
@@ -247,6 +262,7 @@ class ConsumeLink:
             elif event == "revoked":
                 lost = self.settler.positions.revoked(response.revoked.partition)
                 self.settler.lose_all(lost)
+                self._inbox.tell()
             elif event == "opened":
                 self._opened(node, response.opened)
                 responses.limit_silence(partial(self._silence_s_max, response.opened))

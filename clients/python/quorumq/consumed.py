@@ -8,7 +8,7 @@ range.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from copy import copy
 from functools import partial
 from itertools import chain, repeat
@@ -39,14 +39,47 @@ OTHERWISE = 4  # to be told, see `HeldRecords.actions`
 TOLD = 5  # not answered yet
 SETTLED = 6
 LOST = 7  # somebody else may get it
+ENLISTED = 8  # A transaction acknowledges it, and has not ended.
 
 Action = messaging_pb2.Settlement  # of which only `action` is set
 ACK = Action(ack=messaging_pb2.Acknowledge())
 RELEASE = Action(release=messaging_pb2.Release())
 
 
+# The records that one transaction has from one consumer, by delivery and offset.
+Enlisted = dict["HeldRecords", dict[int, "ConsumedRecord"]]
+
+
+class RecordHolder(Protocol):
+    """The side of a consumer that transactions use: enlisting.EnlistedRecords."""
+
+    def enlist(self, record: ConsumedRecord, enlisted: Enlisted) -> bool:
+        """Adds a record to `enlisted`. Returns False if the program does not hold it."""
+
+    async def wait_for_turn(self, enlisted: Enlisted, deadline: float) -> None:
+        """Waits until a commit would skip no record of a stream. Raises QuorumqError."""
+
+    def requests(
+        self, enlisted: Enlisted
+    ) -> Iterator[tuple[messaging_pb2.AckRequest | messaging_pb2.CommitRequest, int]]:
+        """Yields the entries of a step, each with its number of items. Raises LeaseLost."""
+
+    def committed(self, enlisted: Enlisted) -> None: ...
+    def aborted(self, enlisted: Enlisted, action: Action, reason: str) -> None:
+        """Has the records delivered again. `action` is a retry or a release."""
+
+    def abandoned(self, enlisted: Enlisted) -> None:
+        """Lets go of the records of a transaction whose outcome will never be known."""
+
+    def rewind(self, partition: int, first: int, delay_s: float) -> None:
+        """Delivers the records of a stream partition again, from the offset `first` on."""
+
+
 class RecordSettler(Protocol):
     """What tells the nodes: settling.Settler."""
+
+    @property
+    def holder(self) -> RecordHolder: ...
 
     def wait(self, held: HeldRecords) -> None:
         """There is something to be told of these."""
@@ -195,7 +228,9 @@ class HeldRecords:
     `states`: of each offset from `first_offset` on. `left`: how many are neither settled nor lost.
     `again`: of a stream subscription, the delivery_count of those that were given again, by offset.
     `actions`: of those that are settled OTHERWISE, by offset. `asked_below`: of a stream
-    subscription, acknowledged records below this offset may be committed, whatever was answered."""
+    subscription, acknowledged records below this offset may be committed, whatever was answered.
+    `batch`: of a stream subscription, the records, for rewinding. `is_transactional`: a transaction
+    has enlisted or rewound some of them."""
 
     __slots__ = (
         "_parts",
@@ -203,10 +238,12 @@ class HeldRecords:
         "active_at",
         "again",
         "asked_below",
+        "batch",
         "extension",
         "first_offset",
         "has_passed",
         "is_begun",
+        "is_transactional",
         "is_waiting",
         "lease_id",
         "left",
@@ -238,6 +275,8 @@ class HeldRecords:
         self.active_at = 0.0  # see lease_keeper.py
         self.asked_below = 0
         self.undecided = 0
+        self.batch: ReadBatch | None = None
+        self.is_transactional = False
         self._parts: list[tuple[ReadBatch, int, int]] = []
 
     def hold(
@@ -264,8 +303,11 @@ class HeldRecords:
         )
 
     def admit(self, record: ConsumedRecord) -> bool:
-        """Returns False for an expired record, and releases it so that the broker expires it."""
-        if self.has_passed is None or not self.has_passed(record.expires_at_ms):
+        """Returns False for an expired record, and releases it so that the broker expires it.
+        Also returns False for a copy that rewinding has replaced."""
+        if self.has_passed is None:
+            return not self.is_transactional or self.state_of(record.offset) != LOST
+        if not self.has_passed(record.expires_at_ms):
             return True
         if _DEAD_LETTER_HEADER in record.header_map:
             return True  # A dead letter keeps its expiry field, but the broker does not enforce it.
@@ -299,15 +341,25 @@ class HeldRecords:
     def lose(self) -> int:
         """What the program has said nothing about, for it counts no more; all that is not committed
         of a stream subscription. Gives the number."""
-        gone = b"\x01" if self.lease_id else b"\x01\x02\x04"
+        gone = b"\x01" if self.lease_id else b"\x01\x02\x04\x08"
         count = len(self.states) - len(self.states.translate(None, gone))
         self.states = self.states.translate(bytes(LOST if n in gone else n for n in range(256)))
         return count
 
-    def first_undone(self) -> int | None:
-        """The first offset that is not acknowledged; None = all are."""
-        done = len(self.states) - len(self.states.lstrip(b"\x00\x02\x06"))
-        return None if done == len(self.states) else self.first_offset + done
+    def state_of(self, offset: int) -> int:
+        index = offset - self.first_offset
+        return self.states[index] if 0 <= index < len(self.states) else NOT_HELD
+
+    def first_undone(self, apart_from: Collection[int] = ()) -> int | None:
+        """The first offset that is not acknowledged; None = all are. In a partition that is still
+        assigned, a LOST record was rewound, and a later delivery holds it."""
+        states = self.states
+        if apart_from:
+            states = states.copy()
+            for offset in apart_from:
+                states[offset - self.first_offset] = ACKED
+        done = len(states) - len(states.lstrip(b"\x00\x02\x06\x07"))
+        return None if done == len(states) else self.first_offset + done
 
     def commit(self, position: int) -> int:
         """All below it is SETTLED. Gives how many that are new."""

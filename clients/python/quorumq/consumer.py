@@ -384,6 +384,10 @@ class _InheritedSettler:
 
     extend = settled = give_again = wait
 
+    @property
+    def holder(self) -> NoReturn:
+        raise inherited_error()
+
 
 def _ignore(_partition: int) -> None:
     pass

@@ -149,3 +149,15 @@ class WaitReason(IntEnum):
     EXPIRED = 10
     IN_LINE = 11
     DEAD_LETTER_TOPIC_UNAVAILABLE = 12
+
+
+class TransactionState(IntEnum):
+    """How far a transaction is. COMMITTING and ABORTING are as final as the states after them."""
+
+    UNSPECIFIED = 0
+    EMPTY = 1
+    OPEN = 2
+    COMMITTING = 3
+    ABORTING = 4
+    COMMITTED = 5
+    ABORTED = 6

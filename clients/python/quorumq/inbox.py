@@ -13,7 +13,7 @@ from itertools import repeat
 from operator import length_hint
 
 from quorumq.broker_clock import BrokerClock
-from quorumq.consumed import ConsumedRecord, HeldRecords
+from quorumq.consumed import LOST, ConsumedRecord, HeldRecords
 from quorumq.errors import QuorumqError, from_message
 from quorumq.read_batch import ReadBatch
 from quorumq.settling import Settler
@@ -96,14 +96,34 @@ class Inbox:
             first=delivery.base_offset, last=delivery.next_offset - 1, delivery_count=1
         )
         try:
-            held.hold(ReadBatch(self._topic, delivery), [whole], first - 1)
+            held.batch = ReadBatch(self._topic, delivery)
+            held.hold(held.batch, [whole], first - 1)
         except QuorumqError as error:
             error.message = f"partition {delivery.partition}, offset {first}: {error.message}"
             self.put(error)
         settler.positions.take(held, delivery.next_offset)
         if held.left:
             settler.take(held)
+            if (paused := settler.positions.of(held.partition).paused) is None:
+                self._put(held)
+            else:
+                paused.append(held)
+
+    def offer(self, held: HeldRecords) -> None:
+        """Queues a delivery that has waited while its partition was paused."""
+        if not self.is_stopped:
             self._put(held)
+
+    def forget_lost(self) -> None:
+        """Removes what rewinding has replaced."""
+
+        def is_lost(event: HeldRecords | ConsumedRecord | QuorumqError) -> bool:
+            if isinstance(event, ConsumedRecord):
+                return event.held.state_of(event.offset) == LOST
+            return isinstance(event, HeldRecords) and not event.left
+
+        self._waiting = deque(event for event in self._waiting if not is_lost(event))
+        self.tell()
 
     def skip(self, skipped: messaging_pb2.RecordSkipped) -> None:
         """It is not leased: others, or a larger max_message_bytes, may get it."""
@@ -177,6 +197,7 @@ class Inbox:
         self._last.clear()
         settler.positions.revoked_all()
         settler.lose_all(settler.held)
+        self.tell()
 
     def _put(self, event: HeldRecords | QuorumqError) -> None:
         self._waiting.append(event)

@@ -191,6 +191,19 @@ def calling(method: Callable[Concatenate[A, P], R]) -> Callable[Concatenate[Bloc
     return call
 
 
+def overridable(
+    method: Callable[Concatenate[A, P], R],
+) -> Callable[Concatenate[Blocking[A], P], R]:
+    """Like `calling`, for a method that a subclass may override."""
+
+    @wraps(method)
+    def call(self: Blocking[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        bound: Callable[P, R] = getattr(self._there, method.__name__)
+        return self._own_thread().call(bound, *args, **kwargs)
+
+    return call
+
+
 def making(
     method: Callable[Concatenate[A, P], B], kind: Callable[[B, LoopThread], W]
 ) -> Callable[Concatenate[Blocking[A], P], W]:

@@ -29,6 +29,7 @@ from quorumq.errors import QuorumqError
 from quorumq.producer import Producer
 from quorumq.pulling import PulledRecord
 from quorumq.records import Header, Headers, HeaderValue, Record, RecordOptions, header_pairs
+from quorumq.transaction import Transaction
 
 __all__ = ["context_of"]
 
@@ -56,6 +57,20 @@ class MessagingSpans:
 
     def producer(self, connection: Connection, topic: str, **options: Any) -> Producer:
         return _TracedProducer(self, connection, topic, **options)
+
+    def transaction(self, *arguments: Any, **options: Any) -> Transaction:
+        return _TracedTransaction(self, *arguments, **options)
+
+    def start_send(self, destination: str, headers: Headers) -> tuple[trace.Span, _HeaderPairs]:
+        """Returns the span of a record, and its headers with the trace context."""
+        headers = header_pairs(headers)
+        given = _text_headers(headers)
+        links = _links(propagate.extract(given, context.Context())) if given else []
+        has_context = bool(links) or "traceparent" in given
+        # Only the span whose context travels with the record is a PRODUCER span.
+        kind = trace.SpanKind.CLIENT if has_context else trace.SpanKind.PRODUCER
+        span = self.start("send", destination, kind, {}, links=links)
+        return span, headers if has_context else _with_context(headers, given, span)
 
     def held_records(self, subscription: str) -> Callable[[RecordSettler, int, int], HeldRecords]:
         """Returns what a consumer of this subscription calls instead of HeldRecords."""
@@ -136,18 +151,12 @@ class _TracedProducer(Producer):
         dedup_id: str | None = None,
         options: RecordOptions | None = None,
     ) -> RecordFuture:
-        headers = header_pairs(headers)
-        given = _text_headers(headers)
-        links = _links(propagate.extract(given, context.Context())) if given else []
-        has_context = bool(links) or "traceparent" in given
-        # Only the span whose context travels with the record is a PRODUCER span.
-        kind = trace.SpanKind.CLIENT if has_context else trace.SpanKind.PRODUCER
-        span = self._spans.start("send", self.topic, kind, {}, links=links)
+        span, headers = self._spans.start_send(self.topic, headers)
         try:
             future = super().send(
                 value,
                 key=key,
-                headers=headers if has_context else _with_context(headers, given, span),
+                headers=headers,
                 partition=partition,
                 timestamp_ms=timestamp_ms,
                 dedup_id=dedup_id,
@@ -174,6 +183,49 @@ def _end_send(span: trace.Span, future: RecordFuture) -> None:
     except Exception:
         # The batch's other waiters must be woken even if a span processor is broken.
         _log.exception("ending a span failed")
+
+
+class _TracedTransaction(Transaction):
+    """Gives each record a span that lasts until the transaction has an outcome."""
+
+    def __init__(self, spans: MessagingSpans, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._spans = spans
+        self._open_spans: list[trace.Span] = []
+
+    def send(
+        self, topic: str, value: bytes | None, *, headers: Headers = (), **options: Any
+    ) -> None:
+        self._trace(topic, headers, partial(super().send, topic, value, **options))
+
+    def publish(
+        self, exchange: str, value: bytes | None, *, headers: Headers = (), **options: Any
+    ) -> None:
+        destination = exchange or options.get("routing_key", "")
+        self._trace(destination, headers, partial(super().publish, exchange, value, **options))
+
+    def _trace(self, destination: str, headers: Headers, send: Callable[..., None]) -> None:
+        span, headers = self._spans.start_send(destination, headers)
+        try:
+            send(headers=headers)
+        except Exception as error:
+            _record_failure(span, error)
+            span.end()
+            raise
+        if span.is_recording():
+            self._open_spans.append(span)
+
+    def _report_outcome(self, error: QuorumqError | None) -> None:
+        spans, self._open_spans = self._open_spans, []
+        try:
+            for span in spans:
+                if self.id:
+                    span.set_attribute("messaging.quorumq.transaction.id", self.id)
+                if error is not None:
+                    _record_failure(span, error)
+                span.end()
+        except Exception:
+            _log.exception("ending a span failed")
 
 
 class _TracedRecords(HeldRecords):

@@ -20,10 +20,9 @@ from quorumq.arguments import (
     Duration,
     check_name,
     seconds,
-    wrong_type,
 )
 from quorumq.batching import RECORDS_MAX, Batch, RecordFuture
-from quorumq.checking import check_record_types, checked_record
+from quorumq.checking import as_bytes, check_record_types, checked_record
 from quorumq.connection import Connection, TopicRoute
 from quorumq.delivery import Delivery
 from quorumq.errors import ACCESS_ERRORS, BufferFull, Closed, ProducerFailed, QuorumqError
@@ -417,11 +416,11 @@ class Producer:
         options: RecordOptions | None,
     ) -> RecordFuture:
         """A record with more than key and value, or with other kinds of bytes."""
-        key = _as_bytes("key", key)
+        key = as_bytes("key", key)
         try:
             record = checked_record(
                 key=key,
-                value=_as_bytes("value", value),
+                value=as_bytes("value", value),
                 headers=headers,
                 timestamp_ms=timestamp_ms,
                 dedup_id=dedup_id,
@@ -504,12 +503,3 @@ class Producer:
     def _tell_room(self) -> None:
         self._room.set()
         self._room.clear()
-
-
-def _as_bytes(name: str, given: bytes | None) -> bytes | None:
-    """Only bytes can be kept until they are sent without a copy."""
-    if given is None or type(given) is bytes:
-        return given
-    if isinstance(given, bytes | bytearray | memoryview):
-        return bytes(given)
-    raise wrong_type(name, "bytes or None", given)

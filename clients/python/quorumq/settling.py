@@ -20,6 +20,7 @@ from typing import NamedTuple
 from quorumq.consumed import (
     ACK,
     ACKED,
+    ENLISTED,
     HELD,
     LOST,
     NOT_HELD,
@@ -31,6 +32,7 @@ from quorumq.consumed import (
     Action,
     ConsumedRecord,
     HeldRecords,
+    RecordHolder,
     cut_reason,
 )
 from quorumq.errors import FeatureNotEnabled, LeaseLost, QuorumqError, from_message
@@ -50,7 +52,9 @@ SLOW_S = 0.2  # without an answer: some partition of the request holds up the ot
 TOLD_AGAIN_S = 0.5  # what a partition could not do just now
 
 _RUNS = ((ACKED, re.compile(rb"\x02+"), ACK), (RELEASED, re.compile(rb"\x03+"), RELEASE))
-_ENDED = bytes(LOST if NOT_HELD < state < SETTLED else state for state in range(256))
+_ENDED = bytes(
+    LOST if NOT_HELD < state < SETTLED or state == ENLISTED else state for state in range(256)
+)
 DONE = (
     messaging_pb2.SETTLEMENT_OUTCOME_SETTLED,
     messaging_pb2.SETTLEMENT_OUTCOME_ALREADY_SETTLED,
@@ -85,6 +89,8 @@ class Settler:
     records the consumer may hold; `lease_ms`: how long it may hold them unless it extends their
     lease, 0 = as long as its session. `on_lost` receives the number of records whose lease a node
     reports as ended, and `lease_ms`."""
+
+    holder: RecordHolder  # Its owner sets this, because each needs the other.
 
     def __init__(
         self,
@@ -225,7 +231,7 @@ class Settler:
         """Others may get its records: what the program says from here on counts no more. What was
         told before may have arrived."""
         self._drop(held)
-        self._ended(held, held.lose())
+        self.ended(held, held.lose())
 
     def give_again(self, record: ConsumedRecord, action: Action) -> None:
         """After a retry's delay. Raises FeatureNotEnabled."""
@@ -236,10 +242,14 @@ class Settler:
         delay_s = RETRY_S if has_failed else 0.0
         if action.retry.HasField("delay_ms"):
             delay_s = action.retry.delay_ms / 1000
-        again = record._replace(
-            delivery_count=record.delivery_count + 1,
-            failed_attempts=record.failed_attempts + has_failed,
-        )
+        if held.states[index] != HELD:  # It was lost while another thread settled it.
+            return
+        at = self.positions.of(held.partition)
+        count, failed = at.count_attempt(record, has_failed)
+        if at.is_transactional:  # No later record could be committed before this one.
+            self.holder.rewind(held.partition, record.offset, delay_s)
+            return
+        again = record._replace(delivery_count=count, failed_attempts=failed)
 
         def give() -> None:
             if held.states[index] == OTHERWISE:  # else the partition was revoked
@@ -256,12 +266,29 @@ class Settler:
             return
         if not result.HasField("error"):
             for held, count in self.positions.committed(result.partition, result.position):
-                self._ended(held, count)
+                self.ended(held, count)
+            if (at := self.positions.of(result.partition)).is_doubted:
+                at.is_doubted = False
+                if (reached := at.reached()) < at.position:
+                    self.holder.rewind(result.partition, reached, 0.0)
         elif result.error.retriable or not result.error.outcome_known:
             loop = asyncio.get_running_loop()
             loop.call_later(TOLD_AGAIN_S, self._commit_again, result.partition)
         else:
             self.lose_all(self.positions.revoked(result.partition))
+
+    def stored(self, partition: int, position: int) -> None:
+        """Applies a position that a transaction has committed. The consumer still sends it on its
+        stream, which frees the window there."""
+        for held, count in self.positions.committed(partition, position):
+            self.ended(held, count)
+        self._wake()
+
+    def ask_position(self, partition: int) -> None:
+        """Repeats the last commit, whose answer has the position that is stored now."""
+        at = self.positions.of(partition)
+        at.is_doubted, at.told = True, -1
+        self._wake()
 
     def _commit_again(self, partition: int) -> None:
         self.positions.tell_again(partition)
@@ -273,7 +300,7 @@ class Settler:
             self._drop(held)
             held.asked_below = held.first_offset + len(held.states)
             held.states = held.states.translate(_ENDED)
-            self._ended(held, held.left)
+            self.ended(held, held.left)
 
     def lose_all(self, lost: Iterable[HeldRecords]) -> None:
         for held in list(lost):
@@ -377,10 +404,10 @@ class Settler:
             elif first >= 0:
                 if outcome not in DONE and told.is_repeated:
                     held.asked_below = max(held.asked_below, last + 1)  # the first time it counted
-                elif outcome not in DONE:
+                elif outcome not in DONE and not held.is_transactional:  # An abort ends leases.
                     self._on_lost(last + 1 - first, self.lease_ms)
                 held.set_states(first, last, SETTLED if outcome in DONE else LOST)
-                self._ended(held, last + 1 - first)
+                self.ended(held, last + 1 - first)
             elif outcome == messaging_pb2.SETTLEMENT_OUTCOME_LEASE_TOO_LONG:
                 continue  # the records are still held, until their former deadline
             elif outcome not in DONE and part.action.ranges:
@@ -395,7 +422,7 @@ class Settler:
         if held.states[offset - held.first_offset] == HELD:
             self._on_lost(1, self.lease_ms)
             held.set_states(offset, offset, LOST)
-            self._ended(held, 1)
+            self.ended(held, 1)
 
     def _not_done(self, part: _Part, error: QuorumqError) -> None:
         """Say it again later, or, if it can not be done at all, that processing failed."""
@@ -406,7 +433,7 @@ class Settler:
         if is_final:
             if action.HasField("retry"):
                 held.set_states(first, last, LOST)
-                self._ended(held, last + 1 - first)
+                self.ended(held, last + 1 - first)
                 return
             action = Action(retry=messaging_pb2.Retry(reason=cut_reason(str(error))))
         wait_s = TOLD_AGAIN_S if error.retry_after_ms is None else error.retry_after_ms / 1000
@@ -422,7 +449,7 @@ class Settler:
             held.is_waiting = True
             self._waiting.append(held)
 
-    def _ended(self, held: HeldRecords, count: int) -> None:
+    def ended(self, held: HeldRecords, count: int) -> None:
         """So many of its records are SETTLED or LOST now."""
         held.left -= count
         if not held.left:

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from quorumq.consumed import HeldRecords
+from quorumq.consumed import ConsumedRecord, HeldRecords
 from quorumq.v1 import messaging_pb2
 from quorumq.v1.columns_pb2 import OpaqueDelivery
 from quorumq.v1.messaging_pb2 import CommitPosition, ConsumeRequest
@@ -22,7 +22,12 @@ PartitionListener = Callable[[int], object]
 class AssignedPartition:
     """`next_offset`: all below it has arrived. `position`: all below it is committed. `told`: the
     position that was told last on this stream, `asked` the highest on any. `is_back`: the node at
-    the other end knows whose it is. `held`: what is not committed, in order."""
+    the other end knows whose it is. `held`: what is not committed, in order.
+
+    `is_transactional`: a transaction has enlisted one of its records, so retries rewind it.
+    `attempts`: by offset, the next delivery_count and failed_attempts of a record that was given
+    back. `paused`: the deliveries that wait for `resume_at` after it was rewound. `is_doubted`: the
+    stored position may be ahead of the consumer's."""
 
     generation: int
     next_offset: int
@@ -31,6 +36,16 @@ class AssignedPartition:
     asked: int = 0
     is_back: bool = True
     held: deque[HeldRecords] = field(default_factory=deque)
+    is_transactional: bool = False
+    attempts: dict[int, tuple[int, int]] = field(default_factory=dict)
+    paused: list[HeldRecords] | None = None
+    resume_at: float = 0.0
+    is_doubted: bool = False
+
+    def count_attempt(self, record: ConsumedRecord, has_failed: bool) -> tuple[int, int]:
+        counts = record.delivery_count + 1, record.failed_attempts + has_failed
+        self.attempts[record.offset] = counts
+        return counts
 
     def reached(self) -> int:
         """The position that can be committed."""
@@ -59,6 +74,10 @@ class StreamPositions:
     def is_told(self) -> bool:
         """All that can be committed was told on this stream."""
         return all(at.reached() <= at.told for at in self._assigned.values())
+
+    def of(self, partition: int) -> AssignedPartition:
+        """Returns a partition of which the program holds a record."""
+        return self._assigned[partition]
 
     def begin_stream(self) -> None:
         self._unanswered.clear()
@@ -128,6 +147,8 @@ class StreamPositions:
         if at is None:
             return
         at.position = max(at.position, position)
+        if at.attempts:
+            at.attempts = {key: counts for key, counts in at.attempts.items() if key >= position}
         for held in list(at.held):
             yield held, held.commit(at.position)
             if not held.left:

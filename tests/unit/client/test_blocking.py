@@ -23,6 +23,7 @@ from quorumq.blocking import (
     BlockingProducer,
     BlockingReader,
     BlockingRouting,
+    BlockingTransaction,
 )
 from quorumq.loop_thread import LoopThread
 from quorumq.testing import MemoryBroker
@@ -62,6 +63,7 @@ def test_every_call_is_there() -> None:
         (BlockingProducer, quorumq.Producer),
         (BlockingReader, quorumq.Reader),
         (BlockingConsumer, quorumq.Consumer),
+        (BlockingTransaction, quorumq.Transaction),
     ):
         for name, call in vars(there).items():
             is_call = inspect.isfunction(call) or isinstance(call, property)
@@ -366,3 +368,43 @@ def test_buffered_records_expire_by_the_clock_of_the_broker(
             for record in consumer:
                 handle(record)
     assert handled == [(0, 1), (2, 1)]
+
+
+def test_handlers_in_threads_commit_each_record_once(client: BlockingClient) -> None:
+    client.admin.create_topic("out")
+    produce(client, 20)
+    committed = itertools.count(1)
+
+    def handle(record: quorumq.ConsumedRecord) -> None:
+        with client.transaction() as tx:
+            tx.ack(record)
+            tx.send("out", record.value)
+            if record.delivery_count == 1 and record.offset % 3 == 0:
+                raise KeyError
+        if next(committed) == 20:
+            consumer.stop()
+
+    with client.consumer("t", "q") as consumer:
+        consumer.run(handle, concurrency=3, on_error=lambda *_: None)
+    stored = [int(record.value or b"") for record in client.reader("out", follow=False)]
+    assert sorted(stored) == list(range(20))
+
+
+def test_an_abort_replaces_the_stream_records_that_were_fetched(client: BlockingClient) -> None:
+    client.admin.create_subscription("t", "s", kind="stream")
+    with client.producer("t", linger_ms=60_000) as producer:
+        for _ in range(3):
+            producer.send(b"x", partition=0)
+    with client.consumer("t", "s") as consumer:
+        records = iter(consumer)
+        with client.transaction() as tx:
+            tx.ack(next(records))
+            tx.abort()
+        assert [record.offset for record in itertools.islice(records, 3)] == [0, 1, 2]
+
+
+def test_a_transaction_does_not_pass_for_committed_after_close(client: BlockingClient) -> None:
+    tx = client.transaction().start()
+    tx.send("t", b"never")
+    with pytest.raises(errors.Closed), tx:
+        client.close()

@@ -14,6 +14,7 @@ from quorumq.testing.in_process import InProcessCall, InProcessNetwork
 from quorumq.testing.operating import MemoryOperating
 from quorumq.testing.subscriptions import MemorySubscriptions
 from quorumq.testing.tables import BrokerRefusal, MemoryClock, ProducerTable, status_of
+from quorumq.testing.transactions import MemoryTransactions
 from quorumq.v1 import messaging_pb2 as pb
 from quorumq.v1 import security_pb2
 
@@ -34,10 +35,11 @@ async def _refuse_security(_request: object, _call: object) -> NoReturn:
 
 
 class MemoryBroker:
-    """It serves producers, readers, consumers of both kinds of subscriptions, and these calls of
-    `Client.admin`: `create_topic`, `delete_topic`, `metadata`, `list_offsets`, `commit`,
-    `positions`, `create_subscription`, `describe_subscription`, `list_subscriptions`, `seek`,
-    `purge`, `cancel_records`, `list_sessions` and `list_leases`.
+    """It serves producers, readers, consumers of both kinds of subscriptions, transactions, and
+    these calls of `Client.admin`: `create_topic`, `delete_topic`, `metadata`, `list_offsets`,
+    `commit`, `positions`, `create_subscription`, `describe_subscription`, `list_subscriptions`,
+    `seek`, `purge`, `cancel_records`, `list_sessions`, `list_leases`, `list_transactions`,
+    `describe_transaction` and `abort_transaction`.
 
     It refuses all else with FeatureNotEnabled, including compaction and adding partitions. Of the
     settings of a queue these are `filter`, which only the package of the nodes can evaluate,
@@ -60,6 +62,7 @@ class MemoryBroker:
             *subscriptions.answers,
             *MemoryConsuming(self._clock, subscriptions).answers,
             *MemoryOperating(self._clock, subscriptions).answers,
+            *MemoryTransactions(self._clock, self._catalog, subscriptions).answers,
         ]
         by_path = {answer.method.path: answer for answer in answers}
         self._network = InProcessNetwork()

@@ -148,6 +148,12 @@ class MemoryQueue(MemorySubscription):
         self._clock.tell()
         return results
 
+    def holds(self, settlement: pb.Settlement) -> bool:
+        """Returns whether all of the ranges are still held under the lease."""
+        rows = one_of(self._backlogs, settlement.partition).rows
+        offsets = (at for run in settlement.ranges for at in range(run.first, run.last + 1))
+        return all(at in rows and rows[at].lease_id == settlement.lease_id for at in offsets)
+
     def _settle(
         self, settlement: pb.Settlement, run: pb.OffsetRange | None
     ) -> pb.SettlementOutcome:

@@ -74,6 +74,17 @@ class MemoryStream(MemorySubscription):
         self._clock.tell()
         return pb.CommitResult(partition=wanted.partition, position=at.position)
 
+    def check_for_transaction(self, wanted: pb.CommitPosition) -> None:
+        """Raises BrokerRefusal, also for a late position that a plain commit would ignore."""
+        at = one_of(self._shared, wanted.partition)
+        is_stale = wanted.generation != at.generation or wanted.position <= at.position
+        if wanted.HasField("generation") and is_stale:
+            message = f"partition {wanted.partition} has another owner or a later position"
+            raise BrokerRefusal("STALE_GENERATION", message)
+        if wanted.position > (end := len(self.partitions[wanted.partition].rows)):
+            message = f"position {wanted.position} is beyond the next offset, {end}"
+            raise BrokerRefusal("OFFSET_OUT_OF_RANGE", message)
+
     def position(self, partition: int) -> pb.PartitionPosition:
         at = one_of(self._shared, partition)
         return pb.PartitionPosition(

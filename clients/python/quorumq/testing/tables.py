@@ -111,7 +111,7 @@ class MemoryPartition:
 
     def produce(self, request: pb.ProduceRequest, now_ms: int) -> pb.ProduceResponse:
         """What the client library sends: sequences without gaps, or dedup ids."""
-        records, response = _records(request.batch), pb.ProduceResponse(partition=self.number)
+        records, response = records_in(request.batch), pb.ProduceResponse(partition=self.number)
         response.record_count, response.append_time_ms = len(records), now_ms
         if records[0].dedup_id:
             response.results.extend(self._produce_once(record, now_ms) for record in records)
@@ -182,7 +182,7 @@ class MemoryTopic(NamedTuple):
     partitions: Sequence[MemoryPartition]
 
 
-def _records(batch: records_pb2.RecordBatch) -> Sequence[records_pb2.Record]:
+def records_in(batch: records_pb2.RecordBatch) -> Sequence[records_pb2.Record]:
     if not batch.HasField("compressed"):
         return batch.records.records
     plain = decompressed(batch.compressed, uncompressed_bytes=batch.uncompressed_bytes)
