@@ -15,7 +15,6 @@ from functools import partial
 from itertools import takewhile
 from typing import NamedTuple
 
-from cluster import features
 from cluster.api import Leadership
 from cluster.interfaces import CorruptEntry, CorruptRow
 from cluster.tasks import TaskGroup
@@ -160,19 +159,18 @@ class FetchService:
         queries = [
             admin.OffsetQuery(start=pb.StartPosition(earliest=pb.Earliest())),
             admin.OffsetQuery(),
+            admin.OffsetQuery(include_uncommitted=True),
         ]
-        if self._router.catalog.counters.machine_version >= features.TRANSACTIONS:
-            queries.append(admin.OffsetQuery(include_uncommitted=True))
         leadership = self._router.leadership(one.group_id)
         try:
-            first, *ends = await self._offsets.of_partition(
+            first, stable, end = await self._offsets.of_partition(
                 one.group_id, queries, pb.TIME_BY_APPENDED, deadline
             )
         except RequestRefused as refused:
             one.refused = refused
             return
         one.first_offset = first.offset
-        one.stable_offset, one.end_offset = ends[0].offset, ends[-1].offset
+        one.stable_offset, one.end_offset = stable.offset, end.offset
         if len(self._confirmed) >= _CONFIRMATIONS_MAX:
             self._confirmed.clear()
         expires_at = asyncio.get_running_loop().time() + CONFIRMED_S

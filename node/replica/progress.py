@@ -41,11 +41,12 @@ def consumers_of(queue: Queue) -> int:
 def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartition:
     machine = local.store.machine
     now_ms = local.store.stamp().wall_time_ms if local.store.leader_term else machine.wall_time_ms
-    oldest = local.store.find(queue.settled.floor)
+    floor = queue.settled.floor
+    oldest = local.store.find(floor) if floor < machine.stable_offset else None
     return pb.SubscriptionPartition(
         partition=local.partition,
-        ack_floor=queue.settled.floor,
-        backlog_records=queue.backlog_records(machine.next_offset),
+        ack_floor=floor,
+        backlog_records=queue.backlog_records(machine.stable_offset),
         leased_records=queue.leased_records,
         delayed_records=queue.delayed_records,
         dead_lettering_records=queue.dead_letter_records,

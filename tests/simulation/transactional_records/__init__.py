@@ -1,0 +1,1 @@
+"""Tests how readers, queues and maintenance treat the records of transactions."""
