@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 import pytest
 
 from cluster import features
 from node.consume.queue.scheduling.lease_ahead import TICK_S
+from quorumq.fetching import Responses
 from quorumq.v1 import messaging_pb2 as pb
 from tests.conformance.delivery_backends import ClusterBackend
 from tests.simulation.cluster import SimCluster
@@ -228,3 +230,38 @@ def test_fast_workers_do_each_job_once_while_connections_and_nodes_fail(seed: in
         await asyncio.wait([troubling])
 
     play(scenario, seed=seed, partitions=partitions)
+
+
+def test_workers_at_a_moderate_rate_share_entries_and_need_one_message_per_job(monkeypatch) -> None:
+    counts: Counter[str] = Counter()
+    receive = Responses.next
+
+    def counted(responses: Responses):
+        counts["messages"] += 1
+        return receive(responses)
+
+    monkeypatch.setattr(Responses, "next", counted)
+
+    async def work(cluster: SimCluster) -> None:
+        client = await ClusterBackend(cluster).connect()
+        async with client, client.consumer("t", "q", window_records=1) as consumer:
+            for _ in range(90):
+                job = await anext(consumer)
+                await asyncio.sleep(cluster.random.uniform(0.008, 0.018))
+                job.ack()
+                counts["jobs"] += 1
+
+    async def scenario(cluster: SimCluster) -> None:
+        await fill(cluster, 1_000)
+        group = cluster.leader(group_of(cluster)).group
+        workers = asyncio.gather(*(work(cluster) for _ in range(8)))
+        await asyncio.sleep(0.5)
+        counts.clear()
+        index = group.last_index
+        await asyncio.sleep(0.5)
+        assert group.last_index - index < 0.125 * counts["jobs"], counts
+        assert counts["messages"] < 1.2 * counts["jobs"]
+        await workers
+        assert queue_of(cluster).acknowledged_records == 8 * 90
+
+    play(scenario, nodes=1)
