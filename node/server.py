@@ -41,7 +41,7 @@ from cluster.interfaces import (
 from cluster.peer_server import PeerServer
 from cluster.tasks import TaskGroup
 from cluster.transport import TcpTransport
-from node import startup
+from node import huge_pages, startup
 from node.auth.options import SecurityOptions
 from node.broker import Broker, BrokerOptions
 from node.config import NodeConfig
@@ -504,7 +504,9 @@ async def _run_until(node: Node, signalled: asyncio.Event) -> BaseException | No
             await asyncio.wait([starting, *ends], return_when=asyncio.FIRST_COMPLETED)
             if starting.done() and not starting.exception():
                 collector.spare()
+                collapsing = tasks.start(huge_pages.collapse_when_busy(), name="huge pages")
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+                collapsing.cancel()
             starting.cancel()
         finally:
             error = node.failure.result() if node.failure.done() else None

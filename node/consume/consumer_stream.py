@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from node.consume.deferred_answers import DeferredAnswers
 from node.metadata.partition_router import no_partition
 from node.metadata.topics.model import Subscription, Topic
 from node.rpc.call import Call, Send
@@ -78,11 +79,16 @@ class ConsumerStream:
         self._woken = asyncio.Event()
         self._written = asyncio.Event()
         self._is_silent = True
+        self.answers = DeferredAnswers(self._send_settled)
 
     @property
     def call(self) -> Call:
         assert self._call is not None, "a shared session has no caller"
         return self._call
+
+    @property
+    def attaches_settled(self) -> bool:
+        return self._attach_within_bytes > 0
 
     def send(self, **event: Any) -> None:
         response = wire.ConsumeResponse(**event)
@@ -96,7 +102,7 @@ class ConsumerStream:
         self._out.append(response)
         self._woken.set()
 
-    def send_settled(self, settled: pb.Settled) -> None:
+    def _send_settled(self, settled: pb.Settled) -> None:
         last = self._out[-1] if self._merges_settled and self._out else None
         if (
             last is not None
@@ -151,16 +157,19 @@ class ConsumerStream:
 
     def refuse(self, refused: RequestRefused) -> None:
         """Ends the stream with the first such error, after the buffered responses."""
+        self.answers.stop()
         if not self._is_closing:
             self._refused = self._refused or refused
             self._woken.set()
 
     def close(self) -> None:
         """Ignores further errors, because the consumer is closing its session."""
+        self.answers.stop()
         self._is_closing = True
 
     def end(self) -> None:
         """Ends the stream without an error, after the buffered responses."""
+        self.answers.stop()
         self._has_ended = True
         self._woken.set()
 

@@ -14,29 +14,34 @@ _ACKS_PER_TICK_MIN = 2
 ACK_LINGER_S = 0.02
 _UNANSWERED_MAX = 24  # The Python client stops at 32.
 _RETRY_S_MIN, _RETRY_S_MAX = 0.2, 10.0
+_OVERLAP_S = 0.2
 
 
 class AckPipeline:
     """Learns how many unanswered acknowledgements a consumer sends before it waits for an answer.
 
     That is one if the program awaits each result, and otherwise depends on the client library. The
-    guess is tried again ever less often, because a wrong one delays the consumer once.
+    guess is tried again ever less often, because a wrong one delays the consumer once. A pause is
+    not taken for waiting if the consumer has just shown that it allows more.
     """
 
     def __init__(self) -> None:
         self._depth = _UNANSWERED_MAX
         self._acked_at = self._retry_at = 0.0
         self._retry_s = _RETRY_S_MIN
+        self._peak, self._peak_until = 0, 0.0  # the most that were recently unanswered
 
     def has_room(self, unanswered: int, now: float) -> bool:
         """Notes an acknowledgement, and returns whether another is likely to follow unanswered."""
         self._acked_at = now
+        if unanswered >= self._peak or now >= self._peak_until:
+            self._peak, self._peak_until = unanswered, now + _OVERLAP_S
         self._depth = _UNANSWERED_MAX if now >= self._retry_at else max(self._depth, unanswered)
         return unanswered < min(self._depth, _UNANSWERED_MAX)
 
     def lingered(self, unanswered: int, now: float) -> None:
         """Notes that these acknowledgements have waited for as long as they may."""
-        if self._acked_at > now - ACK_LINGER_S / 2:
+        if self._acked_at > now - ACK_LINGER_S / 2 or unanswered < self._peak:
             self._retry_s = _RETRY_S_MIN
         else:
             self._depth, self._retry_at = unanswered, now + self._retry_s

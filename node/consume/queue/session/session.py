@@ -266,6 +266,10 @@ class ConsumeSession:
         self._settles[number] = settle
         attached = self._window.credits
         is_ack = not delay_s and all(one.HasField("ack") for one in settle.settlements)
+        if is_ack and self._window.records == 1 and self._stream.attaches_settled:
+            self._stream.answers.acknowledged(has_unanswered=len(self._settles) > 1)
+        else:
+            self._stream.answers.interrupt()
         if not is_ack or not all(
             len(rounds) == 1 and partition in attached and attached[partition].state.is_pooled
             for partition, rounds in plan.rounds.items()
@@ -301,7 +305,7 @@ class ConsumeSession:
 
     def _settled(self, number: int, plan: SettlementPlan) -> None:
         settle_id = self._settles.pop(number).settle_id
-        self._stream.send_settled(pb.Settled(settle_id=settle_id, results=plan.results))
+        self._stream.answers.add(pb.Settled(settle_id=settle_id, results=plan.results))
         self._answered.set()
 
     async def _close(self) -> None:
@@ -470,6 +474,7 @@ class ConsumeSession:
         match kind:
             case "delivery":
                 served.lease_id = event.lease_id
+                self._stream.answers.before_delivery()
                 self._stream.send(delivery=event)
                 await self._stream.until_deliveries_drain()
             case "state":

@@ -1,0 +1,85 @@
+"""Lets the answer to an acknowledgement wait for the consumer's next delivery."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable
+
+from quorumq.v1 import messaging_pb2 as pb
+
+DEFER_S = 0.03
+_DEFERRED_MAX = 3  # A larger group of answers is worth a message of its own.
+_OVERLAP_S = 1.0
+_PAUSE_S = 2.0
+
+
+class DeferredAnswers:
+    """Saves a message per job for a consumer that is served from a reserve.
+
+    Such a consumer receives its next record before its acknowledgement is durable. The answer then
+    waits for a later delivery, provided that the consumer has a job in hand and has recently sent
+    an acknowledgement before the previous one was answered. If it falls silent instead, it may be
+    waiting for the answer, so nothing is deferred for a while.
+    """
+
+    def __init__(self, send: Callable[[pb.Settled], None]) -> None:
+        self._send = send
+        self._answers: deque[tuple[float, pb.Settled]] = deque()  # with the time of arrival
+        self._has_job = False
+        self._delivered_at = self._overlaps_until = self._paused_until = -math.inf
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def acknowledged(self, *, has_unanswered: bool) -> None:
+        """Notes that the consumer has acknowledged the only record that its window allows."""
+        self._has_job = False
+        if has_unanswered or self._answers:
+            self._overlaps_until = self._loop.time() + _OVERLAP_S
+
+    def add(self, settled: pb.Settled) -> None:
+        """Sends the answer now or later, but never before an earlier one."""
+        now = self._loop.time()
+        may_wait = self._has_job and self._paused_until <= now < self._overlaps_until
+        if may_wait and len(self._answers) < _DEFERRED_MAX:
+            self._answers.append((now, settled))
+            if self._timer is None:
+                self._timer = self._loop.call_later(DEFER_S, self._expire, now)
+        else:
+            self._send_all()
+            self._send(settled)
+
+    def before_delivery(self) -> None:
+        """Sends the oldest answer, because a delivery can carry one."""
+        self._has_job, self._delivered_at = True, self._loop.time()
+        if self._answers:
+            self._send(self._answers.popleft()[1])
+
+    def interrupt(self) -> None:
+        """Sends all answers, and defers none until acknowledgements overlap again."""
+        self._overlaps_until = -math.inf
+        self._send_all()
+
+    def stop(self) -> None:
+        """Sends all answers, and never defers another."""
+        self._paused_until = math.inf
+        self._send_all()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _send_all(self) -> None:
+        while self._answers:
+            self._send(self._answers.popleft()[1])
+
+    def _expire(self, arrived_at: float) -> None:
+        self._timer = None
+        if not self._answers:
+            return
+        oldest_at = self._answers[0][0]
+        if oldest_at > arrived_at:
+            self._timer = self._loop.call_at(oldest_at + DEFER_S, self._expire, oldest_at)
+            return
+        if self._delivered_at <= oldest_at:
+            self._paused_until = self._loop.time() + _PAUSE_S
+        self._send_all()
