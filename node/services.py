@@ -73,6 +73,7 @@ from node.rpc.call import Deadline, Handler
 from node.rpc.peer_channel import NodeChannels, SharedChannels
 from node.storage.disk_watch import DiskRoom
 from node.storage.spill_files import SpillFiles
+from node.transactions.service import TransactionService
 from quorumq.channel import Method
 
 
@@ -146,6 +147,7 @@ class Services:
         )
         admin = self._admin(cluster, router, access, disk, counters, options)
         self._connect_queues(cluster, router, counters, admin, spill_files)
+        self._transactions = self._new_transactions(cluster, router, admin, counters)
         self.api = self._api(cluster, router, access, disk, counters, admin, options.security)
 
     def _connect_queues(
@@ -168,7 +170,7 @@ class Services:
             spread=barrier.spread,
             spill_files=spill_files,
         )
-        refused = RefusedCopies(cluster, router.catalog, counters)
+        self._refused_copies = refused = RefusedCopies(cluster, router.catalog, counters)
         self._routing = RoutingCore(
             cluster,
             router,
@@ -200,6 +202,21 @@ class Services:
         )
         inspector = TransientInspector(cluster, router, transient)
         self._queues = NamedQueues(router.catalog, replicated, transient, inspector, refused)
+
+    def _new_transactions(
+        self, cluster: Cluster, router: PartitionRouter, admin: AdminService, counters: NodeCounters
+    ) -> TransactionService:
+        return TransactionService(
+            cluster,
+            router,
+            plan_topic=admin.topics.create_command,
+            produce=self._producing,
+            positions=self._consuming.positions,
+            copies=self._routing.copies,
+            refused=self._refused_copies,
+            counters=counters,
+            tasks=self._tasks,
+        )
 
     def _new_publisher(
         self, cluster: Cluster, router: PartitionRouter, options: ServiceOptions
@@ -267,6 +284,7 @@ class Services:
             groups=GroupApi(
                 GroupCoordinator(cluster, router, access, self._objects, self._tasks), admission
             ),
+            transactions=self._transactions,
             connections=ConnectionApi(self._connections(cluster, router, admin), admission),
             admission=admission,
             logins=logins,
@@ -363,7 +381,8 @@ class Services:
         """Take nothing in any more, answer what was, for at most `grace_s`, and end."""
         self.draining.set()
         deadline = Deadline(grace_s)
-        await self._transient.stop(within_s=grace_s)
+        await self._transactions.steps.stop(within_s=grace_s)
+        await self._transient.stop(within_s=deadline.left_s())
         await self._publisher.stop(within_s=deadline.left_s())
         await self._producing.stop(within_s=deadline.left_s())
         await self._links.close()

@@ -210,7 +210,7 @@ class AdminOperations:
         deadline = Deadline.of(call)
         check_within("from_node_id", request.from_node_id, 1, NODE_ID_MAX)
         check_within("to_node_id", request.to_node_id, 1, NODE_ID_MAX)
-        topic = await self._access.topic(request.topic, None, deadline)
+        topic = await self._access.replicated_topic(request.topic, None, deadline)
         self._router.group_id(topic, request.partition)
         for node_id in (request.from_node_id, request.to_node_id):
             self._member(node_id)
@@ -313,7 +313,7 @@ class AdminOperations:
             if not await self._access.fresh(deadline):
                 text = "the controller has no leader, and knows who was removed: recover it first"
                 raise RequestRefused("OPERATION_CONFLICT", text)
-            topic = await self._access.topic(request.topic, None, deadline)
+            topic = await self._access.replicated_topic(request.topic, None, deadline)
             group_id = self._router.group_id(topic, request.partition)
         elif request.partition:
             raise RequestRefused("PARTITION_NOT_FOUND", "the controller has partition 0 only")

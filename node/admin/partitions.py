@@ -47,7 +47,7 @@ class AdminPartitions:
     ) -> pb.DescribeTopicResponse:
         deadline = Deadline.of(call)
         topic_id = request.topic_id if request.HasField("topic_id") else None
-        topic = await self._access.topic(request.name, topic_id, deadline)
+        topic = await self._access.replicated_topic(request.name, topic_id, deadline)
         within = Deadline(min(DESCRIBE_S, deadline.left_s()))
         nothing = pb.DescribeTopicRequest()
         chosen = chosen_partitions(topic, request.partitions)

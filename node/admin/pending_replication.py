@@ -63,7 +63,7 @@ class PendingReplication:
             return []
         return [
             topic
-            for topic in catalog.topics()
+            for topic in catalog.topics(with_internal=True)
             if may_raise_replication(catalog, topic, pending_factor(topic))
         ]
 

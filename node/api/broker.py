@@ -22,9 +22,10 @@ from node.api.producers import ProducerOwnership
 from node.api.publishing import PublishApi, PublisherApi
 from node.api.queues import QueueApi
 from node.api.routing import RoutingApi
-from node.api.rules import AccessRule, denied
+from node.api.rules import AccessRule, Rule, denied
 from node.api.security import SecurityApi
 from node.api.sessions import own_session
+from node.api.transactions import TransactionApi
 from node.auth.logins import LoginStore
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
@@ -35,8 +36,9 @@ from node.produce.producers import ProducerService
 from node.produce.service import ProduceService
 from node.produce.unary import UnaryProduce
 from node.read.service import Evict, ReadService
-from node.rpc.call import Send
+from node.rpc.call import Call, Send
 from node.rpc.errors import bad_request
+from node.transactions.service import TransactionService
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import messaging_pb2 as pb
 
@@ -69,6 +71,7 @@ class BrokerApi:
         routing: RoutingApi,
         consuming: ConsumingApi,
         groups: GroupApi,
+        transactions: TransactionService,
         connections: ConnectionApi,
         admission: Admission,
         logins: LoginStore,
@@ -90,6 +93,7 @@ class BrokerApi:
         self.routing = routing
         self.consuming = consuming
         self.groups = groups
+        self.transactions = TransactionApi(transactions, routing, self._ack_rule, admission, usage)
         self.callers = CallerApi(admission, logins)
         ownership = ProducerOwnership(producers, admission)
         publishing = PublishApi(produce, unary, admission, ownership, usage)
@@ -153,12 +157,16 @@ class BrokerApi:
     async def settle(self, request: pb.AckRequest, context: RequestContext) -> pb.AckResponse:
         """Acknowledges, releases, retries, dead-letters or extends leased records."""
         with AS_REFUSALS, await self._admission.admit("Ack", context) as ticket:
-            is_named = bool(request.topic)
+            rule = _CONSUME if request.topic else _receipt_rule
             await self._consume.resolve_receipts(request, context)
-            await self._admission.authorize(
-                ticket, request, _CONSUME if is_named else _receipt_rule
-            )
+            await self._admission.authorize(ticket, request, rule)
             return await self._consume.ack(request, context)
+
+    async def _ack_rule(self, request: pb.AckRequest, call: Call) -> Rule:
+        """Names the subscription of a request that has only receipts, and returns its rule."""
+        rule = _CONSUME if request.topic else _receipt_rule
+        await self._consume.resolve_receipts(request, call)
+        return rule
 
     async def consume(
         self,

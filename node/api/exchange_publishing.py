@@ -173,6 +173,18 @@ class ExchangePublisher:
             self._sequence, messages, failures, self._deadline().at, done, waits_for_disk=waits
         )
 
+    def check(self, messages: Sequence[RoutedMessage]) -> None:
+        """Applies the checks and charges of `submit` to messages that a transaction stores
+        instead. Raises RequestRefused if any of them would fail."""
+        if any(message.route.topic_ids for message in messages):
+            self._usage.check(self._namespace)
+        if self._context.authorizer is not None:
+            size = sum(len(data) * max(1, len(route.destinations)) for route, data, _ in messages)
+            self._admission.quotas.charge(self._context.principal, Traffic.PRODUCE, size)
+            for message in messages:
+                if (refused := self._reply_denial(message.data)) is not None:
+                    raise refused
+
     async def store(self, messages: Sequence[RoutedMessage]) -> Failures:
         """Does the same for any number of copies, and returns the results."""
         return await answered(messages, self.submit)

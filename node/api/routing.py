@@ -99,9 +99,7 @@ class RoutingApi:
     async def publish(
         self, request: pb.PublishRequest, context: RequestContext
     ) -> pb.PublishResponse:
-        context = replace(context, namespace=forms.namespace_in(request.namespace, context))
-        if context.deadline is None:
-            context.deadline = asyncio.get_running_loop().time() + HOLD_S
+        context = _publishing_context(request, context)
         with AS_REFUSALS, await self._admission.admit("Publish", context) as ticket:
             self._admission.quotas.check(context.principal, Traffic.PRODUCE)
             report = PublishReport(context)
@@ -114,6 +112,17 @@ class RoutingApi:
             failures = await publisher.store(messages)
             results = await self._core.work.run(report.results(messages, failures))
             return pb.PublishResponse(results=results)
+
+    async def route(
+        self, request: pb.PublishRequest, context: RequestContext
+    ) -> list[RoutedMessage]:
+        """Authorizes, routes and charges messages, which the caller stores in a transaction."""
+        context = _publishing_context(request, context)
+        with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
+            publisher = self._new_publisher(ticket)
+            messages = await _routed(publisher, request)
+            publisher.check(messages)
+            return messages
 
     async def _declare(
         self, request: pb.DeclareExchangeRequest, context: RequestContext
@@ -193,6 +202,13 @@ def _declare_rule(
     yield exchange_right(Action.ADMIN, wanted.namespace, wanted.name)
     for name in (*wanted.alternate, *wanted.default_alternate):
         yield forwarding_right(wanted.namespace, name)
+
+
+def _publishing_context(request: pb.PublishRequest, context: RequestContext) -> RequestContext:
+    context = replace(context, namespace=forms.namespace_in(request.namespace, context))
+    if context.deadline is None:
+        context.deadline = asyncio.get_running_loop().time() + HOLD_S
+    return context
 
 
 async def _routed(publisher: ExchangePublisher, request: pb.PublishRequest) -> list[RoutedMessage]:

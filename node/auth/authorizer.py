@@ -44,6 +44,10 @@ class Authorizer:
         """Returns whether an entry on consumer groups allows the action. `key` is escaped."""
         return any(index.groups.allows(action, key) for index in self._indexes_of(principal))
 
+    def is_user_of(self, principal: Principal, namespace: str) -> bool:
+        """Returns whether the principal may produce or consume anything in the namespace."""
+        return any(index.is_user_of(namespace) for index in self._indexes_of(principal))
+
     def rules_of(self, principal: Principal) -> list[AclRule]:
         """Returns the entries of the principal and of its groups."""
         names = (principal.name, *principal.groups)

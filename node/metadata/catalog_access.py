@@ -29,6 +29,7 @@ from node.metadata.topics.apply import subscription_limits
 from node.metadata.topics.model import (
     GROWTHS_MAX,
     TOPICS_MAX,
+    TRANSACTIONS_TOPIC,
     Subscription,
     Topic,
     is_short_name,
@@ -90,6 +91,15 @@ class CatalogAccess:
         full = full_name(name)
         is_fresh = await self.fresh(deadline)
         return found(lambda: self.topic_here(full, topic_id), is_fresh=is_fresh)
+
+    async def replicated_topic(self, name: str, topic_id: str | None, deadline: Deadline) -> Topic:
+        """Works like `topic`, but also finds the internal one, for calls that manage replicas."""
+        if name != TRANSACTIONS_TOPIC:
+            return await self.topic(name, topic_id, deadline)
+        await self.fresh(deadline)
+        if (topic := self.catalog.transactions_topic()) is None:
+            raise RequestRefused("TOPIC_NOT_FOUND", f"the first transaction creates {name}")
+        return topic
 
     def topic_here(self, full: str, topic_id: str | None) -> Topic:
         """Works like `topic`, but takes a full name and reads only the local catalog."""

@@ -195,6 +195,10 @@ class PartitionRouter:
             return None
         return local
 
+    def led(self) -> list[LocalReplica]:
+        """Returns the partitions that are led here and ready to serve."""
+        return self._replicas.led()
+
     def consumed(self) -> list[LocalReplica]:
         """Returns the partitions led here whose consumers or dead letters need periodic work."""
         is_hidden = self.catalog.is_hidden

@@ -96,6 +96,14 @@ class NodeCounters:
         "Records whose dedup_id partition leaders on this node had stored before."
     )
     producers_opened: int = _counter("Producers that were opened through this node.")
+    transactions_begun: int = _counter("Transactions that coordinators on this node began.")
+    transactions_committed: int = _counter("Transactions that coordinators on this node committed.")
+    transactions_aborted: int = _counter(
+        "Transactions that coordinators on this node aborted, for any reason."
+    )
+    transactions_timed_out: int = _counter(
+        "Transactions that coordinators on this node aborted at their timeout."
+    )
     read_records: int = _counter("Records that this node sent to readers.")
     read_bytes: int = _counter("Bytes that this node sent to readers.")
     # See node.partition.queue_rows.QueueCounts.

@@ -52,18 +52,7 @@ class PositionService:
 
     async def commit(self, request: pb.CommitRequest, call: Call) -> pb.CommitResponse:
         deadline = Deadline.of(call)
-        if not 1 <= len(request.positions) <= POSITIONS_MAX:
-            raise bad_request(
-                "positions", f"{len(request.positions)} given, 1 to {POSITIONS_MAX} are allowed"
-            )
-        for number, position in enumerate(request.positions):
-            _check_position(f"positions[{number}]", position)
-        _check_unique("positions", (position.partition for position in request.positions))
-        highest = max(position.partition for position in request.positions)
-        topic, subscription = await self._resolve(request, highest, deadline)
-        # A session's commit names its generation, and a group cannot start while it has one.
-        if not all(position.HasField("generation") for position in request.positions):
-            await refuse_active_group(self._access, topic, subscription)
+        topic, subscription = await self.check_commit(request, deadline)
 
         async def commit(position: pb.CommitPosition) -> pb.CommitResult:
             group_id = self._router.group_id(topic, position.partition)
@@ -86,6 +75,24 @@ class PositionService:
                 for position, answer in zip(request.positions, answers, strict=True)
             ]
         )
+
+    async def check_commit(
+        self, request: pb.CommitRequest, deadline: Deadline
+    ) -> tuple[Topic, Subscription]:
+        """Validates a commit, and returns what it names."""
+        if not 1 <= len(request.positions) <= POSITIONS_MAX:
+            raise bad_request(
+                "positions", f"{len(request.positions)} given, 1 to {POSITIONS_MAX} are allowed"
+            )
+        for number, position in enumerate(request.positions):
+            _check_position(f"positions[{number}]", position)
+        _check_unique("positions", (position.partition for position in request.positions))
+        highest = max(position.partition for position in request.positions)
+        topic, subscription = await self._resolve(request, highest, deadline)
+        # A session's commit names its generation, and a group cannot start while it has one.
+        if not all(position.HasField("generation") for position in request.positions):
+            await refuse_active_group(self._access, topic, subscription)
+        return topic, subscription
 
     async def get_positions(
         self, request: pb.GetPositionsRequest, call: Call

@@ -95,6 +95,8 @@ class BackupExporter:
         response.rows.next_producer_id = catalog.numbers.next_producer_id
         row_type = _ROW_TYPES[request.table]
         (rows,) = (table.rows for table in catalog.tables() if table.row_type is row_type)
+        if row_type is Topic and (internal := catalog.transactions_topic()) is not None:
+            rows = {number: row for number, row in rows.items() if number != internal.number}
         size, after = 0, request.after
         for number in heapq.nsmallest(_CATALOG_PAGE_ROWS, (n for n in rows if n > after)):
             message = CATALOG_CODEC.message_of(rows[number])

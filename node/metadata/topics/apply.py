@@ -47,6 +47,7 @@ from node.metadata.topics.model import (
     SUBSCRIPTIONS_MAX,
     SUBSCRIPTIONS_PER_TOPIC_MAX,
     TOPICS_MAX,
+    TRANSACTIONS_TOPIC,
     DeletedTopic,
     NamedProducer,
     Subscription,
@@ -66,10 +67,15 @@ LONG_SETTINGS = CatalogRefused(
 
 
 def create_topic(tables: SecurityTables, command: CreateTopic) -> CatalogReply:
-    existing = tables.topic_by_name(command.name)
+    is_internal = (
+        command.name == TRANSACTIONS_TOPIC
+        and tables.counters.machine_version >= features.TRANSACTIONS
+    )
+    existing = tables.transactions_topic() if is_internal else tables.topic_by_name(command.name)
     if existing is not None:
         return _existing_topic(existing, command)
-    refused = _refuse_topic(tables, command) or refuse_groups(
+    refused = None if is_internal else _refuse_topic(tables, command)
+    refused = refused or refuse_groups(
         tables,
         partitions=command.partitions,
         replication_factor=command.replication_factor,

@@ -32,6 +32,9 @@ EPOCH_MAX = 2**31 - 1
 SLOTS_PER_PARTITION = 64
 GROWTHS_MAX = 64  # of one topic
 
+# Its partitions coordinate transactions. The name is not valid, so no client can use the topic.
+TRANSACTIONS_TOPIC = "$internal/transactions"
+
 _NAME_PART = r"[A-Za-z0-9._-]{1,200}"
 _TOPIC_NAME = re.compile(f"{_NAME_PART}/{_NAME_PART}")
 _SHORT_NAME = re.compile(_NAME_PART)
@@ -95,6 +98,10 @@ class Topic(GroupOwner):
     is_hidden: bool = False  # that restore is not complete yet
     growths: tuple[TopicGrowth, ...] = ()  # oldest first
     pending_partitions: int = 0  # the count that an unfinished growth will reach
+
+    @property
+    def is_internal(self) -> bool:
+        return self.name == TRANSACTIONS_TOPIC
 
     @property
     def hash_slots(self) -> int:

@@ -27,5 +27,5 @@ def fragile_topics(tables: TopicTables) -> list[Topic]:
     """
     if len(tables.machines()) < 2:
         return []
-    topics = tables.topics()
+    topics = tables.topics(with_internal=True)
     return [topic for topic in topics if topic.replication_factor < _FAULT_TOLERANT_FACTOR_MIN]

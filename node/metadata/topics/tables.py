@@ -10,6 +10,7 @@ from cluster.controller.tables import Tables
 from node.metadata.objects.model import ObjectCounters, StoredObject
 from node.metadata.topics.model import (
     DELETED_TOPICS_MAX,
+    TRANSACTIONS_TOPIC,
     DeletedTopic,
     IdleMark,
     NamedProducer,
@@ -100,7 +101,7 @@ class TopicTables(Tables):
 
     def topic_by_name(self, name: str) -> Topic | None:
         topic = self._topic_by_name.get(name)
-        return None if topic is None or topic.is_hidden else topic
+        return None if topic is None or topic.is_hidden or name == TRANSACTIONS_TOPIC else topic
 
     def hidden_topic(self, name: str) -> Topic | None:
         """Returns the topic that is being restored under this name."""
@@ -115,9 +116,14 @@ class TopicTables(Tables):
     def topic_by_id(self, topic_id: str) -> Topic | None:
         return self._topic_by_id.get(topic_id)
 
-    def topics(self) -> list[Topic]:
+    def transactions_topic(self) -> Topic | None:
+        return self._topic_by_name.get(TRANSACTIONS_TOPIC)
+
+    def topics(self, *, with_internal: bool = False) -> list[Topic]:
         """Returns the visible topics by number, which is their order of creation."""
-        return [topic for topic in self._topics.sorted_rows() if not topic.is_hidden]
+        skipped = None if with_internal else self.transactions_topic()
+        rows = self._topics.sorted_rows()
+        return [topic for topic in rows if not topic.is_hidden and topic is not skipped]
 
     def topics_in(self, namespace: str) -> list[Topic]:
         """Returns the topics of a namespace, in no particular order."""
@@ -202,7 +208,7 @@ class TopicTables(Tables):
 
     @property
     def topic_count(self) -> int:
-        return len(self._topics.rows)
+        return len(self._topics.rows) - (TRANSACTIONS_TOPIC in self._topic_by_name)
 
     @property
     def subscription_count(self) -> int:

@@ -62,6 +62,8 @@ def join(
         if not is_open or not set(wanted) <= set(transaction.participants):
             raise _not_open("the partition was not added to an open transaction")
         return reply(row)
+    if command.join.never_begins and not is_open:
+        raise _not_open("the producer has no open transaction")
     if transaction.state in ENDING:
         return reply(row, WAIT)
     if not is_open:
@@ -77,12 +79,14 @@ def decide(
     commits, raises_epoch = command.decide.commit, command.decide.raises_epoch
     producer, state = command.client.producer, row.transaction.state
     if producer != row.producer or not row.key:
-        is_previous = raises_epoch and producer == row.previous
+        # Flink repeats a commit from a new process, which may use an older protocol.
+        is_previous = producer == row.previous
         if is_previous and row.change in _ENDED.values():
             if row.change != _ENDED[commits]:
                 raise _not_open("the transaction has ended with the other outcome")
             return reply(row)
-        if not is_previous or commits or row.change != own.EPOCH_CHANGE_INTERRUPTED:
+        is_interrupted = is_previous and row.change == own.EPOCH_CHANGE_INTERRUPTED
+        if commits or not (is_interrupted and raises_epoch):
             return _outdated(row, command)
     elif state == OPEN and row.transaction.HasField("client"):
         raise _not_open("the open transaction belongs to a native client")

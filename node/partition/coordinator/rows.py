@@ -12,13 +12,15 @@ from quorumq.v1 import transactions_pb2 as pb
 # All replicas must apply the same limits, so these belong to the machine version.
 ROWS_MAX = 100_000  # of one coordinator
 UNFINISHED_MAX = 2_000  # of one coordinator
+# One principal gets half of each, so that it cannot lock the others out.
+OWN_ROWS_MAX, OWN_UNFINISHED_MAX = ROWS_MAX // 2, UNFINISHED_MAX // 2
 PARTICIPANTS_MAX = 10_000
 TRANSACTION_BYTES_MAX = 1 << 30
 STEPS_MAX = 10_000
 SESSION_IDLE_MS = 600_000
 ID_IDLE_MS = 7 * 86_400_000
 CROWDED_ID_IDLE_MS = 3_600_000
-CROWDED_ROWS = ROWS_MAX * 9 // 10
+CROWDED_ROWS = OWN_ROWS_MAX * 9 // 10
 # Kafka's epochs have 15 bits. The last value is kept for an abort, which cannot wait for a new id.
 EPOCH_MAX = 32_766
 COMMITS_KEPT = 8
@@ -43,7 +45,7 @@ NEEDS_ID = own.COORDINATOR_VERDICT_NEEDS_ID
 
 @dataclass(frozen=True, slots=True)
 class Circumstances:
-    """Holds all that a command may know besides its row."""
+    """Holds all that a command may know besides its row. `own` counts are of its principal."""
 
     log_time_ms: int
     wall_time_ms: int
@@ -51,6 +53,8 @@ class Circumstances:
     free_producer_id: int  # 0 if there is none
     row_count: int
     unfinished_count: int
+    own_row_count: int
+    own_unfinished_count: int
     holds_commits: bool
 
 
@@ -63,11 +67,16 @@ class Refusal(Exception):
 
 
 def session_key(principal: str, session: str) -> str:
-    return f":{principal}:{session}"
+    return f"~{principal}~{session}"  # It sorts after every namespace.
 
 
 def is_session(key: str) -> bool:
-    return key.startswith(":")
+    return key.startswith("~")
+
+
+def transaction_id(producer_id: int, number: int) -> str:
+    """Returns the public name of a transaction, which is empty if it never began."""
+    return f"{producer_id}-{number}" if producer_id else ""
 
 
 def is_idle(row: own.CoordinatorRow, now: Circumstances) -> bool:
@@ -87,16 +96,21 @@ def over_limit(name: str, value: int, text: str) -> Refusal:
 
 
 def create(row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances) -> None:
-    if now.row_count >= ROWS_MAX:
-        text = f"the coordinator has {ROWS_MAX} transactional ids and sessions: reuse them"
-        raise over_limit("transactional_ids_per_coordinator", ROWS_MAX, text)
+    for count, limit in (now.row_count, ROWS_MAX), (now.own_row_count, OWN_ROWS_MAX):
+        if count >= limit:
+            text = f"the coordinator has {limit} transactional ids and sessions: reuse them"
+            raise over_limit("transactional_ids_per_coordinator", limit, text)
     row.key, row.owner = command.key, command.principal
 
 
 def check_room(now: Circumstances) -> None:
-    if now.unfinished_count >= UNFINISHED_MAX:
-        text = f"the coordinator has {UNFINISHED_MAX} open transactions, the maximum"
-        raise over_limit("open_transactions_per_coordinator", UNFINISHED_MAX, text)
+    for count, limit in (
+        (now.unfinished_count, UNFINISHED_MAX),
+        (now.own_unfinished_count, OWN_UNFINISHED_MAX),
+    ):
+        if count >= limit:
+            text = f"the coordinator has {limit} open transactions, the maximum"
+            raise over_limit("open_transactions_per_coordinator", limit, text)
 
 
 def begin(row: own.CoordinatorRow, producer_id: int, timeout_ms: int, now: Circumstances) -> None:
@@ -165,6 +179,7 @@ def finish(row: own.CoordinatorRow, report: own.FinishTransaction) -> None:
         return
     if transaction.is_delegated and report.is_committed:
         transaction.abort_cause, transaction.abort_message = errors.REASON_UNSPECIFIED, ""
+        transaction.steps = 1
         commit(row)
     if transaction.state in ENDING:
         transaction.state = COMMITTED if transaction.state == COMMITTING else ABORTED

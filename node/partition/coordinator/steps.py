@@ -33,6 +33,10 @@ def begin_step(
     if not _is_latest(row, command) and (answer := _begin(row, command, now)) is not None:
         return answer
     transaction = row.transaction
+    if transaction.state in rows.COMMITS and step.step >= transaction.steps:
+        raise Refusal(errors.REASON_TRANSACTION_NOT_OPEN, "an earlier step has committed it")
+    if transaction.state == OPEN and step.commits and step.step < transaction.steps:
+        raise Refusal(errors.REASON_BAD_REQUEST, f"step {step.step} has run without a commit")
     if transaction.state != OPEN or step.step < transaction.steps:
         return _outcome(row)
     if step.step > transaction.steps:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from collections import Counter
 from collections.abc import Iterator
 
 from google.protobuf.message import DecodeError
@@ -49,6 +50,9 @@ class CoordinatorTable:
         self.due_ms: dict[str, int] = {}
         self.row_count = 0
         self._rows = _Rows()
+        self._own_rows: Counter[str] = Counter()
+        self._own_unfinished: Counter[str] = Counter()
+        self._counts: Counter[str] = Counter()  # for metrics; no command depends on them
         self._last_number = 0
         self._free_ids: list[int] = []
         self._holds: dict[int, int] = {}
@@ -61,7 +65,7 @@ class CoordinatorTable:
     def rows_in(self, bucket: int) -> Iterator[own.CoordinatorRow]:
         return map(own.CoordinatorRow.FromString, self._rows.in_bucket(bucket))
 
-    def circumstances(self, log_time_ms: int, wall_time_ms: int) -> Circumstances:
+    def circumstances(self, principal: str, log_time_ms: int, wall_time_ms: int) -> Circumstances:
         return Circumstances(
             log_time_ms,
             wall_time_ms,
@@ -70,6 +74,8 @@ class CoordinatorTable:
             free_producer_id=self._free_ids[-1] if self._free_ids else 0,
             row_count=self.row_count,
             unfinished_count=len(self.due_ms),
+            own_row_count=self._own_rows[principal],
+            own_unfinished_count=self._own_unfinished[principal],
             holds_commits=any(log_time_ms < until_ms for until_ms in self._holds.values()),
         )
 
@@ -79,25 +85,32 @@ class CoordinatorTable:
         """Returns the reply to a command that would change nothing, and otherwise None."""
         if not command.key:
             return None
-        row, reply = self._evaluate(command, self.circumstances(log_time_ms, wall_time_ms))
+        row, reply = self._evaluate(
+            command, self.circumstances(command.principal, log_time_ms, wall_time_ms)
+        )
         return reply if row is None else None
 
     def apply(self, data: bytes, log_time_ms: int, wall_time_ms: int) -> own.CoordinatorReply:
         command = own.CoordinatorCommand.FromString(data)
-        now = self.circumstances(log_time_ms, wall_time_ms)
+        now = self.circumstances(command.principal, log_time_ms, wall_time_ms)
         if command.HasField("hold"):
             return self._hold(command.attempt, command.hold.duration_ms, log_time_ms)
         if command.HasField("expire"):
             for key in command.expire.keys:
                 if (idle := self.row(key)).key and rows.is_idle(idle, now):
                     self._rows.remove(key)
-                    self.row_count -= 1
+                    self._index(idle, -1)
             return own.CoordinatorReply()
         row, reply = self._evaluate(command, now)
         if row is not None:
             row.changed_ms = log_time_ms
             self._store(row)
         return reply
+
+    def take_counts(self) -> Counter[str]:
+        """Returns the events since the last call, by the names of their node counters."""
+        counts, self._counts = self._counts, Counter()
+        return counts
 
     def lost_majority(self) -> None:
         """Aborts the open transactions, because some of their participants may be forgotten."""
@@ -120,13 +133,26 @@ class CoordinatorTable:
 
     def _store(self, row: own.CoordinatorRow) -> None:
         old, new = self.row(row.key), row.transaction
-        self.row_count += not old.key
+        if old.key:
+            self._index(old, -1)
+        self._count(old.transaction, new)
         if new.number > self._last_number:
             self._last_number, self._is_head_changed = new.number, True
         if rows.is_session(row.key):
             self._lend_id(old.transaction, new)
         self._rows.put(row.key, row.SerializeToString())
-        self._index(row)
+        self._index(row, 1)
+
+    def _count(self, old: own.CoordinatedTransaction, new: own.CoordinatedTransaction) -> None:
+        is_new = new.number != old.number
+        self._counts["transactions_begun"] += is_new
+        if is_new and old.state == rows.OPEN:
+            self._counts["transactions_aborted"] += 1
+        if (is_new or rows.is_undecided(old)) and new.state and not rows.is_undecided(new):
+            outcome = "committed" if new.state in rows.COMMITS else "aborted"
+            self._counts[f"transactions_{outcome}"] += 1
+            is_late = new.abort_cause == errors.REASON_TRANSACTION_TIMED_OUT
+            self._counts["transactions_timed_out"] += is_late
 
     def _lend_id(self, old: own.CoordinatedTransaction, new: own.CoordinatedTransaction) -> None:
         """A session holds a producer id only during a transaction, so partitions see few ids."""
@@ -139,12 +165,19 @@ class CoordinatorTable:
             self._free_ids.append(new.producer_id)
         self._is_head_changed = True
 
-    def _index(self, row: own.CoordinatorRow) -> None:
-        transaction = row.transaction
+    def _index(self, row: own.CoordinatorRow, sign: int) -> None:
+        """Adds a row to the derived tables, or removes it if `sign` is -1."""
+        transaction, tallies = row.transaction, [self._own_rows]
+        self.row_count += sign
         if transaction.state in UNFINISHED:
+            tallies.append(self._own_unfinished)
             self.due_ms[row.key] = transaction.deadline_ms if transaction.state == rows.OPEN else 0
-        else:
-            self.due_ms.pop(row.key, None)
+            if sign < 0:
+                del self.due_ms[row.key]
+        for tally in tallies if row.owner else ():
+            tally[row.owner] += sign
+            if not tally[row.owner]:
+                del tally[row.owner]
 
     def _hold(self, holder: int, duration_ms: int, log_time_ms: int) -> own.CoordinatorReply:
         """Ending a hold fails if it has expired, because commits may have passed since."""
@@ -188,8 +221,7 @@ class CoordinatorTable:
         except DecodeError as error:
             raise UnknownFormat(f"segment {name!r} is damaged: {error}") from error
         for row in self.rows_in(int(name.removeprefix(_ROWS), 16)):
-            self.row_count += 1
-            self._index(row)
+            self._index(row, 1)
 
 
 def _dispatch(

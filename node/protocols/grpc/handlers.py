@@ -16,6 +16,7 @@ from node.api.connections import ClientActivity
 from node.api.context import RequestContext
 from node.api.routing import RoutingApi
 from node.api.security import SecurityApi
+from node.api.transactions import TransactionApi
 from node.auth.credentials import Credentials, parse_authorization
 from node.protocols.grpc.ending import end_call
 from node.protocols.grpc.origins import OriginOf
@@ -38,7 +39,7 @@ def unlisted_client(_call: _GrpcContext) -> ClientActivity:
 def grpc_handlers(api: BrokerApi, origin_of: OriginOf, client_of: ClientOf) -> dict[str, Handler]:
     """Returns the handlers of the public services, by method path."""
     table = _messaging(api) + _admin(api.admin) + _routing(api.routing)
-    table += _security(api.security) + _backup(api.backup)
+    table += _security(api.security) + _transactions(api.transactions) + _backup(api.backup)
     context_of = partial(_context, origin_of, client_of)
     return {method.path: _handler(method, function, context_of) for method, function in table}
 
@@ -138,6 +139,16 @@ def _security(security: SecurityApi) -> _Table:
         (methods.LIST_ACLS, security.list_acls),
         (methods.SET_QUOTA, security.set_quota),
         (methods.LIST_QUOTAS, security.list_quotas),
+    ]
+
+
+def _transactions(transactions: TransactionApi) -> _Table:
+    return [
+        (methods.OPEN_TRANSACTIONAL_PRODUCER, transactions.open_transactional_producer),
+        (methods.TRANSACT, transactions.transact),
+        (methods.LIST_TRANSACTIONS, transactions.list_transactions),
+        (methods.DESCRIBE_TRANSACTION, transactions.describe_transaction),
+        (methods.ABORT_TRANSACTION, transactions.abort_transaction),
     ]
 
 

@@ -1,4 +1,4 @@
-"""Exposes every unary RPC of the admin, routing and security services, from their descriptors."""
+"""Exposes every unary RPC of the services other than messaging, from their descriptors."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from node.api.admission import ApiCall
 from node.api.broker import BrokerApi
 from node.protocols.http.exchange import Exchange, JsonEndpoint, JsonReply
 from node.protocols.http.proto_json import AnyDescriptor, fill_message, snake_case, to_json
-from quorumq.v1 import admin_pb2, routing_pb2, security_pb2
+from quorumq.v1 import admin_pb2, routing_pb2, security_pb2, transactions_pb2
 
 # A key is both a path segment and an attribute of BrokerApi.
 _SERVICES = {
     "admin": admin_pb2.DESCRIPTOR.services_by_name["AdminService"],
     "routing": routing_pb2.DESCRIPTOR.services_by_name["RoutingService"],
     "security": security_pb2.DESCRIPTOR.services_by_name["SecurityService"],
+    "transactions": transactions_pb2.DESCRIPTOR.services_by_name["TransactionService"],
 }
 
 

@@ -1,0 +1,1 @@
+"""Atomic transactions: the coordinators, and the execution of steps on any node."""

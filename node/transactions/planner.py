@@ -1,0 +1,197 @@
+"""Resolves the names in a step of a native transaction, and assigns its work to partitions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+
+from cluster.api import RandomSource
+from node.consume.transaction_inputs import acks_by_partition
+from node.metadata.catalog_access import CatalogAccess
+from node.metadata.partition_router import PartitionRouter
+from node.metadata.routing.model import DEFAULT_EXCHANGE
+from node.metadata.topics.model import Topic
+from node.metadata.topics.topic_settings import settings_of
+from node.partition.commands import PositionCommit
+from node.partition.coordinator.rows import TRANSACTION_BYTES_MAX
+from node.queues.refused_copies import RefusedCopies
+from node.read.positions import PositionService
+from node.records.batches import RECORD_OVERHEAD_BYTES, batch_of
+from node.records.delay_header import delayed_copy
+from node.records.ingest import BatchRefused, ingest
+from node.routing.copies import COPY_BYTES, RoutedMessage
+from node.routing.router import Route
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused, bad_request, refused_of
+from node.transactions.work import PlannedBatch, StepWork
+from quorumq.v1 import messaging_pb2 as messaging
+from quorumq.v1 import transactions_pb2 as pb
+
+_BATCH_RECORDS_MAX, _BATCH_BYTES_MAX = 1_000, 1 << 20
+_MESSAGES_PER_TURN = 1_000
+
+
+class StepPlanner:
+    """Changes nothing. Its methods raise RequestRefused or BatchRefused."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        access: CatalogAccess,
+        positions: PositionService,
+        refused: RefusedCopies,
+        random: RandomSource,
+    ) -> None:
+        self._router = router
+        self._access = access
+        self._positions = positions
+        self._refused = refused
+        self._random = random
+
+    async def plan(
+        self, step: pb.TransactRequest, messages: Sequence[RoutedMessage], deadline: Deadline
+    ) -> StepWork:
+        """`messages` stand for the step's `publishes`, which the caller has routed."""
+        work = StepWork(self._random)
+        for number, records in enumerate(step.records):
+            if number:
+                await asyncio.sleep(0)
+            await self._add_records(work, records, f"records[{number}]", deadline)
+        if messages:
+            await self._add_messages(work, messages)
+        for acks in step.acks:
+            await self._add_acks(work, acks, deadline)
+        for positions in step.positions:
+            await self._add_positions(work, positions, deadline)
+        return work
+
+    async def replan(self, stale: Sequence[PlannedBatch], deadline: Deadline) -> StepWork:
+        """Divides batches again whose topics have gained partitions."""
+        work = StepWork(self._random)
+        for batch in stale:
+            try:
+                topic = await self._router.next_epoch(batch.topic, deadline)
+            except RequestRefused as refused:
+                if batch.is_copy and refused.reason == "TOPIC_NOT_FOUND":
+                    continue
+                raise
+            work.split(topic, batch.data, is_copy=batch.is_copy)
+        return work
+
+    async def _add_records(
+        self, work: StepWork, records: pb.TransactionRecords, field: str, deadline: Deadline
+    ) -> None:
+        if not records.HasField("batch"):
+            raise bad_request(f"{field}.batch", "is required")
+        topic = await self._router.topic(records.topic, records.topic_id or None, deadline)
+        data = records.batch.SerializeToString()
+        if records.HasField("partition"):
+            topic = await self._router.with_partition(topic, records.partition, deadline)
+            self._router.group_id(topic, records.partition)
+            work.add(PlannedBatch(topic, records.partition, data, is_keyed=False))
+        else:
+            work.split(topic, data)
+
+    async def _add_acks(
+        self, work: StepWork, acks: messaging.AckRequest, deadline: Deadline
+    ) -> None:
+        topic = await self._router.topic(acks.topic, acks.topic_id or None, deadline)
+        subscription = await self._access.known_subscription(
+            topic, acks.subscription, acks.subscription_id or None, deadline
+        )
+        try:
+            found = acks_by_partition(self._router, topic, subscription, acks.settlements)
+        except RequestRefused as refused:
+            if refused.reason != "PARTITION_NOT_FOUND":
+                raise
+            topic = await self._router.latest(topic)
+            found = acks_by_partition(self._router, topic, subscription, acks.settlements)
+        for partition, of_queue in found.items():
+            work.of(self._router.group_id(topic, partition)).acks.append(of_queue)
+
+    async def _add_positions(
+        self, work: StepWork, request: messaging.CommitRequest, deadline: Deadline
+    ) -> None:
+        topic, subscription = await self._positions.check_commit(request, deadline)
+        for one in request.positions:
+            generation = one.generation if one.HasField("generation") else None
+            commit = PositionCommit(
+                subscription.subscription_id, one.position, generation, one.metadata
+            )
+            work.of(self._router.group_id(topic, one.partition)).positions.append(commit)
+
+    async def _add_messages(self, work: StepWork, messages: Sequence[RoutedMessage]) -> None:
+        copies: dict[str, list[tuple[int, bytes]]] = {}  # places and records, by topic id
+        size = 0
+        for place, (route, data, has_dedup_id) in enumerate(messages):
+            if has_dedup_id:
+                raise bad_request("dedup_id", "cannot be used in a transaction")
+            size += len(data) * len(route.destinations) + COPY_BYTES * route.extra_copies
+            if size > TRANSACTION_BYTES_MAX:
+                text = f"the copies of a transaction may have {TRANSACTION_BYTES_MAX} bytes"
+                limit = "transaction_bytes", TRANSACTION_BYTES_MAX
+                raise RequestRefused("QUOTA", text, limit=limit)
+            if route.targets:
+                in_memory = [one for one in route.destinations if one.target is not None]
+                work.transient.append(RoutedMessage(Route(route.exchange, in_memory), data))
+            record = data + route.field
+            delayed = delayed_copy(record) if route.delayed else record
+            for topic_id in route.topic_ids:
+                copy = delayed if topic_id in route.delayed else record
+                copies.setdefault(topic_id, []).append((place, copy))
+            if place % _MESSAGES_PER_TURN == _MESSAGES_PER_TURN - 1 or route.extra_copies > 100:
+                await asyncio.sleep(0)
+        refusals: dict[int, int] = {}
+        shared: dict[tuple[bytes, ...], bytes] = {}  # Queues with the same copies share batches.
+        for topic_id, of_topic in copies.items():
+            if (topic := self._router.catalog.topic_by_id(topic_id)) is None:
+                continue
+            for run in _runs(of_topic, settings_of(topic).limits.batch_bytes_max):
+                records = tuple(record for _, record in run)
+                batch = shared.get(records) or shared.setdefault(records, batch_of(records))
+                if _refusal(topic, batch) is None:
+                    work.split(topic, batch, is_copy=True)
+                else:
+                    for place, record in run:
+                        self._add_alone(work, topic, messages[place].route, record, place, refusals)
+                await asyncio.sleep(0)
+
+    def _add_alone(
+        self,
+        work: StepWork,
+        topic: Topic,
+        route: Route,
+        record: bytes,
+        place: int,
+        refusals: dict[int, int],
+    ) -> None:
+        """As outside transactions, the settings of one bound queue do not fail the publisher."""
+        batch = batch_of([record])
+        if (refused := _refusal(topic, batch)) is None:
+            work.split(topic, batch, is_copy=True)
+            return
+        if route.exchange.name == DEFAULT_EXCHANGE:
+            raise refused
+        self._refused.add(topic.topic_id, topic.name, refused)
+        refusals[place] = refusals.get(place, 0) + 1
+        if refusals[place] > route.extra_copies:
+            raise refused
+
+
+def _runs(copies: list[tuple[int, bytes]], bytes_max: int) -> Iterator[list[tuple[int, bytes]]]:
+    first = size = 0
+    for at, (_, record) in enumerate(copies):
+        size += len(record) + RECORD_OVERHEAD_BYTES
+        is_full = size > min(bytes_max, _BATCH_BYTES_MAX) or at - first == _BATCH_RECORDS_MAX
+        if is_full and at > first:
+            yield copies[first:at]
+            first, size = at, len(record) + RECORD_OVERHEAD_BYTES
+    yield copies[first:]
+
+
+def _refusal(topic: Topic, batch: bytes) -> RequestRefused | None:
+    try:
+        ingest(batch, settings_of(topic).limits, has_producer=False)
+    except BatchRefused as error:
+        return refused_of(error)
+    return None

@@ -1,0 +1,77 @@
+"""Holds the work of one step of a native transaction, divided among the partitions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from cluster.api import RandomSource
+from node.metadata.topics.model import Topic
+from node.metadata.topics.topic_settings import settings_of
+from node.partition.commands import PositionCommit
+from node.partition.queue_turn import QueueAcks
+from node.records.batches import split_by_partition
+from node.routing.copies import RoutedMessage
+
+
+class PlannedBatch(NamedTuple):
+    """`is_keyed` means that the topic's slot map chose the partition. `is_copy` marks messages from
+    an exchange, which are dropped if their queue is deleted."""
+
+    topic: Topic
+    partition: int
+    data: bytes | memoryview
+    is_keyed: bool
+    is_copy: bool = False
+
+
+@dataclass(slots=True)
+class PartitionWork:
+    batches: list[PlannedBatch] = field(default_factory=list)  # in order
+    acks: list[QueueAcks] = field(default_factory=list)
+    positions: list[PositionCommit] = field(default_factory=list)
+
+    @property
+    def command_count(self) -> int:
+        return len(self.batches) + bool(self.acks or self.positions)
+
+
+class StepWork:
+    """`partitions` has the work by group id. `transient` has the messages for queues in the memory
+    of nodes, which take no part in the transaction and receive them after its commit."""
+
+    def __init__(self, random: RandomSource) -> None:
+        self.partitions: dict[int, PartitionWork] = {}
+        self.transient: list[RoutedMessage] = []
+        self.size = 0
+        self._random = random
+        self._keyless: dict[int, int] = {}  # the partition of records without a key, by topic
+
+    def of(self, group_id: int) -> PartitionWork:
+        if (work := self.partitions.get(group_id)) is None:
+            work = self.partitions[group_id] = PartitionWork()
+        return work
+
+    def add(self, batch: PlannedBatch) -> None:
+        self.of(batch.topic.group_ids[batch.partition]).batches.append(batch)
+        self.size += len(batch.data)
+
+    def split(self, topic: Topic, data: bytes | memoryview, *, is_copy: bool = False) -> None:
+        """Adds a batch whose records go to the partitions of their keys. Raises BatchRefused."""
+        if topic.partitions == 1:
+            self.add(PlannedBatch(topic, 0, data, True, is_copy))
+            return
+        if topic.number not in self._keyless:
+            self._keyless[topic.number] = self._random.randrange(0, topic.partitions)
+        for share in split_by_partition(
+            data,
+            hash_slots=topic.hash_slots,
+            partition_of_slot=topic.partition_of_slot,
+            keyless_partition=self._keyless[topic.number],
+            uncompressed_bytes_max=settings_of(topic).limits.batch_bytes_max,
+        ):
+            self.add(PlannedBatch(topic, share.partition, share.batch, True, is_copy))
+
+    @property
+    def is_one_command(self) -> bool:
+        return sum(work.command_count for work in self.partitions.values()) == 1
