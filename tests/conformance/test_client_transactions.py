@@ -7,9 +7,11 @@ import functools
 from contextlib import suppress
 from random import Random
 
+import grpc
 import pytest
 
-from quorumq import RecordOptions, TransactionState, errors
+from quorumq import RecordOptions, TransactionState, errors, methods
+from quorumq.channel import CallFailed
 from tests.conformance.delivery_backends import in_cluster, in_memory
 
 _RUNNERS = [
@@ -58,6 +60,31 @@ async def position(client):
 async def unsettled(client):
     (partition,) = (await client.admin.describe_subscription("in", "queue")).partitions
     return partition.backlog_records + partition.leased_records
+
+
+class LossyNetwork:
+    """Loses the "requests" or the "replies" of a client's transactions while `loses` names them."""
+
+    def __init__(self, client, loses):
+        self.loses = loses
+        self.calls = 0
+        channel = client.connection.pick().channel
+        self._unary, channel.unary = channel.unary, self._call
+
+    async def _call(self, method, request, *, timeout_s):
+        self.calls += method is methods.TRANSACT
+        if method is not methods.TRANSACT or not self.loses:
+            return await self._unary(method, request, timeout_s=timeout_s)
+        if self.loses == "replies":
+            await self._unary(method, request, timeout_s=timeout_s)
+        await asyncio.sleep(min(timeout_s, 5))
+        raise CallFailed(grpc.StatusCode.UNAVAILABLE, "connection reset")
+
+
+async def copy(client, record, **options):
+    async with client.transaction(**options) as tx:
+        tx.ack(record)
+        tx.send("out", b"%d" % record.offset, partition=0)
 
 
 async def aborted(awaitable):
@@ -375,3 +402,79 @@ async def test_an_operator_aborts_a_transaction(client):
         await admin.describe_transaction(transactional_id="other")
     assert len((await admin.list_transactions(prefix="bill", include_idle=True)).transactions) == 1
     assert await values(client, "in") == [b"next"]
+
+
+@scenario
+async def test_a_short_transaction_is_one_call_that_can_be_repeated(client):
+    await fill(client, 2)
+    network = LossyNetwork(client, "")
+    first, second = await client.pull("in", "queue", 2)
+    async with client.transaction() as tx:
+        tx.ack(first)
+        tx.send("out", b"1", partition=0)
+    assert network.calls == 1
+    network.loses = "replies"
+    asyncio.get_running_loop().call_later(8, setattr, network, "loses", "")
+    async with client.transaction() as tx:
+        tx.ack(second)
+        tx.send("out", b"2", partition=0)
+    assert network.calls > 2
+    assert (await values(client), await unsettled(client)) == ([b"1", b"2"], 0)
+
+
+@scenario
+async def test_a_consumer_keeps_its_records_until_an_unknown_outcome_is_known(client):
+    network = LossyNetwork(client, "")
+    await fill(client, 2)
+    for subscription in ("queue", "stream"):
+        async with client.consumer("in", subscription, window_records=1) as consumer:
+            for network.loses in ("replies", "requests"):
+                with pytest.raises(errors.TransactionOutcomeUnknown):
+                    await copy(client, await anext(consumer), commit_timeout_ms=2_000)
+                await asyncio.sleep(10)
+                network.loses = ""
+                await asyncio.sleep(10)
+                again = await anext(consumer)
+                assert again.offset == 1
+                again.release()
+            await copy(client, await anext(consumer))
+    assert await values(client) == [b"0", b"1", b"0", b"1"]
+
+
+@scenario
+async def test_a_stream_continues_at_the_stored_position_if_the_outcome_stays_unknown(client):
+    await fill(client, 1)
+    async with client.consumer("in", "stream") as consumer:
+        record = await anext(consumer)
+        network = LossyNetwork(client, "replies")
+        with pytest.raises(errors.TransactionOutcomeUnknown):
+            await copy(client, record)
+        await asyncio.sleep(185)
+        network.loses = ""
+        await fill(client, 1)
+        await copy(client, await anext(consumer))
+    assert await values(client) == [b"0", b"1"]
+
+
+@scenario
+async def test_a_commit_that_was_sent_outlives_its_caller(client):
+    await fill(client, 1)
+    async with client.consumer("in", "queue") as consumer:
+        record = await anext(consumer)
+        network = LossyNetwork(client, "requests")
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(2), record.process():
+                await copy(client, record)
+        network.loses = ""
+        await record.settled()
+    assert (await values(client), await unsettled(client)) == ([b"0"], 0)
+
+
+@scenario
+async def test_a_failure_before_the_commit_is_a_known_abort(client):
+    LossyNetwork(client, "replies")
+    tx = await client.transaction(commit_timeout_ms=2_000).start()
+    tx.send("out", b"never")
+    assert (await aborted(tx.flush())).retriable
+    await aborted(tx.commit())
+    assert await values(client) == []

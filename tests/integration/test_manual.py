@@ -91,7 +91,14 @@ async def test_readme_example(cluster: LocalCluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "page", ["guides/producing", "guides/queues", "guides/streams", "clients/python"]
+    "page",
+    [
+        "guides/producing",
+        "guides/queues",
+        "guides/streams",
+        pytest.param("guides/transactions", marks=pytest.mark.longer),
+        "clients/python",
+    ],
 )
 async def test_examples_print_the_documented_output(cluster: LocalCluster, page: str) -> None:
     text = page_for(cluster, f"docs/{page}.md")

@@ -259,3 +259,31 @@ async def test_tracing_is_off_and_not_imported_by_default(cluster):
 async def test_a_wrong_provider_is_named():
     with pytest.raises(TypeError, match="tracer_provider"):
         quorumq.connect("127.0.0.1:1", tracer_provider=True)
+
+
+@pytest.mark.longer
+async def test_a_transaction_continues_the_trace_and_shows_its_outcome(cluster, traced, spans):
+    await traced.routing.declare_queue("emails")
+    await traced.send("jobs", b"job")
+    job = await anext(traced.consumer("jobs", "workers"))
+    async with job.process(), traced.transaction() as tx:
+        tx.ack(job)
+        tx.publish("", b"done", routing_key="emails")
+        assert not spans.named("send emails")
+    (sent,), (processed,) = spans.named("send emails"), spans.named("process")
+    assert sent.parent.span_id == processed.context.span_id
+    assert sent.attributes["messaging.quorumq.transaction.id"] == tx.id
+    (email,) = await traced.pull("emails", "queue", wait_ms=30_000)
+    carried = trace.get_current_span(context_of(email.record)).get_span_context()
+    assert carried.span_id == sent.context.span_id
+
+    def abort_in_a_thread():
+        client = quorumq.blocking.connect(cluster.servers, tracer_provider=spans.provider)
+        with client, spans.tracer.start_as_current_span("request"), client.transaction() as tx:
+            tx.send("emails", b"never")
+            tx.abort()
+
+    await asyncio.to_thread(abort_in_a_thread)
+    (_, aborted), (request,) = spans.named("send emails"), spans.named("request")
+    assert aborted.attributes["error.type"] == "quorumq.errors.TransactionAborted"
+    assert aborted.parent.span_id == request.context.span_id
