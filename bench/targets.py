@@ -79,7 +79,7 @@ SCENARIOS: Mapping[str, Scenario] = {
         (Target("echo_share", ">=", 0.5),),
     ),
     "workers": Scenario(
-        "throughput and CPU per record of one node with 1, 2 and 8 workers; runs five times",
+        "throughput and CPU per record of one node with 1, 2 and 8 workers; runs six times",
         (Target("speedup_of_2", ">=", 1.5), Target("cpu_ratio_of_8", "<=", 1.3)),
     ),
     "failover": Scenario(

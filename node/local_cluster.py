@@ -177,7 +177,8 @@ class LocalCluster:
 
     async def __aenter__(self) -> Self:
         try:
-            await self.start()
+            # Workers may outnumber the cores, and each has to import the broker.
+            await self.start(timeout_s=READY_TIMEOUT_S * self._workers)
         except BaseException:
             await self.close()
             raise

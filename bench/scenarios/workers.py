@@ -5,6 +5,8 @@ The scenario starts a node of its own for each number of workers, and for each w
 
     direct   with `worker_listen`; each stream goes to the worker that leads its partition
     shared   through the node's one client port; a worker forwards what it does not lead
+
+One worker is measured first and last, and the ratios use the mean, because the speed drifts.
 """
 
 from __future__ import annotations
@@ -15,11 +17,13 @@ import socket
 from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from statistics import mean
 from time import perf_counter
 from typing import NamedTuple
 
 from bench.cluster import ClusterFailed, LaunchedCluster
 from bench.light_stream import LightStream
+from bench.metrics import metrics
 from bench.setup import Result, Setup
 from bench.usage import cpu_s, rss_bytes
 from quorumq.v1 import messaging_pb2, records_pb2
@@ -30,6 +34,8 @@ RECORD_BYTES = 100
 BATCH_RECORDS = 100
 IN_FLIGHT = 16  # batches per partition
 WORKERS_MAX = 8
+_IDLE_S = 2.0
+_FLUSHES = "quorumq_flush_seconds_count"
 _PRODUCE_STREAM = "/quorumq.v1.MessagingService/ProduceStream"
 
 
@@ -38,6 +44,9 @@ class Rates(NamedTuple):
     cpu_us_per_record: float  # of the supervisor and all workers
     client_cpu_us_per_record: float
     rss_mb: float
+    cores: float  # that the node kept busy
+    idle_cores: float  # the same without clients
+    batches_per_flush: float
 
 
 async def run(setup: Setup) -> Result:
@@ -45,11 +54,13 @@ async def run(setup: Setup) -> Result:
     for workers in (2, WORKERS_MAX):
         rates[f"{workers}"] = await measure(setup, workers, is_direct=True)
         rates[f"{workers} shared"] = await measure(setup, workers, is_direct=False)
-    one = rates["1"]
+    rates["1 again"] = await measure(setup, 1, is_direct=False)
+    ones = rates["1"], rates["1 again"]
     figures: dict[str, object] = {"workers": {key: one._asdict() for key, one in rates.items()}}
     for prefix, way in (("", ""), ("shared_", " shared")):
-        speedup = rates[f"2{way}"].records_per_s / one.records_per_s
-        cpu_ratio = rates[f"{WORKERS_MAX}{way}"].cpu_us_per_record / one.cpu_us_per_record
+        speedup = rates[f"2{way}"].records_per_s / mean(one.records_per_s for one in ones)
+        cpu_us = rates[f"{WORKERS_MAX}{way}"].cpu_us_per_record
+        cpu_ratio = cpu_us / mean(one.cpu_us_per_record for one in ones)
         figures[f"{prefix}speedup_of_2"] = round(speedup, 2)
         figures[f"{prefix}cpu_ratio_of_8"] = round(cpu_ratio, 2)
     config = {
@@ -73,16 +84,30 @@ async def measure(setup: Setup, workers: int, *, is_direct: bool) -> Rates:
             )
             (topic,) = (await client.admin.metadata(TOPIC)).topics
         endpoints = {one.partition: one.leader.client_endpoint for one in topic.partitions}
-        await _produce(endpoints, setup.warmup_s)
         pids = _with_children(cluster.pids[1])
+        idle_s = sum(map(cpu_s, pids))
+        await asyncio.sleep(_IDLE_S)
+        idle_s = sum(map(cpu_s, pids)) - idle_s
+        await _produce(endpoints, setup.warmup_s)
+        flushes = await _flushes(cluster)
         node_s, client_s, began = sum(map(cpu_s, pids)), cpu_s(os.getpid()), perf_counter()
         count = await _produce(endpoints, setup.seconds)
+        seconds = perf_counter() - began
+        node_s, client_s = sum(map(cpu_s, pids)) - node_s, cpu_s(os.getpid()) - client_s
+        flushes = await _flushes(cluster) - flushes
         return Rates(
-            round(count / (perf_counter() - began)),
-            round(1e6 * (sum(map(cpu_s, pids)) - node_s) / count, 3),
-            round(1e6 * (cpu_s(os.getpid()) - client_s) / count, 3),
-            round(sum(map(rss_bytes, pids)) / 1e6, 1),
+            records_per_s=round(count / seconds),
+            cpu_us_per_record=round(1e6 * node_s / count, 3),
+            client_cpu_us_per_record=round(1e6 * client_s / count, 3),
+            rss_mb=round(sum(map(rss_bytes, pids)) / 1e6, 1),
+            cores=round(node_s / seconds, 2),
+            idle_cores=round(idle_s / _IDLE_S, 2),
+            batches_per_flush=round(count / BATCH_RECORDS / flushes, 1),
         )
+
+
+async def _flushes(cluster: LaunchedCluster) -> float:
+    return (await metrics(cluster, [_FLUSHES]))["node-1"][_FLUSHES]
 
 
 async def _produce(endpoints: Mapping[int, str], seconds: float) -> int:

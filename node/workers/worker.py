@@ -7,12 +7,13 @@ import contextlib
 import os
 import socket
 
-from cluster import features
+from cluster import features, worker_names
 from cluster.api import ControllerAccess, ControllerUnavailable
 from cluster.tasks import TaskGroup
 from cluster.worker_address import WORKER_ID_STEP
 from node import server, startup
 from node.observability import logs
+from node.workers import scheduling
 from node.workers.channel import (
     Assignment,
     Channel,
@@ -40,12 +41,16 @@ async def work(end: socket.socket) -> int:
         log_format=config.log_format,
         log_level=config.log_level,
     )
+    # Until there is a catalog, texts can only be about the workers of this node.
+    node_id = config.machine_id
+    worker_names.resolve_with(lambda one: node_id if one % WORKER_ID_STEP == node_id else one)
     async with TaskGroup("worker") as tasks:
         link = _SupervisorLink(channel, assignment, tasks)
+        tasks.start(scheduling.follow_load(), name="scheduling")
         try:
             return await server.run(config, link)
         except startup.StartupError as error:
-            channel.send(Failure(error))
+            channel.send(Failure(type(error)(worker_names.name_workers(str(error)))))
             return error.exit_code
         finally:
             link.close()
