@@ -20,6 +20,7 @@ from typing import Any, Protocol
 import grpc
 from prometheus_client.core import Metric
 
+from cluster import worker_names
 from cluster.api import (
     Bootstrap,
     HostOptions,
@@ -184,6 +185,8 @@ class Node:
         )
         broker = self.broker = self._broker(folder, identity)
         logs.name_groups(broker.catalog.place_of)
+        own = {config.node_id: config.machine_id}  # The catalog lacks a worker until it has joined.
+        worker_names.resolve_with(lambda one: own.get(one) or broker.catalog.machine_of(one))
         watch = self._disk_watch(folder, broker)
         self._spill = SpillFolder(
             folder.path / SPILL, watch, disk_free_bytes_min=config.disk_free_bytes_min

@@ -15,6 +15,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from cluster.api import Cluster, PeerError, peer_method
 from cluster.controller.model import CONTROLLER_GROUP_ID, Member, MemberState
+from cluster.worker_names import name_workers
 from node.admin.worker_totals import node_info
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.objects.endpoints import endpoints_of
@@ -136,7 +137,7 @@ class AdminCluster:
             clock_skew_ms=self._cluster.clock_skew_ms(node_id),
         )
         if (trouble := self._cluster.trouble(node_id)) is not None:
-            info.connection_trouble = str(trouble)
+            info.connection_trouble = name_workers(str(trouble))
         if (occupant := self._cluster.occupant(node_id)) is not None:
             info.has_empty_successor = not occupant.has_cluster
             if occupant.has_cluster:

@@ -16,6 +16,8 @@ from typing import TextIO
 import structlog
 from structlog.typing import EventDict, Processor, WrappedLogger
 
+from cluster.worker_names import name_workers
+
 _SECRET_WORDS = ("password", "secret", "token", "authorization", "credential", "private_key")
 _TEXT_LENGTH_MAX = 2_000
 # Of news that differ only in their numbers. A line takes 60 us, and elections of 10,000 partitions
@@ -60,7 +62,11 @@ def configure(
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=[*shared, structlog.stdlib.ExtraAdder()],
-            processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *last],
+            processors=[
+                structlog.stdlib.ProcessorFormatter.remove_processors_meta,
+                _with_worker_names,
+                *last,
+            ],
         )
     )
     handler.addFilter(_BurstFilter())
@@ -129,6 +135,12 @@ def _node_id_adder(node_id: int, worker: int | None) -> Processor:
         return event
 
     return add
+
+
+def _with_worker_names(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+    if isinstance(text := event.get("event"), str):
+        event["event"] = name_workers(text)
+    return event
 
 
 def _without_bodies(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:

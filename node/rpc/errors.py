@@ -20,6 +20,7 @@ from cluster.api import (
 )
 from cluster.interfaces import StorageError
 from cluster.tasks import TaskGroupClosing
+from cluster.worker_names import name_workers
 from node.partition import commands
 from node.records.ingest import BatchRefused
 from node.rpc.readable_names import readable
@@ -62,7 +63,7 @@ class RequestRefused(Exception):
         feature: str = "",
         violations: Iterable[tuple[str, str]] = (),
     ) -> None:
-        message = readable(message)
+        message = name_workers(readable(message))
         super().__init__(f"{reason}: {message}")
         policy = KIND_OF[reason]
         self.error = error = pb.Error(

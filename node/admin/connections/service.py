@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from cluster.api import Cluster, PeerError, PeerMethod, peer_method
+from cluster.worker_names import name_workers
 from node.admin.connections.activity import ClientActivity
 from node.admin.connections.filters import Selection
 from node.admin.connections.local import CLOSE_S, LocalConnections
@@ -150,7 +151,7 @@ class AdminConnections:
             return await self._ask(node_id, _PAGE, self._local.page, query, _ANSWER_S)
         except PeerError as error:
             is_older = error.code == "UNIMPLEMENTED"
-            message = _OLDER if is_older else str(error)
+            message = _OLDER if is_older else name_workers(str(error))
             return pb.UnlistedNode(node_id=node_id, message=message, is_older=is_older)
 
     async def _ask(

@@ -8,6 +8,7 @@ from functools import partial
 
 from cluster.api import NotLeader
 from cluster.interfaces import CorruptEntry, CorruptRow
+from cluster.worker_names import name_workers
 from node.admin.consumer_views import ConsumerViews
 from node.admin.scans import STEP_S, ask_briefly
 from node.admin.trace.inspection import Inspection
@@ -80,7 +81,8 @@ class TraceOperations:
                 response = own.InspectResponse()
         if response.presence == pb.RECORD_PRESENCE_NOT_WRITTEN:  # The replica may just lag.
             response = own.InspectResponse()
-        source = f"This is the state of node {self.router.node_id}'s replica and may be outdated."
+        holder = name_workers(f"node {self.router.node_id}")
+        source = f"This is the state of {holder}'s replica and may be outdated."
         response.notes.append(
             f"The partition's leader did not answer: {unavailable(answer)}."
             f" {source if response.presence else 'Nothing is known about the record.'}"

@@ -4,7 +4,7 @@ import { empty, loaded } from "../components/states.js";
 import { operationStatus } from "../components/status.js";
 import { table } from "../components/table.js";
 import { admin } from "../lib/api.js";
-import { useOperations } from "../lib/cluster.js";
+import { useCluster, useOperations } from "../lib/cluster.js";
 import { count, duration, enumLabel, NONE, shortName } from "../lib/format.js";
 import { readable } from "../lib/names.js";
 import { FAST_MS } from "../lib/query.js";
@@ -13,6 +13,7 @@ import { can } from "../lib/session.js";
 import { html } from "../lib/ui.js";
 
 const NEWEST = 200;
+const WORKER_ID_STEP = 1_000_000;
 const CANCELLABLE = [
   "OPERATION_KIND_REDRIVE",
   "OPERATION_KIND_DRAIN_NODE",
@@ -52,7 +53,19 @@ function cancel(operation) {
   });
 }
 
+/** A single worker is the target of its forced removal. Only nodes have pages.
+ * @param {number} id
+ * @param {Api.NodeInfo[]} nodes */
+function memberLink(id, nodes) {
+  const parent = nodes.find((it) => it.node_id === id % WORKER_ID_STEP && it.workers.length > 0);
+  if (!parent || nodes.some((it) => it.node_id === id))
+    return link(href(["nodes", id]), `Node ${id}`);
+  const name = `Worker ${Math.floor(id / WORKER_ID_STEP)} of node ${parent.node_id}`;
+  return link(href(["nodes", parent.node_id]), name);
+}
+
 export function Operations() {
+  const nodes = useCluster().data?.nodes ?? [];
   const query = useOperations(NEWEST, FAST_MS);
   return html`<${Page} title="Operations" summary="The latest ${NEWEST} redrives, replica moves and changes of membership.">
     ${card(
@@ -79,7 +92,7 @@ export function Operations() {
                 it.topic
                   ? link(topicHref(it.topic), shortName(it.topic))
                   : it.node_id
-                    ? link(href(["nodes", it.node_id]), `Node ${it.node_id}`)
+                    ? memberLink(it.node_id, nodes)
                     : NONE,
             },
             { label: "State", cell: operationStatus },
