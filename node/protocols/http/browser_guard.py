@@ -84,6 +84,13 @@ class BrowserGuard:
         return name in self._names or name.endswith(self._suffixes) or _is_address(name)
 
 
+def is_from_own_page(headers: Mapping[str, str]) -> bool:
+    """Returns whether the sender claims to be a page of this port. This grants nothing."""
+    if (origin := headers.get("Origin")) and origin.partition("://")[2] == headers.get("Host"):
+        return True
+    return headers.get("Sec-Fetch-Site") == "same-origin"
+
+
 def is_from_browser(headers: Mapping[str, str]) -> bool:
     is_marked = "Origin" in headers or "Sec-Fetch-Site" in headers
     return is_marked or headers.get("User-Agent", "").startswith("Mozilla/")

@@ -15,7 +15,7 @@ from node.auth.credentials import AUTHORIZATION_BYTES_MAX
 from node.protocols.connection.server import ServerParts
 from node.protocols.connection.trusted_proxies import TrustedProxies
 from node.protocols.http import server_log
-from node.protocols.http.browser_guard import SECURITY_HEADERS
+from node.protocols.http.browser_guard import SECURITY_HEADERS, is_from_own_page
 from node.protocols.http.proto_json import to_json
 from node.rpc.errors import RequestRefused
 from quorumq.v1.connections_pb2 import ConnectionInfo
@@ -39,6 +39,8 @@ class HttpClient(LiveConnection):
         """Makes the calls with this context count for the connection."""
         context.client = self.activity
         self.activity.library = request.headers.get("User-Agent", "")[:NAME_LENGTH_MAX]
+        if not self.activity.name and is_from_own_page(request.headers):
+            self.activity.name = "quorumq console"
         if cast("ApiConnection", request.protocol).proxies:
             self.peer = context.client_host(), self.peer[1]
 
