@@ -9,7 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from prometheus_client.core import Metric
 
@@ -27,6 +27,16 @@ from node.workers.channel import (
 from node.workers.parent import CHANNEL_VARIABLE, PARENT_VARIABLE, WORKER_MODULE
 
 _METRICS_TIMEOUT_S = 4.0
+
+
+def reap_orphans(worker_pids: Collection[int]) -> None:
+    """Collects the ended processes that process 1 of a container inherits, such as the children of
+    a killed worker. It leaves a worker's exit code to `WorkerProcess`."""
+    with contextlib.suppress(ChildProcessError):
+        while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            if ended.si_pid in worker_pids:
+                return
+            os.waitpid(ended.si_pid, 0)
 
 
 class WorkerProcess:

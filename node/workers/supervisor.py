@@ -30,7 +30,7 @@ from node.workers import directories, ports
 from node.workers.channel import NodeReadiness, Roster
 from node.workers.metrics import combine, cumulative
 from node.workers.monitoring import NodePages
-from node.workers.process import WorkerProcess
+from node.workers.process import WorkerProcess, reap_orphans
 from node.workers.slot import HUNG_AFTER_TICKS, TICK_S, Slot
 
 logger = logging.getLogger(__name__)
@@ -252,6 +252,7 @@ class Supervisor:
     async def _watch(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
+            reap_orphans({process.pid for process in self._processes()})
             for worker, slot in self._slots.items():
                 if (process := slot.process) is not None and process.silent_ticks is not None:
                     process.silent_ticks += 1

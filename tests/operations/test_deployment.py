@@ -135,10 +135,17 @@ def kafka_brokers(address):
     return [(b.host, b.port) for b in MetadataResponse.decode(frame, 1, header=True).brokers]
 
 
-@pytest.mark.parametrize("tls", [False, True], ids=["plaintext", "tls"])
-async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls):
+@pytest.mark.parametrize(
+    ("tls", "workers"),
+    [
+        pytest.param(False, 1, id="plaintext"),
+        pytest.param(True, 1, id="tls"),
+        pytest.param(False, 2, id="workers", marks=pytest.mark.exhaustive),
+    ],
+)
+async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls, workers):
     overlays = ["compose.sqs.yaml", "compose.kafka.yaml", "compose.amqp.yaml"]
-    overlays += ["compose.tls.yaml"] * tls
+    overlays += ["compose.tls.yaml"] * tls + ["compose.workers.yaml"] * (workers > 1)
     services = compose_services(network.folder, "compose.yaml", *overlays)
     environment, mounts = {}, []
     if tls:
@@ -169,7 +176,11 @@ async def test_compose_runs_a_cluster_that_the_host_can_use(image, network, tls)
         check_sqs(network, f"127.0.0.1:{port - 20}", tls=tls)
     if not tls:
         ports = [("127.0.0.1", port) for port in (9092, 9093, 9094)]
-        wait_until(lambda: network.call(kafka_brokers, ports[1]) == ports, "the Kafka addresses")
+        if workers > 1:
+            ports = [("127.0.0.1", first + k) for first in (19100, 19200, 19300) for k in (0, 1)]
+        wait_until(
+            lambda: sorted(network.call(kafka_brokers, ports[1])) == ports, "the Kafka addresses"
+        )
         assert network.call(amqp_product, ("127.0.0.1", 5673)) == "quorumq"
     assert "Uid:\t10001\t" in Path(f"/proc/{nodes['node-1'].process.pid}/status").read_text()
     assert nodes["node-1"].stop(40) == 0
