@@ -79,6 +79,8 @@ class AdminPartitions:
         replicas = group.replicas if group else ()
         for replica in sorted(replicas, key=lambda one: catalog.machine_of(one.node_id)):
             voters = group.observed.voters if group else ()
+            if replica.replica_id not in voters and catalog.member(replica.node_id) is None:
+                continue  # It only holds the place of a replica until there is a node for one.
             description.replicas.add(
                 node_id=catalog.machine_of(replica.node_id),
                 worker=worker_of(catalog, replica.node_id),

@@ -28,6 +28,7 @@ _COLUMNS = (
 )
 _TOPICS_PER_REQUEST = 1_000
 _AT_ONCE = 16
+_NO_REPLICA = "no replica of it is left"  # This begins a refusal of cluster/recovery.py.
 _ATTEMPTS, _PAUSE_S = 10, 0.5
 
 
@@ -45,29 +46,66 @@ class LostPartition:
 
 @dataclass(slots=True)
 class RecoveryPlan:
-    """What a recovery changes. `lost` maps the ids of the members to remove to incarnations."""
+    """What a recovery changes. `lost` maps the ids of the members to remove to incarnations.
+
+    It may include single workers of surviving nodes, whose incarnations are unknown.
+    """
 
     lost: dict[int, str]
     recovers_controller: bool
     partitions: list[LostPartition] = field(default_factory=list)
     unaffected_partitions: int = 0
+    worker_names: dict[int, str] = field(default_factory=dict)
 
     @property
     def is_empty(self) -> bool:
         return not (self.lost or self.recovers_controller or self.partitions)
+
+    def name_of(self, member_id: int) -> str:
+        return self.worker_names.get(member_id, f"node {member_id}")
 
     def count(self, outcome: str) -> int:
         return sum(partition.outcome == outcome for partition in self.partitions)
 
 
 def silent_nodes(cluster: pb.GetClusterResponse) -> list[int]:
-    """Returns the members that do not answer, including drained ones that have been stopped."""
-    return [
-        node.node_id
-        for node in cluster.nodes
-        if node.state == pb.NODE_STATE_DEAD
-        or (node.state == pb.NODE_STATE_DRAINED and node.connection_trouble)
-    ]
+    """Returns the ids of the nodes that do not answer, and of such workers of the other nodes."""
+    silent = []
+    for node in cluster.nodes:
+        if _is_silent(node):
+            silent.append(node.node_id)
+        else:
+            # Worker 0 has the node's id, and cannot be lost without the node.
+            silent += [one.member_id for one in node.workers if one.worker and _is_silent(one)]
+    return silent
+
+
+def _is_silent(member: pb.NodeInfo | pb.WorkerInfo) -> bool:
+    """Includes drained members that have been stopped."""
+    is_stopped = member.state == pb.NODE_STATE_DRAINED and bool(member.connection_trouble)
+    return member.state == pb.NODE_STATE_DEAD or is_stopped
+
+
+def _lost_workers(node: pb.NodeInfo, lost_nodes: Collection[int]) -> dict[int, str]:
+    """Returns the names of a surviving node's lost workers by id. Raises CommandFailed."""
+    names = {}
+    for worker in node.workers:
+        name, is_named = (
+            f"worker {worker.worker} of node {node.node_id}",
+            worker.member_id in lost_nodes,
+        )
+        if is_named and not _is_silent(worker):
+            raise CommandFailed("OPERATION_CONFLICT", f"{name} is running, not lost")
+        if _is_silent(worker) and not is_named:
+            advice = f", or add --lost {worker.member_id} if its directory is lost"
+            raise CommandFailed(
+                "OPERATION_CONFLICT",
+                f"{name} does not answer and may have more records: wait until the node has"
+                f" restarted it{advice if worker.worker else ''}",
+            )
+        if is_named:
+            names[worker.member_id] = name
+    return names
 
 
 async def plan_recovery(
@@ -91,6 +129,10 @@ async def plan_recovery(
         lost={node.node_id: node.incarnation for node in cluster.nodes if node.node_id in silent},
         recovers_controller=not cluster.HasField("controller"),
     )
+    for node in cluster.nodes:
+        if node.node_id not in silent:
+            plan.worker_names |= _lost_workers(node, lost_nodes)
+    plan.lost |= dict.fromkeys(plan.worker_names, "")
     survivors = {node.node_id for node in cluster.nodes} - set(silent)
     plan.partitions, plan.unaffected_partitions = await _lost_partitions(client, survivors, silent)
     return plan
@@ -125,11 +167,17 @@ async def carry_out(client: Client, plan: RecoveryPlan) -> None:
         leader = await client.admin.recover_partition("", lost_node_ids=list(plan.lost))
         _report(f"recovered the controller on node {leader.node_id}")
     for node_id, incarnation in plan.lost.items():
-        members = {node.node_id: node for node in (await client.admin.get_cluster()).nodes}
+        cluster = await client.admin.get_cluster()
         # A node with an empty disk may have taken its place meanwhile.
-        if node_id in members and members[node_id].incarnation == incarnation:
+        if node_id in plan.worker_names:
+            is_lost = node_id in silent_nodes(cluster)
+        else:
+            is_lost = any(
+                (n.node_id, n.incarnation) == (node_id, incarnation) for n in cluster.nodes
+            )
+        if is_lost:
             await client.admin.remove_node(node_id, force=True)
-            _report(f"removed node {node_id}")
+            _report(f"removed {plan.name_of(node_id)}")
     # The recovered controller may know topics that the node behind the preview did not.
     survivors = {node.node_id for node in (await client.admin.get_cluster()).nodes}
     found = await _lost_partitions(client, survivors - plan.lost.keys(), plan.lost)
@@ -149,6 +197,9 @@ async def _recover(client: Client, lost: LostPartition, slots: asyncio.Semaphore
                 await client.admin.recover_partition(lost.topic, lost.partition)
         except QuorumqError as error:
             lost.error = error.message
+            if error.message.startswith(_NO_REPLICA):  # It was on a lost worker of a survivor.
+                lost.outcome, lost.error = GONE, ""
+                return
             if error.reason != "OPERATION_CONFLICT":
                 break
         else:
@@ -196,7 +247,7 @@ def _preview(plan: RecoveryPlan) -> Sequence[str]:
     if plan.recovers_controller:
         lines.append("- recover the controller, which may forget the latest topics and settings")
     if plan.lost:
-        lines.append(f"- permanently remove node {', node '.join(map(str, plan.lost))}")
+        lines.append(f"- permanently remove {', '.join(map(plan.name_of, plan.lost))}")
     if count := plan.count(RECOVER):
         lines.append(f"- recover {count:,} partitions, which may lose acknowledged records")
     if count := plan.count(GONE):

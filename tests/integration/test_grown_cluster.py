@@ -78,8 +78,9 @@ async def test_a_second_cluster_with_data_stops_and_stays_stopped() -> None:
 
 
 @pytest.mark.exhaustive
-async def test_one_command_recovers_from_a_lost_majority() -> None:
-    async with LocalCluster(3) as cluster:
+@pytest.mark.parametrize("workers", [1, 2])
+async def test_one_command_recovers_from_a_lost_majority(workers: int) -> None:
+    async with LocalCluster(3, workers=workers) as cluster:
         await quorumq(cluster, "topic", "create", "orders", "--partitions", "3")
         await quorumq(cluster, "produce", "orders", given=b"early\n")
         await healthy(cluster)
