@@ -184,9 +184,7 @@ class Node:
             endpoint=config.peer_advertise,
         )
         broker = self.broker = self._broker(folder, identity)
-        logs.name_groups(broker.catalog.place_of)
-        own = {config.node_id: config.machine_id}  # The catalog lacks a worker until it has joined.
-        worker_names.resolve_with(lambda one: own.get(one) or broker.catalog.machine_of(one))
+        _name_from_catalog(config, broker)
         watch = self._disk_watch(folder, broker)
         self._spill = SpillFolder(
             folder.path / SPILL, watch, disk_free_bytes_min=config.disk_free_bytes_min
@@ -586,6 +584,13 @@ def broker_options(config: NodeConfig) -> BrokerOptions:
 def _warn_of_hosts(config: NodeConfig, tls: TlsTerminator) -> None:
     for warning in host_warnings(config, hosts_of(tls.material.certificate)):
         logger.warning("%s", warning)
+
+
+def _name_from_catalog(config: NodeConfig, broker: Broker) -> None:
+    """Lets logs and errors name partitions and workers instead of their internal ids."""
+    logs.name_groups(broker.catalog.place_of)
+    own = {config.node_id: config.machine_id}  # The catalog lacks a worker until it has joined.
+    worker_names.resolve_with(lambda one: own.get(one) or broker.catalog.machine_of(one))
 
 
 def _open_folder(config: NodeConfig, supervision: Supervision | None) -> DataFolder:

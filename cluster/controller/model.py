@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from cluster import features
-from cluster.worker_address import WORKER_ID_STEP
 
 CONTROLLER_GROUP_ID = 1
 
@@ -153,10 +152,8 @@ class Member:
     @property
     def label(self) -> str:
         """Its name in messages for operators."""
-        if not self.parent_id:
-            return f"node {self.node_id}"
-        worker = self.node_id // WORKER_ID_STEP
-        return f"worker {worker} of node {self.parent_id} (id {self.node_id})"
+        worker = f" (worker id {self.node_id})" if self.parent_id else ""
+        return f"node {self.machine_id}{worker}"
 
     @property
     def takes_replicas(self) -> bool:

@@ -82,6 +82,8 @@ class PartitionViews:
         infos = []
         for replica_id in configuration.members():
             node_id = self._cluster.node_of(replica_id)
+            if replica_id not in voters and self._router.catalog.member(node_id) is None:
+                continue  # It only holds the place of a replica until there is a node for one.
             alive = self._cluster.is_alive(node_id)
             infos.append(
                 pb.ReplicaInfo(

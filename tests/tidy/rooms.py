@@ -106,6 +106,7 @@ CONNECTIONS = (
     "cluster.peer_server",
     "cluster.transport",
     "cluster.worker_address",
+    "cluster.worker_names",
 )
 # The TLS layer, which the client and HTTP ports share with the peer port.
 TLS = ("cluster.peer_tls", "cluster.tls_stream")
