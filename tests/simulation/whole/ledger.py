@@ -36,7 +36,7 @@ class SentTransaction:
 
     def __repr__(self):
         return (
-            f"the transaction of {self.producer} (begun at {self.began_at:.3f}, commit sent at"
+            f"the {self.producer} (begun at {self.began_at:.3f}, commit sent at"
             f" {self.commit_sent_at:.3f}, committed at {self.committed_at:.3f}, aborted at"
             f" {self.aborted_at:.3f})"
         )

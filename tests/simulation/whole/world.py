@@ -36,6 +36,7 @@ class World:
         self.ends_at = NEVER  # Clients begin nothing after this time.
         self.before_drain = []  # These are awaited once the faults and the clients have ended.
         self.after_drain = []
+        self.after_restore = []  # These are awaited with the World of a restored cluster.
         self.client = None
         self.evicted_ports = set()  # An operator has begun to close the connections from these.
         self.disturb = None  # A feature may set a coroutine that replaces the random faults.
