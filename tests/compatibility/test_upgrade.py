@@ -12,6 +12,7 @@ from cluster import features
 from node.local_cluster import LocalCluster
 from node.startup import EXIT_OK, WrongVersion
 from quorumq import Client, connect
+from quorumq.errors import TransactionAborted
 from tests.compatibility.releases import REPOSITORY, Release, Releases
 from tests.integration.metrics import metrics
 from tests.integration.queue_load import QueueLoad
@@ -67,7 +68,12 @@ async def test_a_rolling_upgrade_loses_repeats_and_reorders_nothing(
 
 
 @pytest.mark.parametrize(
-    "commit", [pytest.param("3060666", marks=pytest.mark.exhaustive), "5c4ed57"]
+    "commit",
+    [
+        pytest.param("3060666", marks=pytest.mark.exhaustive),
+        "5c4ed57",
+        pytest.param("a23290fc", marks=pytest.mark.exhaustive),
+    ],
 )
 async def test_consumers_keep_what_they_hold_through_an_upgrade_from_a_release(
     release: Releases, commit: str
@@ -82,8 +88,10 @@ async def test_consumers_keep_what_they_hold_through_an_upgrade_from_a_release(
             await load.progress(PROGRESS)
             if node_id == 1:
                 await copy_between_versions(cluster, client)
+                await check_transactions_are_refused(cluster, client)
         await until_none(lambda: outdated(cluster, client))
         await load.progress(PROGRESS)
+        await check_transactions_work(client)
 
 
 async def upgrade(cluster: LocalCluster, client: Client, node_id: int) -> None:
@@ -105,6 +113,32 @@ async def copy_between_versions(cluster: LocalCluster, client: Client) -> None:
     await in_sync(client, "copied")
     for node in cluster.nodes.values():
         assert node.log_path.read_text().count("caught up to") >= 2, f"node {node.node_id}"
+
+
+async def check_transactions_are_refused(cluster: LocalCluster, client: Client) -> None:
+    """Asks the upgraded node 1 and the older node 2."""
+    await client.admin.create_topic("atomic", partitions=2)
+    for node_id in (1, 2):
+        async with await connect(cluster.nodes[node_id].client_endpoint) as caller:
+            with pytest.raises(TransactionAborted) as caught:
+                await send_to_both_partitions(caller, b"refused")
+            assert caught.value.abort_reason == "FEATURE_NOT_ENABLED", caught.value
+
+
+async def check_transactions_work(client: Client) -> None:
+    transaction = await client.transaction().start()
+    transaction.send("atomic", b"aborted", partition=0)
+    await transaction.flush()
+    await transaction.abort()
+    await send_to_both_partitions(client, b"committed")
+    async with client.reader("atomic", start="earliest", follow=False) as reader:
+        assert [record.value async for record in reader] == [b"committed"] * 2
+
+
+async def send_to_both_partitions(client: Client, value: bytes) -> None:
+    async with client.transaction() as transaction:
+        for partition in range(2):
+            transaction.send("atomic", value, partition=partition)
 
 
 async def outdated(cluster: LocalCluster, client: Client) -> str:
