@@ -478,3 +478,16 @@ async def test_a_failure_before_the_commit_is_a_known_abort(client):
     assert (await aborted(tx.flush())).retriable
     await aborted(tx.commit())
     assert await values(client) == []
+
+
+@scenario
+async def test_a_forgotten_transaction_lets_go_of_its_records_and_its_id(client):
+    await fill(client, 1)
+    for subscription in ("queue", "stream"):
+        async with client.consumer("in", subscription) as consumer:
+            forgotten = await client.transaction("billing", timeout_ms=2_000).start()
+            forgotten.ack(await anext(consumer))
+            again = await anext(consumer)
+            await copy(client, again, transactional_id="billing")
+            assert again.failed_attempts == 1
+    assert await values(client) == [b"0", b"0"]

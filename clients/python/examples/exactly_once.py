@@ -53,7 +53,8 @@ async def work(client: quorumq.Client, crash_at: bytes = b"") -> None:
 
 async def has_orders(client: quorumq.Client) -> bool:
     (partition,) = (await client.admin.describe_subscription(ORDERS, "billing")).partitions
-    return partition.backlog_records + partition.leased_records + partition.delayed_records > 0
+    counts = partition.backlog_records, partition.leased_records, partition.delayed_records
+    return any(counts) or partition.HasField("error")  # It has no counts during an election.
 
 
 async def crash(client: quorumq.Client) -> None:

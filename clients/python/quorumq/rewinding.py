@@ -34,7 +34,7 @@ def rewind(inbox: Inbox, settler: Settler, partition: int, first: int, delay_s: 
         first = min(first, retried)
     copies = []
     for old in list(at.held):
-        offsets = _withdraw(old, first)
+        offsets, batch = _withdraw(old, first), old.batch
         if not offsets:
             continue
         inbox.drop(old)
@@ -42,10 +42,10 @@ def rewind(inbox: Inbox, settler: Settler, partition: int, first: int, delay_s: 
         if not old.left:
             at.held.remove(old)
         if ranges := _ranges(at, [offset for offset in offsets if offset >= at.position]):
-            assert old.batch is not None
+            assert batch is not None
             new = inbox.new_held(settler, partition, 0)
-            new.batch = old.batch
-            new.hold(copy(old.batch), ranges, -1)
+            new.batch = batch
+            new.hold(copy(batch), ranges, -1)
             copies.append(new)
     for new in copies:
         at.held.append(new)

@@ -454,6 +454,7 @@ class Settler:
         held.left -= count
         if not held.left:
             self.held.pop(held, None)
+            held.batch = None  # Otherwise each record that the program keeps would retain it.
         if held.waiters:
             held.tell_waiters()
 

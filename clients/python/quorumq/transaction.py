@@ -28,6 +28,7 @@ from quorumq.consumed import RELEASE, Action, cut_reason
 from quorumq.errors import (
     BY_REASON,
     Closed,
+    FailedPrecondition,
     QuorumqError,
     TransactionAborted,
     TransactionOutcomeUnknown,
@@ -263,6 +264,8 @@ class Transaction:
         the commit has been sent."""
         if self._phase in (_Phase.COMMIT_SENT, _Phase.IN_DOUBT, _Phase.COMMITTED):
             raise Closed("the transaction cannot be aborted, because its commit has been sent")
+        if self._phase is _Phase.NEW:
+            return
         self._is_abort_wanted = True
         self._abort_for("the program aborted the transaction", RELEASE)
         await self._await_rollback()
@@ -316,6 +319,13 @@ class Transaction:
         if not (self._sent_steps or self._buffer.sealed):
             self._buffer.seal_empty()
             self._send_soon()
+        self._timer = self._loop.call_later(self._timeout_ms / 1000, self._expire)
+
+    def _expire(self) -> None:
+        """Frees the records and the id of a transaction that the program does not end."""
+        self._stop_sender()
+        message = f"the transaction was open for more than {self._timeout_ms} ms"
+        self._aborted_by(FailedPrecondition(message, reason="TRANSACTION_TIMED_OUT"))
 
     def _send_soon(self) -> None:
         if self._sender is None:
@@ -414,11 +424,14 @@ class Transaction:
     def _abort_for(self, message: str, action: Action, *, reason: str = "UNSPECIFIED") -> None:
         """Aborts on the client's own decision, which is final as long as no commit was sent."""
         if self._phase in _UNDECIDED and not self._connection.inherited:
-            if self._sender is not None and self._sender is not asyncio.current_task():
-                self._sender.cancel()
+            self._stop_sender()
             error = TransactionAborted(message)
             error.abort_reason = reason
             self._aborted(error, action, is_logged=False)
+
+    def _stop_sender(self) -> None:
+        if self._sender is not None and self._sender is not asyncio.current_task():
+            self._sender.cancel()
 
     def _aborted_by(self, cause: QuorumqError) -> None:
         if isinstance(cause, TransactionAborted):
