@@ -58,10 +58,13 @@ class World:
     @asynccontextmanager
     async def connected(self):
         """Provides `client`, the Python client that all features share."""
+        async with self.connect() as self.client:
+            yield
+
+    def connect(self):
         servers = [node.client_endpoint for node in self.cluster.nodes.values()]
         channels, rng = self.cluster.clients.channel, self.fork_random()
-        async with quorumq.connect(servers, channels=channels, rng=rng) as self.client:
-            yield
+        return quorumq.connect(servers, channels=channels, rng=rng)
 
     async def some_node(self, random):
         nodes = self.cluster.nodes.values()

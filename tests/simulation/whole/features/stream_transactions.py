@@ -8,11 +8,14 @@ worker. It copies records of `source` unchanged to all `sinks`, and commits the 
 import asyncio
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
+from random import Random
 
 from cluster.tasks import TaskGroup
+from quorumq import Client
 from quorumq.errors import QuorumqError, TransactionAborted
 from tests.simulation.whole import features
 from tests.simulation.whole.ledger import now
+from tests.simulation.whole.world import World
 
 _FINISHED_WITHIN_S = 120.0
 _KEYS = (b"a", b"b", b"c", b"d")
@@ -92,47 +95,70 @@ async def _feed(world, random, pipeline):
 
 
 async def transform(world, random, pipeline, failure_chance=0.1):
-    """Runs handlers or batches, and ends in the middle of whatever it is doing."""
-    client = world.client
+    """Runs a worker that is cancelled or killed in the middle of whatever it is doing."""
+    with world.tolerating(QuorumqError):
+        async with world.connect() as client, TaskGroup("worker") as tasks:
+            worker = _Worker(world, random, pipeline, client, failure_chance)
+            running = tasks.start(worker.run(), name="worker")
+            await asyncio.wait([running], timeout=random.uniform(0.3, 2.5))
+            if random.random() < 2 * failure_chance:
+                worker.is_killed = True
+                world.facts["stream transaction: worker killed"] += 1
+                await client.connection.close()
+            running.cancel()
 
-    async def copy(*records):
-        retry_ms = random.choice([300, 20_000]) if world.has_faults else 20_000
-        async with client.transaction(timeout_ms=5_000, commit_timeout_ms=retry_ms) as tx:
+
+@dataclass
+class _Worker:
+    world: World
+    random: Random
+    pipeline: Pipeline
+    client: Client
+    failure_chance: float
+    is_killed: bool = False
+
+    async def run(self):
+        random, pipeline = self.random, self.pipeline
+        consumer = self.client.consumer(
+            pipeline.source, pipeline.subscription, session_timeout_ms=5_000
+        )
+        try:
+            if self.failure_chance and random.random() < 0.4:
+                concurrency = random.choice([1, 3])
+                await consumer.run(self._copy, concurrency=concurrency, on_error=self._failed)
+            while records := await consumer.getmany(random.choice([3, 50])):
+                try:
+                    await self._copy(*records)
+                except (_Failure, QuorumqError) as error:
+                    self._failed(None, error)
+        except QuorumqError as error:
+            self._failed(None, error)
+
+    async def _copy(self, *records):
+        random = self.random
+        retry_ms = random.choice([300, 20_000]) if self.world.has_faults else 20_000
+        async with self.client.transaction(timeout_ms=5_000, commit_timeout_ms=retry_ms) as tx:
             tx.ack(*records)
-            for sink in pipeline.sinks:
+            for sink in self.pipeline.sinks:
                 for record in records:
                     tx.send(sink, record.value, key=record.key)
-                if len(records) > 1 and random.random() < 0.3:
+                if random.random() < 2 * self.failure_chance:
                     await tx.flush()
-                    await asyncio.sleep(random.uniform(0.0, 0.3))
-            if random.random() < failure_chance:
+                    await asyncio.sleep(random.uniform(0.0, 0.8))  # The partition may be revoked.
+            if random.random() < self.failure_chance:
                 raise _Failure
-        world.facts["stream transaction: committed"] += 1
+        self.world.facts["stream transaction: committed"] += 1
 
-    def failed(_record, error):
+    def _failed(self, _record, error):
+        if not isinstance(error, _Failure | QuorumqError):
+            raise error
+        if self.is_killed or isinstance(error, _Failure):
+            return
         is_aborted = isinstance(error, TransactionAborted)
         if is_aborted and error.abort_reason in ("LEASE_LOST", "STALE_GENERATION"):
-            world.facts[f"stream transaction: aborted by {error.abort_reason}"] += 1
-        elif isinstance(error, QuorumqError):
-            world.tolerate(error)
-        elif not isinstance(error, _Failure):
-            raise error
-
-    consumer = client.consumer(pipeline.source, pipeline.subscription, session_timeout_ms=5_000)
-    with world.tolerating(QuorumqError):
-        async with consumer:
-            try:
-                async with asyncio.timeout(random.uniform(0.3, 2.5)):
-                    if failure_chance and random.random() < 0.4:
-                        await consumer.run(copy, concurrency=random.choice([1, 3]), on_error=failed)
-                    while True:
-                        records = await consumer.getmany(random.choice([3, 50]))
-                        try:
-                            await copy(*records)
-                        except (_Failure, QuorumqError) as error:
-                            failed(None, error)
-            except TimeoutError:
-                return
+            self.world.facts[f"stream transaction: aborted by {error.abort_reason}"] += 1
+        else:
+            self.world.tolerate(error)
 
 
 async def _read(world, topic):
