@@ -26,6 +26,8 @@ from node.api.transaction_callers import (
 from node.auth.namespace_usage import NamespaceUsage
 from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
+from node.consume.queue.receipts import subscription_of
+from node.consume.queue.session.settlements import SETTLEMENTS_MAX
 from node.records.ingest import NUMBER_MAX
 from node.rpc.call import Call, Deadline
 from node.rpc.errors import RequestRefused, bad_request, check_within
@@ -37,7 +39,7 @@ from node.v1 import wire_pb2 as wire
 from quorumq.v1 import transactions_pb2 as pb
 from quorumq.v1.messaging_pb2 import AckRequest
 
-__all__ = ["ProducerEpoch", "TransactionApi"]
+__all__ = ["TIMEOUT_MS_MAX", "ProducerEpoch", "TransactionApi"]
 
 STEP_ITEMS_MAX = 20_000
 SESSION_BYTES_MAX = 64
@@ -99,6 +101,7 @@ class TransactionApi:
                 caller = session_caller(request.session, context)
             messages: list[RoutedMessage] = []
             if request.end != pb.TRANSACTION_END_ABORT:
+                _merge_acks(request)
                 await self._authorize(ticket, request)
                 for publish in request.publishes:
                     messages += await self._routing.route(publish, context)
@@ -144,7 +147,9 @@ class TransactionApi:
         caller, is_in_doubt = session_caller(step.session, context), False
         while True:
             try:
-                response = await self._service.steps.transact(caller, step, messages, deadline)
+                response = await self._service.steps.transact(
+                    caller, step, messages, deadline, drops_refused=True
+                )
             except RequestRefused as refused:
                 error = refused.error
                 if refused.reason == "TRANSACTION_ABORTED":
@@ -245,6 +250,25 @@ def _check_step(step: pb.TransactRequest) -> None:
         if (count := count + items) > STEP_ITEMS_MAX:
             text = f"a step may have {STEP_ITEMS_MAX} entries: divide it into several steps"
             raise RequestRefused("BATCH_TOO_LARGE", text)
+
+
+def _merge_acks(step: pb.TransactRequest) -> None:
+    """Joins the entries of each subscription. Receipts are opaque, so clients send one each."""
+    if len(step.acks) < 2:
+        return
+    merged: list[AckRequest] = []
+    latest: dict[tuple[str, ...], AckRequest] = {}
+    for acks in step.acks:
+        receipt = next((one.receipts[0] for one in acks.settlements if one.receipts), "")
+        names = acks.topic, acks.topic_id, acks.subscription, acks.subscription_id
+        key = *names, receipt and subscription_of(receipt, "acks.settlements.receipts")
+        known = latest.get(key)
+        if known is None or len(known.settlements) + len(acks.settlements) > SETTLEMENTS_MAX:
+            merged.append(known := AckRequest())
+            latest[key] = known
+        known.MergeFrom(acks)
+    del step.acks[:]
+    step.acks.extend(merged)
 
 
 def _item_counts(step: pb.TransactRequest) -> Iterator[int]:

@@ -1,7 +1,7 @@
 """Does the work that follows from the state of the coordinators that this node leads.
 
-It tells participants the decisions, aborts late transactions and removes idle rows. Nothing here is
-stored, so a new leader continues wherever its predecessor stopped.
+It tells participants the decisions, aborts late and abandoned transactions, and removes idle rows.
+Nothing here is stored, so a new leader continues wherever its predecessor stopped.
 """
 
 from __future__ import annotations
@@ -22,11 +22,14 @@ from node.replica.local import LocalReplica
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_all
+from node.transactions.attempts import RunningAttempts
 from node.transactions.participants import Participants, ref_of
 from node.v1 import transactions_pb2 as own
+from quorumq.v1.errors_pb2 import REASON_NO_LEADER
 
 TICK_S = 0.25
 _MARKER_S = 3.0
+_PROBE_MS = 1_000  # A step is checked when it has run this long, and then at this interval.
 _RETRY_S = 0.1
 _NOT_LED = (RaftRefused, ProposalLost, ProposalOutcomeUnknown)
 
@@ -38,11 +41,14 @@ class CoordinatorDriver:
         self,
         router: PartitionRouter,
         participants: Participants,
+        attempts: RunningAttempts,
         counters: NodeCounters,
         tasks: TaskGroup,
     ) -> None:
         self._router = router
         self._participants = participants
+        self._attempts = attempts
+        self._probed: dict[str, None] = {}
         self._counters = counters
         self._tasks = tasks
         self._proposing: Counter[str] = Counter()
@@ -163,6 +169,27 @@ class CoordinatorDriver:
                 # Every command for a row first aborts its transaction if that is late.
                 check = own.CoordinatorCommand(key=key, await_outcome=own.AwaitOutcome())
                 self._tasks.start(self._attempt(local, check), name="transaction timeout")
+        for key, since_ms in table.running_ms.items():
+            if now_ms - since_ms >= _PROBE_MS and key not in self._probed:
+                self._tasks.start(self._probe(local, key), name="transaction probe")
+                self._probed[key] = None
+
+    async def _probe(self, local: LocalReplica, key: str) -> None:
+        transaction = local.store.machine.coordinator.row(key).transaction
+        attempt = transaction.running_attempt
+        try:
+            if not attempt or await self._attempts.is_running(transaction.running_node_id, attempt):
+                await asyncio.sleep(_PROBE_MS / 1000)
+                return
+            abort = own.AbortOpenTransaction(
+                number=transaction.number,
+                running_attempt=attempt,
+                cause=REASON_NO_LEADER,
+                message=f"its step {transaction.steps} was interrupted",
+            )
+            await self._attempt(local, own.CoordinatorCommand(key=key, abort=abort))
+        finally:
+            del self._probed[key]
 
     def _expire(self, local: LocalReplica, bucket: int) -> None:
         table = local.store.machine.coordinator

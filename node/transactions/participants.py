@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from google.protobuf.empty_pb2 import Empty
 
-from cluster import features
 from node.metadata.partition_router import PartitionRouter, propose
 from node.partition.commands import (
     EndTransaction,
@@ -78,7 +77,6 @@ class Participants:
             raise
 
     async def _stage_here(self, local: LocalReplica, request: commands.StageInputs) -> Empty:
-        await self._router.ensure_machine_version(local, features.TRANSACTIONS)
         acks = tuple(map(codec.acks_of, request.acks))
         positions = tuple(map(codec.position_of, request.positions))
         done_below = local.store.machine.done_below
@@ -93,7 +91,6 @@ class Participants:
     async def _end_here(
         self, local: LocalReplica, request: commands.EndTransaction
     ) -> own.EndParticipantResponse:
-        await self._router.ensure_machine_version(local, features.TRANSACTIONS)
         command = EndTransaction(local.store.stamp(), _ref(request.transaction), request.commit)
         reply = await propose(local, command)
         assert isinstance(reply, TransactionEnded), f"{reply}"

@@ -20,6 +20,7 @@ from node.records.batches import RECORD_OVERHEAD_BYTES, batch_of
 from node.records.delay_header import delayed_copy
 from node.records.ingest import BatchRefused, ingest
 from node.routing.copies import COPY_BYTES, RoutedMessage
+from node.routing.refusals import is_valid
 from node.routing.router import Route
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, bad_request, refused_of
@@ -29,6 +30,8 @@ from quorumq.v1 import transactions_pb2 as pb
 
 _BATCH_RECORDS_MAX, _BATCH_BYTES_MAX = 1_000, 1 << 20
 _MESSAGES_PER_TURN = 1_000
+
+_Refusals = dict[int, list[tuple[Topic, RequestRefused]]]  # by the place of the message
 
 
 class StepPlanner:
@@ -49,17 +52,26 @@ class StepPlanner:
         self._random = random
 
     async def plan(
-        self, step: pb.TransactRequest, messages: Sequence[RoutedMessage], deadline: Deadline
+        self,
+        step: pb.TransactRequest,
+        messages: Sequence[RoutedMessage],
+        deadline: Deadline,
+        *,
+        drops_refused: bool,
     ) -> StepWork:
-        """`messages` stand for the step's `publishes`, which the caller has routed."""
+        """`messages` stand for the step's `publishes`, which the caller has routed. With
+        `drops_refused`, one that the settings of all its bound queues refuse is not an error."""
         work = StepWork(self._random)
         for number, records in enumerate(step.records):
             if number:
                 await asyncio.sleep(0)
             await self._add_records(work, records, f"records[{number}]", deadline)
         if messages:
-            await self._add_messages(work, messages)
-        for acks in step.acks:
+            refusals = await self._add_messages(work, messages)
+            self._check_refusals(messages, refusals, drops_refused=drops_refused)
+        for number, acks in enumerate(step.acks):
+            if number:
+                await asyncio.sleep(0)
             await self._add_acks(work, acks, deadline)
         for positions in step.positions:
             await self._add_positions(work, positions, deadline)
@@ -120,7 +132,7 @@ class StepPlanner:
             )
             work.of(self._router.group_id(topic, one.partition)).positions.append(commit)
 
-    async def _add_messages(self, work: StepWork, messages: Sequence[RoutedMessage]) -> None:
+    async def _add_messages(self, work: StepWork, messages: Sequence[RoutedMessage]) -> _Refusals:
         copies: dict[str, list[tuple[int, bytes]]] = {}  # places and records, by topic id
         size = 0
         for place, (route, data, has_dedup_id) in enumerate(messages):
@@ -141,7 +153,7 @@ class StepPlanner:
                 copies.setdefault(topic_id, []).append((place, copy))
             if place % _MESSAGES_PER_TURN == _MESSAGES_PER_TURN - 1 or route.extra_copies > 100:
                 await asyncio.sleep(0)
-        refusals: dict[int, int] = {}
+        refusals: _Refusals = {}
         shared: dict[tuple[bytes, ...], bytes] = {}  # Queues with the same copies share batches.
         for topic_id, of_topic in copies.items():
             if (topic := self._router.catalog.topic_by_id(topic_id)) is None:
@@ -153,29 +165,26 @@ class StepPlanner:
                     work.split(topic, batch, is_copy=True)
                 else:
                     for place, record in run:
-                        self._add_alone(work, topic, messages[place].route, record, place, refusals)
+                        if (refused := _refusal(topic, alone := batch_of([record]))) is None:
+                            work.split(topic, alone, is_copy=True)
+                        else:
+                            refusals.setdefault(place, []).append((topic, refused))
                 await asyncio.sleep(0)
+        return refusals
 
-    def _add_alone(
-        self,
-        work: StepWork,
-        topic: Topic,
-        route: Route,
-        record: bytes,
-        place: int,
-        refusals: dict[int, int],
+    def _check_refusals(
+        self, messages: Sequence[RoutedMessage], refusals: _Refusals, *, drops_refused: bool
     ) -> None:
         """As outside transactions, the settings of one bound queue do not fail the publisher."""
-        batch = batch_of([record])
-        if (refused := _refusal(topic, batch)) is None:
-            work.split(topic, batch, is_copy=True)
-            return
-        if route.exchange.name == DEFAULT_EXCHANGE:
-            raise refused
-        self._refused.add(topic.topic_id, topic.name, refused)
-        refusals[place] = refusals.get(place, 0) + 1
-        if refusals[place] > route.extra_copies:
-            raise refused
+        for place, by_topic in refusals.items():
+            route, data, _ = messages[place]
+            if route.exchange.name == DEFAULT_EXCHANGE:
+                raise by_topic[0][1]
+            for topic, refused in by_topic:
+                self._refused.add(topic.topic_id, topic.name, refused)
+            is_lost = len(by_topic) > route.extra_copies
+            if is_lost and not (drops_refused and is_valid(data + route.field)):
+                raise by_topic[0][1]
 
 
 def _runs(copies: list[tuple[int, bytes]], bytes_max: int) -> Iterator[list[tuple[int, bytes]]]:

@@ -12,6 +12,7 @@ from node.produce.service import ProduceService
 from node.queues.refused_copies import RefusedCopies
 from node.read.positions import PositionService
 from node.routing.copies import CopySender
+from node.transactions.attempts import RunningAttempts
 from node.transactions.coordinators import Coordinators
 from node.transactions.driver import CoordinatorDriver
 from node.transactions.fenced import FencedProducers
@@ -43,11 +44,11 @@ class TransactionService:
     ) -> None:
         self.random = random = cluster.platform.random
         access = CatalogAccess(cluster.controller, router.catalog)
-        participants = Participants(router)
+        participants, attempts = Participants(router), RunningAttempts(cluster)
         coordinators = Coordinators(
             router,
             CoordinatorPlacement(router, access, plan_topic),
-            CoordinatorDriver(router, participants, counters, tasks),
+            CoordinatorDriver(router, participants, attempts, counters, tasks),
             ProducerIds(cluster),
             random,
         )
@@ -58,6 +59,7 @@ class TransactionService:
             router=router,
             coordinators=coordinators,
             participants=participants,
+            attempts=attempts,
             planner=StepPlanner(router, access, positions, refused, random),
             produce=produce,
             transient=TransientCopies(coordinators, copies, tasks),

@@ -23,6 +23,7 @@ from node.routing.copies import RoutedMessage
 from node.rpc.call import HOLD_S, Deadline
 from node.rpc.errors import THROTTLE_RETRY_MS, RequestRefused, refused_of
 from node.rpc.fan_out import ask_all
+from node.transactions.attempts import RunningAttempts
 from node.transactions.coordinators import Caller, Coordinators
 from node.transactions.participants import Participants, ref_of
 from node.transactions.planner import StepPlanner
@@ -60,6 +61,7 @@ class StepRunner:
         router: PartitionRouter,
         coordinators: Coordinators,
         participants: Participants,
+        attempts: RunningAttempts,
         planner: StepPlanner,
         produce: ProduceService,
         transient: TransientCopies,
@@ -68,6 +70,7 @@ class StepRunner:
         self._router = router
         self._coordinators = coordinators
         self._participants = participants
+        self._attempts = attempts
         self._planner = planner
         self._produce = produce
         self._transient = transient
@@ -81,8 +84,11 @@ class StepRunner:
         step: pb.TransactRequest,
         messages: Sequence[RoutedMessage],
         deadline: Deadline,
+        *,
+        drops_refused: bool = False,
     ) -> pb.TransactResponse:
-        """Runs a valid and authorized step. Raises RequestRefused as Transact describes."""
+        """Runs a valid and authorized step; `StepPlanner.plan` explains the arguments. Raises
+        RequestRefused as Transact describes."""
         command = self._coordinators.command(caller)
         command.client.number = step.number
         if step.HasField("producer"):
@@ -91,7 +97,7 @@ class StepRunner:
         if step.end == pb.TRANSACTION_END_ABORT:
             command.abort.message = "its client aborted it"
             return _response((await self._coordinators.ask(command, deadline)).transaction)
-        work = await self._planner.plan(step, messages, deadline)
+        work = await self._planner.plan(step, messages, deadline, drops_refused=drops_refused)
         commits = step.end == pb.TRANSACTION_END_COMMIT
         begin = own.BeginStep(
             step=step.step,
@@ -101,6 +107,7 @@ class StepRunner:
             commits=commits,
             is_empty=not (work.partitions or work.transient),
             is_delegated=commits and not step.step and work.is_one_command,
+            node_id=self._router.node_id,
         )
         command.begin_step.CopyFrom(begin)
         self._admit(work)
@@ -134,10 +141,11 @@ class StepRunner:
         self, command: own.CoordinatorCommand, work: StepWork, deadline: Deadline
     ) -> own.CoordinatedTransaction | errors.Error:
         try:
-            reply = await self._coordinators.ask(command, deadline)
-            if reply.verdict == rows.RUN:
-                patience = Deadline(max(HOLD_S, deadline.left_s()))
-                return await self._execute(command, reply.transaction, work, patience)
+            with self._attempts.running(command.attempt):
+                reply = await self._coordinators.ask(command, deadline)
+                if reply.verdict == rows.RUN:
+                    patience = Deadline(max(HOLD_S, deadline.left_s()))
+                    return await self._execute(command, reply.transaction, work, patience)
             await self._conclude(reply.transaction)
             return _result(reply.transaction)
         except Exception as error:  # The caller may have left, and `refused_of` logs any bug.
@@ -200,7 +208,7 @@ class StepRunner:
             await asyncio.sleep(_RETRY_S)
 
     async def _report_commit(self, report: own.CoordinatorCommand) -> None:
-        """Without this report, the coordinator asks the participant at the timeout."""
+        """Without this report, the coordinator finds the attempt gone and asks the participant."""
         with suppress(RequestRefused):
             await self._report(report, Deadline(HOLD_S))
 
@@ -226,9 +234,11 @@ class StepRunner:
 
     async def _write(self, attempt: _Attempt, group_id: int, work: PartitionWork) -> None:
         commits = attempt.command.begin_step.is_delegated
-        if (work.acks or work.positions) and attempt.failure is None:
+        for acks, positions in work.inputs():
+            if attempt.failure is not None:
+                return
             await self._participants.stage(
-                group_id, attempt.ref, work.acks, work.positions, attempt.deadline, commits=commits
+                group_id, attempt.ref, acks, positions, attempt.deadline, commits=commits
             )
             attempt.has_committed = commits
         for batch in work.batches:

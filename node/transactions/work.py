@@ -13,6 +13,8 @@ from node.partition.queue_turn import QueueAcks
 from node.records.batches import split_by_partition
 from node.routing.copies import RoutedMessage
 
+_RUNS_PER_COMMAND = 20_000
+
 
 class PlannedBatch(NamedTuple):
     """`is_keyed` means that the topic's slot map chose the partition. `is_copy` marks messages from
@@ -31,9 +33,24 @@ class PartitionWork:
     acks: list[QueueAcks] = field(default_factory=list)
     positions: list[PositionCommit] = field(default_factory=list)
 
+    def inputs(self) -> list[tuple[list[QueueAcks], list[PositionCommit]]]:
+        """Divides the acknowledgements and positions into commands that apply quickly."""
+        parts: list[tuple[list[QueueAcks], list[PositionCommit]]] = []
+        runs = 0
+        for acks in self.acks:
+            count = len(acks.acknowledged) // 3 + len(acks.given_up)
+            if (runs := runs + count) > _RUNS_PER_COMMAND or not parts:
+                parts.append(([], []))
+                runs = count
+            parts[-1][0].append(acks)
+        if self.positions:
+            parts = parts or [([], [])]
+            parts[-1][1].extend(self.positions)
+        return parts
+
     @property
     def command_count(self) -> int:
-        return len(self.batches) + bool(self.acks or self.positions)
+        return len(self.batches) + len(self.inputs())
 
 
 class StepWork:

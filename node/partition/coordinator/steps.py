@@ -22,9 +22,6 @@ from node.partition.coordinator.rows import (
 from node.v1 import transactions_pb2 as own
 from quorumq.v1 import errors_pb2 as errors
 
-# A repeated step waits this long for the attempt that is running it, which may have died.
-ATTEMPT_GRACE_MS = 2_000
-
 
 def begin_step(
     row: own.CoordinatorRow, command: own.CoordinatorCommand, now: Circumstances
@@ -43,10 +40,7 @@ def begin_step(
         rows.abort(row, errors.REASON_BAD_REQUEST, f"its step {transaction.steps} is missing")
         return _outcome(row)
     if transaction.running_attempt not in (0, command.attempt):
-        if now.log_time_ms - transaction.running_since_ms < ATTEMPT_GRACE_MS:
-            return reply(row, WAIT)
-        rows.abort(row, errors.REASON_NO_LEADER, f"its step {step.step} was interrupted")
-        return _outcome(row)
+        return reply(row, WAIT)  # That attempt reports, or the leader finds it dead.
     if step.is_empty:
         return _complete(row, step.commits, now)
     try:
@@ -126,7 +120,7 @@ def _start(
             raise Refusal(errors.REASON_QUOTA, text)
         transaction.step_bytes += step.step_bytes
         transaction.running_attempt, transaction.running_since_ms = command.attempt, now.log_time_ms
-        transaction.is_delegated = step.is_delegated
+        transaction.running_node_id, transaction.is_delegated = step.node_id, step.is_delegated
     elif not set(step.participants) <= set(transaction.participants):
         # Its append was refused because the topic has grown, and is now divided.
         transaction.is_delegated = False

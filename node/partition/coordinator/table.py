@@ -43,11 +43,12 @@ class CoordinatorTable:
     """Is a StateTable of every partition, and stays empty except in the internal ones.
 
     `due_ms` has a log time for each row with an unfinished transaction: the deadline while it is
-    open, and 0 once it is decided.
+    open, and 0 once it is decided. `running_ms` has the start of each step that is running.
     """
 
     def __init__(self) -> None:
         self.due_ms: dict[str, int] = {}
+        self.running_ms: dict[str, int] = {}
         self.row_count = 0
         self._rows = _Rows()
         self._own_rows: Counter[str] = Counter()
@@ -172,8 +173,11 @@ class CoordinatorTable:
         if transaction.state in UNFINISHED:
             tallies.append(self._own_unfinished)
             self.due_ms[row.key] = transaction.deadline_ms if transaction.state == rows.OPEN else 0
+            if transaction.running_attempt:
+                self.running_ms[row.key] = transaction.running_since_ms
             if sign < 0:
                 del self.due_ms[row.key]
+                self.running_ms.pop(row.key, None)
         for tally in tallies if row.owner else ():
             tally[row.owner] += sign
             if not tally[row.owner]:
@@ -240,7 +244,9 @@ def _dispatch(
         return rows.reply(row)
     rows.abort_if_late(row, now)
     if kind == "abort" and command.abort.number:
-        if row.transaction.number == command.abort.number and row.transaction.state == rows.OPEN:
+        latest = row.transaction
+        is_meant = command.abort.running_attempt in (0, latest.running_attempt)
+        if is_meant and latest.number == command.abort.number and latest.state == rows.OPEN:
             rows.interrupt(row, command.abort.cause, command.abort.message)
         return rows.reply(row)
     return _RULES[kind](row, command, now)
