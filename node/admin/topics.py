@@ -17,7 +17,13 @@ from node.metadata.catalog_access import CatalogAccess, full_limit
 from node.metadata.partition_router import PartitionRouter, full_name
 from node.metadata.topics import commands as t
 from node.metadata.topics.growth import grown
-from node.metadata.topics.model import REPLICATION_FACTOR, Topic, TopicGrowth, is_short_name
+from node.metadata.topics.model import (
+    REPLICATION_FACTOR,
+    TRANSACTIONS_TOPIC,
+    Topic,
+    TopicGrowth,
+    is_short_name,
+)
 from node.metadata.topics.replication import pending_factor
 from node.metadata.topics.subscription_settings import effective_config
 from node.metadata.topics.topic_settings import feature_level_of, violations, with_defaults
@@ -160,7 +166,7 @@ class AdminTopics:
     async def alter_topic(self, request: pb.AlterTopicRequest, call: Call) -> pb.AlterTopicResponse:
         deadline = Deadline.of(call)
         refuse_unknown_fields(request.config, "config")
-        name, topic_id = full_name(request.name), _topic_id(request)
+        name, topic_id = _managed_name(request.name), _topic_id(request)
         await self._access.current(deadline)
         await self._ensure_version(request.config)
         topic, command, partitions = self._alteration(name, topic_id, request)
@@ -175,7 +181,7 @@ class AdminTopics:
         )
         if partitions > topic.partitions:
             await self._growth.grow(topic, partitions, deadline)
-        topic = self._access.topic_here(name, topic_id)
+        topic = self._access.replicated_topic_here(name, topic_id)
         return pb.AlterTopicResponse(
             topic=topic_info(topic), operation_id=reply.operation_id or self._moving(topic)
         )
@@ -202,13 +208,17 @@ class AdminTopics:
     ) -> tuple[Topic, t.AlterTopic, int]:
         """Also returns the wanted number of partitions. Raises RequestRefused TOPIC_NOT_FOUND,
         TOPIC_REPLACED, BAD_CONFIG, BAD_REQUEST, NOT_ENOUGH_NODES."""
-        topic = self._access.topic_here(name, topic_id)
+        topic = self._access.replicated_topic_here(name, topic_id)
         old = pb.TopicConfig.FromString(topic.settings)
         old.partitions, old.replication_factor = topic.partitions, topic.replication_factor
         new = merged(old, request.config, request.update_mask)
         if not new.HasField("feature_level"):
             new.feature_level = self._feature_level
         wrong = violations(new, feature_level_max=self._feature_level)
+        named = request.update_mask.paths or [f.name for f, _ in request.config.ListFields()]
+        for field in named if topic.is_internal else ():
+            if field != "replication_factor":
+                wrong.append((f"config.{field}", "cannot be changed in an internal topic"))
         if new.partitions < topic.partitions:
             wrong.append(("config.partitions", f"may only rise, from {topic.partitions}"))
         level = with_defaults(old).feature_level
@@ -223,7 +233,6 @@ class AdminTopics:
         active = self._access.catalog.active_machine_count()
         if factor > max(active, topic.replication_factor):
             raise RequestRefused("NOT_ENOUGH_NODES", f"{factor} replicas on {active} active nodes")
-        named = request.update_mask.paths or [f.name for f, _ in request.config.ListFields()]
         is_chosen = "replication_factor" in named
         pending = _pending_default(new, factor) if is_chosen else pending_factor(topic)
         command = t.AlterTopic(
@@ -241,16 +250,26 @@ class AdminTopics:
     ) -> pb.DeleteTopicResponse:
         """With topic_id a repeat is OK: what it names is gone."""
         deadline = Deadline.of(call)
-        name, topic_id = full_name(request.name), _topic_id(request)
+        name, topic_id = _managed_name(request.name), _topic_id(request)
         await self._access.current(deadline)
         catalog = self._access.catalog
         is_gone = catalog.topic_by_name(name) is None
         if is_gone and topic_id is not None and catalog.was_deleted(topic_id):
             return pb.DeleteTopicResponse(topic_id=topic_id)
         # Decided once: a second try must not delete a topic that took the name meanwhile.
-        command = t.DeleteTopic(topic_id=self._access.topic_here(name, topic_id).topic_id)
+        topic = self._access.replicated_topic_here(name, topic_id)
+        if topic.is_internal and all(map(self._has_replica, topic.group_ids)):
+            text = f"{name} can be deleted only after all replicas of a partition were removed"
+            raise RequestRefused("OPERATION_CONFLICT", text)
+        command = t.DeleteTopic(topic_id=topic.topic_id)
         await self._access.command(lambda: command, c.Done, deadline)
         return pb.DeleteTopicResponse(topic_id=command.topic_id)
+
+    def _has_replica(self, group_id: int) -> bool:
+        catalog = self._access.catalog
+        group = catalog.group(group_id)
+        replicas = () if group is None else group.replicas
+        return any(catalog.is_current(one.node_id, one.incarnation) for one in replicas)
 
     async def list_topics(self, request: pb.ListTopicsRequest, call: Call) -> pb.ListTopicsResponse:
         namespace = request.namespace if request.HasField("namespace") else None
@@ -294,6 +313,11 @@ def _refuse_other_settings(topic: Topic, config: pb.TopicConfig) -> None:
         if not config.HasField(name):
             setattr(asked, name, getattr(there, name))
     refuse_others(f"topic {topic.name}", asked=asked, there=there)
+
+
+def _managed_name(name: str) -> str:
+    """Returns the full name, for the calls that also apply to the internal topic."""
+    return name if name == TRANSACTIONS_TOPIC else full_name(name)
 
 
 def _pending_default(config: pb.TopicConfig, factor: int) -> int:

@@ -17,7 +17,7 @@ import click
 from node.cli import failures
 from node.cli.output import FIND_HASHED_NAME
 from node.cli.session import run
-from node.metadata.topics.model import is_short_name
+from node.metadata.topics.model import TRANSACTIONS_TOPIC, is_short_name
 from quorumq import Client, QuorumqError
 
 QUEUE_SUBSCRIPTION = "queue"
@@ -44,6 +44,8 @@ def topic_candidates(text: str) -> list[str]:
 
     A slash may end a namespace, or belong to the name of a queue or a virtual host.
     """
+    if text == TRANSACTIONS_TOPIC:
+        return [text]
     parts = text.split("/")
     is_valid = len(parts) <= 2 and all(map(is_short_name, parts))
     found = [text] if is_valid else []

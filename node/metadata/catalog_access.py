@@ -97,8 +97,15 @@ class CatalogAccess:
         if name != TRANSACTIONS_TOPIC:
             return await self.topic(name, topic_id, deadline)
         await self.fresh(deadline)
-        if (topic := self.catalog.transactions_topic()) is None:
-            raise RequestRefused("TOPIC_NOT_FOUND", f"the first transaction creates {name}")
+        return self.replicated_topic_here(name, topic_id)
+
+    def replicated_topic_here(self, full: str, topic_id: str | None) -> Topic:
+        """Works like `topic_here`, but also finds the internal topic."""
+        if full != TRANSACTIONS_TOPIC:
+            return self.topic_here(full, topic_id)
+        topic = self.catalog.transactions_topic()
+        if topic is None or topic_id not in (None, topic.topic_id):
+            raise RequestRefused("TOPIC_NOT_FOUND", f"the next transaction creates {full}")
         return topic
 
     def topic_here(self, full: str, topic_id: str | None) -> Topic:

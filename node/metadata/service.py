@@ -8,7 +8,7 @@ from cluster.api import Cluster
 from cluster.controller.model import CONTROLLER_GROUP_ID
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.partition_router import PartitionRouter, full_name
-from node.metadata.topics.model import Topic
+from node.metadata.topics.model import TRANSACTIONS_TOPIC, Topic
 from node.metadata.topics.topic_settings import with_defaults
 from node.metadata.workers import by_node
 from node.rpc.call import Call, Deadline
@@ -59,6 +59,8 @@ class MetadataService:
     def _lookup(self, name: str) -> pb.TopicMetadata | None:
         """Describes a topic, or returns None if the local catalog lacks it."""
         try:
+            if name == TRANSACTIONS_TOPIC:  # Recovery needs its replicas.
+                return self._describe(self._access.replicated_topic_here(name, None))
             topic = self._access.catalog.topic_by_name(full_name(name))
         except RequestRefused as refused:
             return pb.TopicMetadata(name=name, error=refused.error)

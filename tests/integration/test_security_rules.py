@@ -112,6 +112,14 @@ RULES = {
     "Unbind": (ADMIN_TOPIC, BINDING),
     "ListBindings": (EVERYONE, {}),
     "Publish": (PRODUCE, {"namespace": "shop", "exchange": "jobs", "records": [{}]}),
+    "OpenTransactionalProducer": (
+        PRODUCE | CONSUME_QUEUE | {"admin elsewhere"},
+        {"namespace": "shop", "transactional_id": "app"},
+    ),
+    "Transact": (PRODUCE, {"session": "s", "number": 1, "records": [TOPIC]}),
+    "ListTransactions": (EVERYONE, {}),
+    "DescribeTransaction": (EVERYONE, {"transaction_id": "1-1"}),
+    "AbortTransaction": (EVERYONE, {"transaction_id": "1-1"}),
     "WhoAmI": (EVERYONE, {}),
     "CreateUser": (ADMIN_CLUSTER, {}),
     "AlterUser": (ADMIN_CLUSTER, {"name": "unknown"}),
@@ -189,6 +197,8 @@ async def test_a_method_serves_exactly_the_callers_with_its_right(secured, metho
     allowed, fields = RULES[method.name]
     assert await outcome(channel, method, fields, None) == "UNAUTHENTICATED"
     for level, token in tokens.items():
+        if "transactional_id" in fields:  # An id belongs to the first principal that opens it.
+            fields = {**fields, "transactional_id": level}
         result = await outcome(channel, method, fields, token)
         assert result.endswith(SERVED if level in allowed else "PERMISSION_DENIED"), level
 

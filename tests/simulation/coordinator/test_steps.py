@@ -143,7 +143,10 @@ async def test_operators_see_transactions_but_clients_never_see_the_coordinators
     name = internal_topic(cluster).name
     with refused("BAD_NAME"):
         await client.run(records(name, b"1"), session="other")
-    with refused("BAD_NAME"):
+    with refused("BAD_CONFIG"):
+        alter = admin.AlterTopicRequest(name=name, config={"partitions": 9})
+        await client.api.admin.alter_topic(alter, ANYONE)
+    with refused("OPERATION_CONFLICT"):
         await client.api.admin.delete_topic(admin.DeleteTopicRequest(name=name), ANYONE)
     described = await client.api.admin.describe_topic(admin.DescribeTopicRequest(name=name), ANYONE)
     assert len(described.partitions) == 8
@@ -172,7 +175,7 @@ async def test_invalid_steps_are_refused_before_anything_begins(cluster):
     assert internal_topic(cluster) is None
 
 
-@pytest.mark.longer
+@pytest.mark.exhaustive
 @simulated(nodes=1)
 async def test_state_and_logs_do_not_grow_with_the_number_of_transactions(cluster):
     client = Client(cluster)
