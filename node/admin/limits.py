@@ -15,6 +15,7 @@ from node.consume.queue.session.settlements import RANGES_MAX, SETTLEMENTS_MAX
 from node.metadata.topics import model as topic_model
 from node.metadata.topics.subscription_settings import LEASED_RECORDS_MAX
 from node.partition import commands
+from node.partition.coordinator import rows as transactions
 from node.records import ingest
 from node.records.batches import SPLIT_RECORDS_MAX
 from node.records.ingest import BYTES_LIMIT
@@ -62,6 +63,11 @@ LIMITS = {
     "consumer_groups_max": groups.GROUPS_MAX,
     "members_per_group_max": groups.GROUP_MEMBERS_MAX,
     "topics_per_group_max": groups.GROUP_TOPICS_MAX,
+    "transaction_bytes_max": transactions.TRANSACTION_BYTES_MAX,
+    "partitions_per_transaction_max": transactions.PARTICIPANTS_MAX,
+    "steps_per_transaction_max": transactions.STEPS_MAX,
+    "open_transactions_per_coordinator_max": transactions.UNFINISHED_MAX,
+    "transactional_ids_per_coordinator_max": transactions.ROWS_MAX,
     "nodes_max": model.MEMBERS_MAX,
     **QUEUE_LIMITS,
 }
