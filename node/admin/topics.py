@@ -268,8 +268,12 @@ class AdminTopics:
     def _has_replica(self, group_id: int) -> bool:
         catalog = self._access.catalog
         group = catalog.group(group_id)
-        replicas = () if group is None else group.replicas
-        return any(catalog.is_current(one.node_id, one.incarnation) for one in replicas)
+        # A replacement that the controller has planned is empty until a leader adds it.
+        return group is not None and any(
+            catalog.is_current(one.node_id, one.incarnation)
+            for one in group.replicas
+            if one.replica_id in group.observed.members()
+        )
 
     async def list_topics(self, request: pb.ListTopicsRequest, call: Call) -> pb.ListTopicsResponse:
         namespace = request.namespace if request.HasField("namespace") else None

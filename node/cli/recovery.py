@@ -14,6 +14,7 @@ from typing import Any
 
 from node.cli.failures import OTHER, CommandFailed
 from node.cli.output import Output
+from node.metadata.topics.model import TRANSACTIONS_TOPIC
 from quorumq import Client, QuorumqError
 from quorumq.v1 import admin_pb2 as pb
 
@@ -142,7 +143,8 @@ async def _lost_partitions(
     client: Client, survivors: set[int], just_lost: Collection[int]
 ) -> tuple[list[LostPartition], int]:
     """Returns the partitions that need recovery, and the number of the others."""
-    names = [topic.name for topic in await client.admin.list_topics()]
+    # Before the first transaction, its metadata has an error and no partitions.
+    names = [*(topic.name for topic in await client.admin.list_topics()), TRANSACTIONS_TOPIC]
     found, others = list[LostPartition](), 0
     for first in range(0, len(names), _TOPICS_PER_REQUEST):
         metadata = await client.admin.metadata(*names[first : first + _TOPICS_PER_REQUEST])

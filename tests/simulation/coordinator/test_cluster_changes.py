@@ -19,7 +19,9 @@ from tests.simulation.coordinator.harness import (
     Client,
     aborted,
     at_rest,
+    coordinator_of,
     internal_topic,
+    leading_node,
     records,
 )
 from tests.simulation.replication.test_claims import grow
@@ -170,8 +172,11 @@ async def test_lost_coordinators_are_replaced_and_their_transactions_aborted(clu
     await client.api.admin.alter_topic(alter, ANYONE)
     await cluster.until(lambda: voters(cluster) == {1}, "one replica", within_s=300)
     await asyncio.sleep(5)
-    await cluster.nodes[3].crash()
-    await client.api.admin.remove_node(admin.RemoveNodeRequest(node_id=3, force=True), ANYONE)
+    lost = leading_node(cluster, coordinator_of(cluster, "~~s"))
+    client = Client(cluster, lost.node_id % 3 + 1)
+    await lost.crash()
+    removal = admin.RemoveNodeRequest(node_id=lost.node_id, force=True)
+    await client.api.admin.remove_node(removal, ANYONE)
     await asyncio.sleep(5)
     await client.api.admin.delete_topic(admin.DeleteTopicRequest(name=TRANSACTIONS_TOPIC), ANYONE)
     assert await client.run(records("a", b"new"), session="other", end=COMMIT) == COMMITTED
