@@ -267,7 +267,7 @@ class Services:
             consume=self._consuming,
             admin=admin,
             security=SecurityAdmin(router, access, usage),
-            backup=BackupApi(self._exporter, self._importer, admission),
+            backup=BackupApi(self._exporter, self._importer, self._transactions.holds, admission),
             publisher=PublisherApi(self._publisher, admission, usage),
             log_writing=LogWritingApi(
                 service=self._producing,

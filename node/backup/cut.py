@@ -9,6 +9,11 @@ The first copy is therefore followed by rounds. Each reads the catalog, asks eve
 it has received a letter since its capture, and captures the outdated ones again. No route has to be
 predicted. To let the rounds end, partitions accept no letters until a round finds nothing outdated.
 The new captures are copied only after that, while letters move again.
+
+A transaction would be torn if it committed between the captures of two of its partitions. If any
+capture has seen a transaction end, the rounds therefore run while the coordinators hold commits. A
+capture is then current if it was taken during that hold, or if no transaction has ended in its
+partition since. Any other transaction is open or unknown in all captures, and a restore aborts it.
 """
 
 from __future__ import annotations
@@ -20,6 +25,7 @@ from contextlib import suppress
 from cluster import features
 from cluster.tasks import TaskGroup
 from node.backup.calls import BackupCalls, ClusterCatalog, PartitionId, places_of
+from node.backup.commit_hold import CommitHold
 from node.backup.errors import BackupFailed
 from node.backup.partition_copy import CopiedPartition, Destination, PartitionCopy
 from node.backup.transfer import CALLS_AT_ONCE, Pace, TransferProgress, for_each
@@ -57,22 +63,26 @@ class ConsistentCut:
         self._lost: set[PartitionId] = set()  # Their latest captures could not be copied.
         self._held: dict[PartitionId, None] = {}
         self._holding = asyncio.Lock()  # A renewal must not overtake the release.
+        self._commits = CommitHold(calls)
+        self._since_commit_hold: set[PartitionId] = set()  # These were captured after it began.
 
     async def copy(self, first: ClusterCatalog) -> ClusterCatalog:
         """Returns the catalog that the copies agree with. Raises BackupFailed, QuorumqError."""
         await self._unnumbered.possible_receivers(first.rows)
         await self._copy_whole("copying", places_of(first.rows.topics))
         try:
-            async with TaskGroup("letter holds") as tasks:
-                renewal = tasks.start(self._keep_renewing(), name="renewal")
+            async with TaskGroup("holds") as tasks:
+                letters = tasks.start(self._keep_renewing(), name="letter holds")
+                commits = tasks.start(self._commits.keep_renewing(), name="commit hold")
                 catalog = await self._converge()
-                renewal.cancel()
+                letters.cancel()
+                commits.cancel()
         finally:
             with suppress(TimeoutError):  # Holds and captures also lapse by themselves.
                 async with asyncio.timeout(_RELEASE_WITHIN_S):
+                    await self._commits.end()
                     await self._release_holds()
                     await for_each(list(self._open.values()), PartitionCopy.release, CALLS_AT_ONCE)
-        await self._copy_new_partitions(catalog)
         return catalog
 
     def _new_copy(self, place: PartitionId) -> PartitionCopy:
@@ -80,6 +90,10 @@ class ConsistentCut:
 
     async def _converge(self) -> ClusterCatalog:
         for number in range(_ROUNDS_MAX):
+            has_transactions = self._has_transactions()
+            if has_transactions and not self._commits.is_held:
+                self._since_commit_hold.clear()
+                await self._commits.begin()
             catalog = await self._calls.steady_catalog()
             places = places_of(catalog.rows.topics)
             suspects = await self._unnumbered.possible_receivers(catalog.rows)
@@ -87,19 +101,45 @@ class ConsistentCut:
             outdated = {
                 place: topic
                 for place, topic in places.items()
-                if place in suspects or self._is_outdated(place, topic, found.get(place), number)
+                if place in suspects
+                or self._is_outdated(place, topic, found.get(place), number)
+                or (has_transactions and self._misses_transactions(place, found.get(place)))
             }
             if outdated:
                 holds_all = number >= _HOLD_ALL_FROM_ROUND
                 await self._hold(p for p, now in found.items() if holds_all or now.letters_digest)
                 await self._capture(outdated, catalog.machine_version)
                 continue
+            if has_transactions:
+                # After the hold, these could receive a part of a transaction.
+                new = {place: t for place, t in places.items() if place not in self._epochs}
+                await self._capture(new, catalog.machine_version)
+                self._lost -= new.keys()  # They have been deleted.
+            is_whole = not has_transactions or await self._commits.end()
             await self._release_holds()
             await self._copy_open(list(self._open))
             outdated = {place: places[place] for place in places if place in self._lost}
-            if not outdated:
-                return catalog
+            if not outdated and is_whole:
+                await self._copy_new_partitions(catalog)
+                if has_transactions or not self._has_transactions():
+                    return catalog
         raise _kept_changing(outdated.values(), is_upgrading=bool(suspects))
+
+    def _summary(self, place: PartitionId) -> pb.CapturePartitionResponse:
+        """Describes the partition's latest capture, and is empty if there is none."""
+        latest = self._open.get(place) or self.copied.get(place)
+        return latest.summary if latest else pb.CapturePartitionResponse()
+
+    def _has_transactions(self) -> bool:
+        return any(self._summary(place).last_transaction for place in (*self.copied, *self._open))
+
+    def _misses_transactions(
+        self, place: PartitionId, now: pb.InspectPartitionResponse | None
+    ) -> bool:
+        """During a hold, only aborts and commits of a single command end transactions."""
+        if now is None or place in self._since_commit_hold:
+            return False
+        return now.last_transaction != self._summary(place).last_transaction
 
     def _is_outdated(
         self,
@@ -116,8 +156,7 @@ class ConsistentCut:
             # The topic has just been deleted, which another round will report. If topics are being
             # deleted all the time, the backup keeps its copy of this one instead.
             return place in self._epochs and round_number < _ROUNDS_MAX // 2
-        latest = self._open.get(place) or self.copied.get(place)
-        then = latest.summary if latest else pb.CapturePartitionResponse()
+        then = self._summary(place)
         return now.letters_digest != then.letters_digest or now.letters_end > then.next_offset
 
     async def _inspect(
@@ -173,6 +212,7 @@ class ConsistentCut:
                 await copy.capture(holds_letters=True)
                 self._open[place], self._epochs[place] = copy, places[place].partition_epoch
                 self._lost.remove(place)
+                self._since_commit_hold.add(place)
 
         is_current = machine_version >= features.MANY_CAPTURES
         open_max = OPEN_CAPTURES_MAX if is_current else _OPEN_CAPTURES_MAX_BEFORE
@@ -231,10 +271,13 @@ def _kept_changing(topics: Iterable[Topic], *, is_upgrading: bool) -> BackupFail
     more = len(names) - _NAMED_TOPICS_MAX
     shown = ", ".join(names[:_NAMED_TOPICS_MAX]) + (f" and {more} more" if more > 0 else "")
     advice = "run it again to continue"
+    if not names:
+        text = f"no backup was written, because commits could not be held long enough; {advice}"
+        return BackupFailed("UNAVAILABLE", text)
     if is_upgrading:
         advice = "dead-letter exchanges can be paused only once all nodes have been upgraded"
     return BackupFailed(
         "UNAVAILABLE",
-        f"no backup was written, because {shown} kept receiving dead letters or changing leaders;"
-        f" {advice}",
+        f"no backup was written, because {shown} kept receiving dead letters or transactions, or"
+        f" changing leaders; {advice}",
     )

@@ -285,6 +285,9 @@ class BackupRestore:
         if status.is_complete:
             return
         machine = await asyncio.to_thread(reader.read_state, self._store, files)
+        added_by = [g for g in topic.row.growths if len(g.boundary_offsets) <= partition]
+        older_below = added_by[-1].next_subscription if added_by else 0
+        await asyncio.to_thread(translation.end_unfinished, machine, older_below)
         chunks = reader.read_batches(self._store, files, machine.live_ranges(), status.next_offset)
         while (batches := await asyncio.to_thread(next, chunks, None)) is not None:
             for batch in batches:
@@ -293,9 +296,7 @@ class BackupRestore:
                 await asyncio.to_thread(_drop_compacted, machine, batches)
             for page in _pages(batches, _PAGE_BATCHES):
                 await self._send_batches(place, page)
-        added_by = [g for g in topic.row.growths if len(g.boundary_offsets) <= partition]
-        older_below = added_by[-1].next_subscription if added_by else 0
-        state = await asyncio.to_thread(translation.translate_state, machine, older_below)
+        state = await asyncio.to_thread(translation.translate_state, machine)
         for number, at in enumerate(range(0, len(state), _PAGE_BYTES)):
             part = state[at : at + _PAGE_BYTES]
             await self._pace.spend(len(part))
@@ -334,7 +335,7 @@ async def discard(calls: BackupCalls, topic: Topic) -> None:
 
 
 def _drop_compacted(machine: PartitionMachine, batches: list[pb.BackupBatch]) -> None:
-    """Cuts out the records that compaction had removed but whose space it had not yet freed."""
+    """Cuts out the records that were compacted or aborted, but whose space was not yet freed."""
     for batch in batches:
         first, count = batch.base_offset, batch.record_count
         if machine.live_offset(first) >= first + count:

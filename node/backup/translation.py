@@ -15,6 +15,7 @@ from node.partition.imports import RESTORED_QUEUE_NUMBER_MIN, pack_segments
 from node.partition.machine import PartitionMachine
 from node.partition.positions import Positions
 from node.partition.producers import Producers
+from node.partition.queue_rows import Waiting
 from node.v1 import backup_pb2 as pb
 from node.v1 import command_pb2
 from node.v1.catalog_pb2 import SUBSCRIPTION_KIND_QUEUE, Subscription
@@ -42,13 +43,21 @@ class Translation:
             columns.subscription_id = self.subscription_ids.get(old_id, old_id)
             batch.columns = columns.SerializeToString()
 
-    def translate_state(self, machine: PartitionMachine, older_below: int = 0) -> bytes:
-        """Returns the state for FinishImport. The machine cannot be used afterwards.
+    def end_unfinished(self, machine: PartitionMachine, older_below: int = 0) -> None:
+        """Completes new subscriptions and undoes open transactions, before records are restored.
 
         Subscriptions with numbers below `older_below` existed before the partition was added.
         """
-        machine.abort_transactions()
         self._begin_new_subscriptions(machine, older_below)
+        for queue in machine.queues:
+            # Unlike an abort, this counts no failed attempt.
+            for row_id, row in list(queue.prepared.items()):
+                queue.prepared.remove(row_id, row, row.bits)
+                queue.waiting.add(Waiting(row.base_offset, row.bits, row.history, 0))
+        machine.abort_transactions()
+
+    def translate_state(self, machine: PartitionMachine) -> bytes:
+        """Returns the state for FinishImport. The machine cannot be used afterwards."""
         self._translate_queues(machine)
         self._translate_positions(machine)
         self._translate_producers(machine)
@@ -117,9 +126,9 @@ def _start_offset(machine: PartitionMachine, row: Subscription) -> int:
     start = StartPosition.FromString(row.start)
     match start.WhichOneof("at"):
         case "offset":
-            return min(start.offset, machine.next_offset)
+            return min(start.offset, machine.stable_offset)
         case "earliest":
             return 0
         case "time_ms" if start.time_ms <= machine.wall_time_ms:
             return 0
-    return machine.next_offset
+    return machine.stable_offset

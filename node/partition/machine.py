@@ -261,7 +261,8 @@ class PartitionMachine:
         is gone, and their producer ids may belong to others in the new cluster."""
         for interrupted in list(self.transactions.open.values()):
             self._end_transaction(interrupted.ref, False)
-        self.transactions = Transactions()
+        removals, self.transactions = self.transactions.removals, Transactions()
+        self.transactions.removals = removals
 
     def _apply_other(self, index: int, command: Command) -> Outcome:
         match command:
@@ -361,6 +362,7 @@ class PartitionMachine:
         self.holes = state.holes
         self.compacted, self.compaction = state.compacted, state.compaction
         self.compacted.forget_sizes()
+        self.transactions.removals = state.transactions.removals
         self.origins.imported(self.machine_version, self.next_offset)
         self.imports.complete()
         self.mark_all_changed()

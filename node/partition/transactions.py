@@ -162,6 +162,12 @@ class Transactions:
         ended = self._ended.get(ref.producer_id)
         return ended.is_committed if ended is not None and ended.number == ref.number else None
 
+    def last_ended(self) -> Key | None:
+        """Returns the transaction that has ended last, by which a backup notices any end."""
+        for producer_id in reversed(self._ended):
+            return producer_id, self._ended[producer_id].number
+        return None
+
     # --- changes ---------------------------------------------------------------------------------
 
     def join(
@@ -245,7 +251,7 @@ class Transactions:
 
     def mark_all_changed(self) -> None:
         self._is_open_changed |= bool(self.open)
-        self._is_ended_changed |= bool(self._ended)
+        self._is_ended_changed |= bool(self._ended or self.removals)
 
     def freeze(self) -> list[FrozenSegment]:
         frozen: list[FrozenSegment] = []

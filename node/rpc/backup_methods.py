@@ -16,6 +16,7 @@ CAPTURE_PARTITION = _method(pb.CapturePartitionRequest, pb.CapturePartitionRespo
 EXPORT_STATE = _method(pb.ExportStateRequest, pb.ExportStateResponse)
 EXPORT_RECORDS = _method(pb.ExportRecordsRequest, pb.ExportRecordsResponse)
 INSPECT_PARTITION = _method(pb.InspectPartitionRequest, pb.InspectPartitionResponse)
+HOLD_COMMITS = _method(pb.HoldCommitsRequest, pb.HoldCommitsResponse)
 BEGIN_RESTORE = _method(pb.BeginRestoreRequest, pb.BeginRestoreResponse)
 IMPORT_CATALOG = _method(pb.ImportCatalogRequest, pb.ImportCatalogResponse)
 IMPORT_PARTITION = _method(pb.ImportPartitionRequest, pb.ImportPartitionResponse)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from cluster.api import Cluster
 from cluster.interfaces import CorruptRow, EngineSnapshot
 from cluster.tasks import TaskGroup
+from node.partition.coordinator.rows import transaction_id
 from node.partition.imports import pack_segments
 from node.partition.machine import PartitionMachine
 from node.replica.local import LocalReplica
@@ -159,13 +160,21 @@ def letters_digest(machine: PartitionMachine) -> bytes:
     return hashlib.sha256(repr(origins).encode()).digest() if origins else b""
 
 
+def last_transaction(machine: PartitionMachine) -> str:
+    """Returns a value that changes whenever a transaction ends."""
+    ended = machine.transactions.last_ended()
+    return "" if ended is None else transaction_id(*ended)
+
+
 def _summarize(machine: PartitionMachine, summary: pb.CapturePartitionResponse) -> None:
     summary.ranges.extend(offset for run in machine.live_ranges() for offset in run)
     summary.compacted_records, _ = machine.compacted.above(machine.first_offset)
+    summary.compacted_records += sum(one.records for one in machine.transactions.open.values())
     summary.compaction_serial = machine.compaction_serial
     summary.wall_time_ms = machine.wall_time_ms
     summary.next_offset = machine.next_offset
     summary.letters_digest = letters_digest(machine)
+    summary.last_transaction = last_transaction(machine)
 
 
 def _pieces(segments: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:

@@ -12,7 +12,7 @@ from cluster import features
 from cluster.api import Cluster
 from cluster.interfaces import CorruptEntry, CorruptRow, EngineSnapshot
 from cluster.tasks import TaskGroup
-from node.backup.service.captures import Captures, capture_lost, letters_digest
+from node.backup.service.captures import Captures, capture_lost, last_transaction, letters_digest
 from node.backup.service.places import group_of
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.catalog_codec import CATALOG_CODEC
@@ -184,7 +184,11 @@ class BackupExporter:
             self._captures.release(local, request.capture_id)
         elif request.offsets:
             with self._reading(local, request.capture_id) as snapshot:
-                rows = (local.store.index.find(offset, snapshot) for offset in request.offsets)
+                # A chunk that ends with aborted records is recognized by the record before them.
+                offsets = (
+                    max(0, local.store.machine.compacted.skip_back(n)) for n in request.offsets
+                )
+                rows = (local.store.index.find(offset, snapshot) for offset in offsets)
                 # Chunks of other backups lack records, or keep all that compaction has removed.
                 is_reusable = not local.store.machine.compaction_serial
                 response.append_times_ms.extend(
@@ -204,6 +208,7 @@ class BackupExporter:
         return pb.InspectPartitionResponse(
             letters_digest=letters_digest(machine),
             letters_end=machine.letters_end,
+            last_transaction=last_transaction(machine),
             numbers_letters=version >= features.ROUTED_LETTERS
             and not any(machine.origins.unnumbered(version, queue) for queue in machine.queues),
         )

@@ -159,6 +159,7 @@ def _backup(backup: BackupApi) -> _Table:
         (backup_methods.EXPORT_STATE, backup.export_state),
         (backup_methods.EXPORT_RECORDS, backup.export_records),
         (backup_methods.INSPECT_PARTITION, backup.inspect_partition),
+        (backup_methods.HOLD_COMMITS, backup.hold_commits),
         (backup_methods.BEGIN_RESTORE, backup.begin_restore),
         (backup_methods.IMPORT_CATALOG, backup.import_catalog),
         (backup_methods.IMPORT_PARTITION, backup.import_partition),
