@@ -10,7 +10,7 @@ from typing import Final
 
 # The oldest and the newest version that this software can apply.
 MACHINE_VERSION_MIN: Final = 1
-MACHINE_VERSION: Final = 12
+MACHINE_VERSION: Final = 13
 
 QUEUES: Final = 2  # Queue subscriptions, and the commands that describe and redrive them.
 STREAM_OWNERS: Final = 2
@@ -67,3 +67,5 @@ WORKERS: Final = 11  # A node can consist of several members.
 LEASE_RESERVES: Final = 11  # A new leader sends a session's missed leases only against credit.
 
 TRANSACTIONS: Final = 12
+
+REDIS_STREAMS: Final = 13  # Entry ids, deleted entries, and consumers that never expire.
