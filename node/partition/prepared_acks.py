@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
+from node.partition.pending.group import PENDING_LEASE_ID
 from node.partition.queue import Queue
 from node.partition.queue_rows import Prepared, Waiting, within
 from node.partition.queue_turn import QueueAcks, QueueTurn, reclaim_session_id
@@ -86,7 +87,8 @@ def end(queue: Queue, transaction: int, *, is_committed: bool, wall_time_ms: int
 def _runs(acks: QueueAcks) -> Iterator[tuple[int, int, int, _Letter]]:
     numbers = iter(acks.acknowledged)
     for lease_id, first, count in zip(numbers, numbers, numbers, strict=True):
-        yield lease_id, first, count, None
+        if lease_id != PENDING_LEASE_ID:  # pending/staged.py handles those.
+            yield lease_id, first, count, None
     for one in acks.given_up:
         yield one.lease_id, one.first, one.count, (one.reason, one.headers)
 

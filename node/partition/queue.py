@@ -7,7 +7,8 @@
                                       Waiting       a Lease that failed too often ──► DeadLetters
 
 A transaction moves records from a Lease to a Prepared row (prepared_acks.py). They count as leased
-until it ends, and are then settled or fail.
+until it ends, and are then settled or fail. The leases of named consumers, which Redis clients use,
+are in the queue's `group` (pending/).
 
 The leader decides which consumer gets which record. The machine only validates and records those
 decisions (turn_applier.py), so scheduling can change without a new machine version.
@@ -31,6 +32,7 @@ from node.partition.commands import (
 from node.partition.compacted import CompactedOffsets, skip_gaps
 from node.partition.holes import Hole, Holes
 from node.partition.offset_bits import SettledOffsets, lowest, run_bits
+from node.partition.pending.group import StreamGroup
 from node.partition.queue_rows import (
     DroppedRecords,
     History,
@@ -97,8 +99,8 @@ class Queue:
     """Combines a queue's cursor and tables, enforces its limits, and moves it as a whole.
 
     Invariants:
-    - Each offset below `cursor` is in `settled` or in exactly one row. After a seek, a pending dead
-      letter may be in both.
+    - Each offset below `cursor` is in `settled`, in exactly one row, or held by a pending entry of
+      the `group`. After a seek, a pending dead letter may also be in one of the others.
     - Offsets from `cursor` on have never been leased. The cursor skips those that are `cancelled`,
       compacted or in a hole, and never rests on the last two.
     """
@@ -118,6 +120,7 @@ class Queue:
         self.waiting = WaitingTable(self.ids)
         self.dead_letters = DeadLetterTable(self.ids)
         self.prepared = PreparedTable(self.ids)
+        self.group: StreamGroup | None = None
         self.dropped = DroppedRecords()
         self.seeks = 0
         self.withdrawals = 0  # counts removals by operators or retention; not checkpointed
@@ -151,7 +154,8 @@ class Queue:
 
     @property
     def leased_records(self) -> int:
-        return self.leases.records + self.prepared.records
+        pending = 0 if self.group is None else self.group.pending.held
+        return self.leases.records + self.prepared.records + pending
 
     @property
     def waiting_records(self) -> int:
@@ -260,13 +264,23 @@ class Queue:
                 self.context.counts.delivered_records += leased
             self.has_changed = True
 
-    def advance(self, count: int) -> int:
+    def count_delivered(self, records: int) -> None:
+        self.delivered_records += records
+        self.context.counts.delivered_records += records
+
+    def count_acknowledged(self, records: int) -> None:
+        self.acknowledged_records += records
+        self.context.counts.acknowledged_records += records
+
+    def advance(self, count: int, *, is_for_group: bool = False) -> int:
         """Moves the cursor over `count` offsets and settles the cancelled and removed ones.
 
         Returns the bits of the others, which the caller must settle or put into a row.
         """
         base_offset, bits = self.cursor, run_bits(0, count)
         self.cursor += count
+        if self.group is not None and not is_for_group:
+            self.group.overtaken(base_offset, self.cursor)
         if self.cancelled:
             # Either collection may be large, so iterate over the smaller one.
             if count < len(self.cancelled):
@@ -319,6 +333,8 @@ class Queue:
         for table in (self.leases, self.waiting, self.prepared):
             for base_offset, bits in table.remove_selected(lambda row: among(row, offsets, taken)):
                 self.settled.add(base_offset, bits)
+        if (group := self.group) is not None:
+            taken.update((n, None) for n in offsets if group.pending.remove_range(n, n + 1))
         return bytes(
             SettlementOutcome.SETTLED if offset in taken else self._cancel(offset, next_offset)
             for offset in offsets
@@ -367,7 +383,7 @@ class Queue:
             self.sessions.had_consumer, self.sessions.has_changed = False, True
         return [lease for n in list(self.sessions) for lease in self.leases.end_session(n)]
 
-    def seek(self, position: int) -> int:
+    def seek(self, position: int, *, is_for_group: bool = False) -> int:
         """Applies SeekQueue. Returns how many skipped records were neither settled nor given up.
 
         The result is the same as if open transactions had ended first, whatever their outcome.
@@ -384,6 +400,13 @@ class Queue:
         )
         passed += sum(below(row, position).bit_count() for row in rows)
         passed -= sum(offset < position for offset in self.cancelled)
+        if (group := self.group) is not None:
+            held = group.pending.held
+            group.pending.let_go(0, position)
+            passed += held - group.pending.held
+            group.pending.let_go(position, self.cursor)
+            if not is_for_group:
+                group.reset()
         self.waiting.remove_selected(lambda row: row.bits)
         self.prepared.remove_selected(lambda row: row.bits)
         self.dead_letters.remove_selected(lambda row: row.bits ^ below(row, position))
@@ -402,6 +425,8 @@ class Queue:
         leader derives their due times and expiries again from their corrected append times.
         """
         self.has_changed = True
+        if self.group is not None:
+            self.group.correct_time(now_ms)
         for row_id, row in list(self.waiting.items()):
             if not row.history.delivery_count and (row.due_at_ms or row.history.expires_at_ms):
                 changed = Waiting(row.base_offset, row.bits, _NEVER_DELIVERED, now_ms)
@@ -416,6 +441,19 @@ class Queue:
         self.withdrawals += 1
         for base_offset, bits in self.waiting.remove_selected(lambda row: below(row, position)):
             self.settled.add(base_offset, bits)
+        if self.group is not None and position > self.cursor:
+            self.group.overtaken(self.cursor, position)
+        self.skip_to(position)
+
+    def purge(self, position: int) -> None:
+        """Settles all records below `position`. Unlike a trim, it leaves none of them pending."""
+        if self.group is not None:
+            self.has_changed = True
+            self.group.overtaken(0, position)
+        self.trim(position)
+
+    def skip_to(self, position: int) -> None:
+        """Settles the records from the cursor to `position`."""
         if position > self.cursor:
             self.settled.add_run(self.cursor, position)
             self.cursor = position
@@ -453,6 +491,22 @@ class Queue:
         if self.context.compacted:
             self.skip_gap()
 
+    def remove_deleted(self, ranges: Sequence[tuple[int, int]]) -> None:
+        """Settles the records of sorted (first, end) ranges that were just added to `compacted`."""
+        ranges = [run for run in ranges if not self.settled.holds_run(*run)]
+        if behind := [
+            (first, min(end, self.cursor)) for first, end in ranges if first < self.cursor
+        ]:
+            self._withdraw(behind)
+            for first, end in behind:
+                self.settled.add_run(first, end)
+        for first, end in ranges if self.cancelled else ():
+            self.cancelled = {n: None for n in self.cancelled if not first <= n < end}
+        if ranges:
+            self.has_changed = True
+            self.withdrawals += 1
+            self.skip_gap()
+
     def count_trimmed(self, records: int) -> None:
         """Counts pending records that retention has removed."""
         if records:
@@ -476,3 +530,6 @@ class Queue:
         self.leases.remove_selected(in_ranges)
         self.waiting.remove_selected(in_ranges)
         self.prepared.remove_selected(in_ranges)
+        if self.group is not None:
+            for first, end in ranges:
+                self.group.pending.let_go(max(first, self.settled.floor), end)

@@ -1,7 +1,8 @@
 """Holds the queue subscriptions of a partition, and writes them to checkpoints.
 
-The segments are `queues/<number>/core`, `/dropped`, `/presence`, `/rows/<block>`, `/sessions` and
-`/settled/<block>`. Only changed ones are written, so a lease that lasts for hours is written once.
+The segments are `queues/<number>/core`, `/dropped`, `/presence`, `/rows/<block>`, `/sessions`,
+`/settled/<block>` and `/group/...`. Only changed ones are written, so a lease that lasts for hours
+is written once.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from functools import partial
 from cluster import features
 from node.partition.commands import QUEUES_MAX, CommandRefused, QueueOpened, Reason
 from node.partition.offset_bits import first_bit, offsets_of
+from node.partition.pending.group import StreamGroup
 from node.partition.presence import SessionPresence, decode_presence, encode_presence
 from node.partition.queue import Queue, QueueContext
 from node.partition.queue_rows import (
@@ -127,6 +129,8 @@ class Queues:
         for queue in self:
             queue.has_changed = queue.sessions.has_changed = True
             queue.settled.mark_all_changed()
+            if queue.group is not None:
+                queue.group.mark_all_changed()
             for table in queue.tables:
                 queue.ids.changed_blocks.update((n // ROWS_PER_BLOCK, None) for n in table)
 
@@ -166,6 +170,9 @@ class Queues:
             queue.dropped = DroppedRecords(*SegmentReader(name, data).numbers(_DROPPED))
         elif kind == b"settled":
             queue.settled.restore(name, int(block, 16), data)
+        elif kind == b"group":
+            queue.group = queue.group or StreamGroup(queue.settled)
+            queue.group.restore(name, block, data)
         elif kind != b"core":
             raise UnknownFormat(f"unknown segment {name!r}")
         queue.has_changed = queue.sessions.has_changed = False
@@ -195,6 +202,8 @@ def _freeze(queue: Queue, stored: dict[bytes, None]) -> list[FrozenSegment]:
         elif prefix + b"presence" in stored:
             frozen.append((prefix + b"presence", None))
     frozen += queue.settled.freeze(prefix + b"settled/")
+    if queue.group is not None:
+        frozen += queue.group.freeze(prefix + b"group/")
     queue.ids.changed_blocks = {}
     queue.has_changed = sessions.has_changed = False
     return frozen

@@ -11,6 +11,7 @@ from typing import Protocol
 
 from node.partition import prepared_acks
 from node.partition.commands import CommandRefused, PositionCommit, Reason
+from node.partition.pending import staged
 from node.partition.positions import Positions
 from node.partition.queue_turn import QueueAcks
 from node.partition.queues import Queues
@@ -37,7 +38,8 @@ def check_inputs(
     for one in acks:
         if (queue := machine.queues.get(one.subscription_id)) is None:
             return CommandRefused(Reason.LEASE_LOST, "the subscription was deleted")
-        if (lost := prepared_acks.first_lost(queue, transaction, one)) is not None:
+        lost = prepared_acks.first_lost(queue, transaction, one)
+        if (lost := lost or staged.first_lost(queue, transaction, one)) is not None:
             first, last = lost
             which = f"offset {first}" if first == last else f"offsets {first} to {last}"
             return CommandRefused(Reason.LEASE_LOST, f"the lease of {which} has ended")
@@ -57,6 +59,7 @@ def prepare_inputs(
         queue = machine.queues.get(one.subscription_id)
         assert queue is not None, f"{one.subscription_id} was not checked"
         prepared_acks.prepare(queue, transaction, one)
+        staged.prepare(queue, transaction, one)
     for commit in positions:
         machine.positions.stage(
             transaction, commit, first_offset=machine.first_offset, log_time_ms=machine.log_time_ms
@@ -66,6 +69,7 @@ def prepare_inputs(
 def end_inputs(machine: Participant, transaction: int, *, is_committed: bool) -> None:
     """Applies the outcome to whatever the transaction has prepared here."""
     for queue in machine.queues:
+        staged.end(queue, transaction, is_committed=is_committed)
         if transaction in queue.prepared.by_transaction:
             prepared_acks.end(
                 queue, transaction, is_committed=is_committed, wall_time_ms=machine.wall_time_ms

@@ -66,6 +66,7 @@ LAYERS = (
     "node.routing",
     "node.queues",
     "node.admin",
+    "node.pending",
     "node.consume",
     "node.consume.groups",
     "node.consume.dead_letters",
@@ -181,8 +182,8 @@ ROOMS = (
         pure=True,
     ),
     Room(
-        "coordinator",
-        ("node.partition.coordinator",),
+        "protobuf tables",
+        ("node.partition.coordinator", "node.partition.pending"),
         ("node.partition", "node.v1", "quorumq.v1"),
         PROTOBUF,
         pure=True,

@@ -1,0 +1,29 @@
+"""Converts entry ids between integers, which sort like the ids, and messages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from node.v1 import pending_pb2 as pb
+
+SEQ_MASK = (1 << 64) - 1
+ID_MAX = (1 << 128) - 1
+NO_OFFSET = -1
+
+
+def id_of(message: pb.PendingId) -> int:
+    return message.ms << 64 | message.seq
+
+
+def id_message(entry_id: int) -> pb.PendingId:
+    return pb.PendingId(ms=entry_id >> 64, seq=entry_id & SEQ_MASK)
+
+
+def ids_of(entries: pb.EntryColumns) -> Iterator[int]:
+    return (ms << 64 | seq for ms, seq in zip(entries.ms, entries.seq, strict=True))
+
+
+def add_entry(entries: pb.EntryColumns, entry_id: int, offset: int) -> None:
+    entries.ms.append(entry_id >> 64)
+    entries.seq.append(entry_id & SEQ_MASK)
+    entries.offsets.append(offset)

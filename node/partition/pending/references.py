@@ -1,0 +1,60 @@
+"""Implements what the options ACKED and DELREF of deletions mean for a partition's queues."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from node.partition.offset_bits import first_bit, run_bits
+from node.partition.pending.ids import SEQ_MASK
+from node.partition.queue import Queue
+
+_STEP_OFFSETS = 16_384
+
+
+def referenced_bits(queues: Iterable[Queue], base: int, count: int) -> int:
+    """Returns which of `count` offsets from `base` on some queue has not read or acknowledged."""
+    bits = 0
+    for queue in queues:
+        bits |= queue.needed(base, run_bits(0, count))
+        if queue.group is not None:
+            bits |= queue.group.pending.bits(base, count)
+    return bits
+
+
+def first_referenced(queues: Iterable[Queue], first: int, end: int) -> int:
+    """Returns the first referenced offset from `first` on, or else `end`."""
+    for base in range(first, end, _STEP_OFFSETS):
+        if bits := referenced_bits(queues, base, min(_STEP_OFFSETS, end - base)):
+            return base + first_bit(bits)
+    return end
+
+
+def is_referenced(queues: Iterable[Queue], offset: int | None, entry_id: int) -> bool:
+    """Returns whether a queue needs the entry. The offset is None if the entry does not exist."""
+    for queue in queues:
+        group = queue.group
+        if group is not None and group.pending.get(entry_id) is not None:
+            return True
+        if group is not None and group.last_id is not None and not group.is_shared:
+            if entry_id > group.last_id:
+                return True
+            if offset is None or offset >= queue.cursor:
+                continue
+        if offset is not None and queue.needed(offset, 1):
+            return True
+    return False
+
+
+def drop_references(queues: Iterable[Queue], first: int, end: int) -> None:
+    """Removes the entries with first <= offset < end from all pending lists."""
+    for queue in queues:
+        if queue.group is not None and queue.group.pending.remove_range(first, end):
+            queue.has_changed = True
+
+
+def drop_id(queues: Iterable[Queue], entry_id: int) -> None:
+    """Removes an entry from all pending lists, even if it no longer exists."""
+    ms, seq = [entry_id >> 64], [entry_id & SEQ_MASK]
+    for queue in queues:
+        if queue.group is not None and queue.group.pending.remove_ids(ms, seq):
+            queue.has_changed = True
