@@ -507,8 +507,17 @@ class Coordinate:
     data: bytes
 
 
+@dataclass(slots=True)
+class ChangeGroup:
+    """Carries commands of Redis clients for one queue (node/partition/pending)."""
+
+    stamp: Stamp
+    data: bytes
+
+
 Command = (
     Append
+    | ChangeGroup
     | Coordinate
     | StageInputs
     | EndTransaction
@@ -721,8 +730,16 @@ class Coordinated:
     result: object
 
 
+@dataclass(slots=True)
+class GroupChanged:
+    """Has a node.v1.StepResult for each step of a ChangeGroup."""
+
+    results: tuple[object, ...]
+
+
 Reply = (
     Appended
+    | GroupChanged
     | Coordinated
     | TransactionEnded
     | AppendedInPart

@@ -25,6 +25,7 @@ from node.partition.commands import (
     AppendedInPart,
     AssignPartition,
     CancelRecords,
+    ChangeGroup,
     Command,
     CommandRefused,
     CommitPositions,
@@ -87,6 +88,7 @@ from node.partition.holes import Hole, Holes
 from node.partition.idle_marks import IdleMarks
 from node.partition.imports import StateImport
 from node.partition.offset_bits import offsets_of, run_bits
+from node.partition.pending.steps import change_group
 from node.partition.positions import Positions
 from node.partition.producers import Producers
 from node.partition.queue import QueueContext
@@ -273,6 +275,8 @@ class PartitionMachine:
             case Coordinate():
                 result = self.coordinator.apply(command.data, self.log_time_ms, self.wall_time_ms)
                 reply = Coordinated(result)
+            case ChangeGroup():
+                return change_group(self, command.data)
             case OpenProducer():
                 reply = self.producers.open(command.producer_id, command.epoch, self.log_time_ms)
             case CommitPositions():
@@ -650,7 +654,7 @@ class PartitionMachine:
         if command.spares_leases and self.machine_version >= features.DECLARED_QUEUES:
             queue.purge_ready(position)
         else:
-            queue.trim(position)
+            queue.purge(position)
         return QueueSought(position, pending - queue.pending_records(self.stable_offset))
 
     def _redrive(self, command: Redrive | EndRedrive) -> Reply:

@@ -20,6 +20,7 @@ from node.partition.commands import (
     Append,
     AssignPartition,
     CancelRecords,
+    ChangeGroup,
     Command,
     CommitPositions,
     Compact,
@@ -508,5 +509,6 @@ _register(Compact, "compact", features.COMPACTION)
 _register(EndCompaction, "end_compaction", features.COMPACTION)
 _register(FenceSlotMap, "fence_slot_map", features.GROWTH)
 _register(CorrectTime, "correct_time", features.TIME_CORRECTION)
+_register(ChangeGroup, "change_group", features.REDIS_STREAMS)
 _register(MarkIdle, "mark_idle", features.QUEUE_IDLE_MARKS)
 _register(Coordinate, "coordinate", features.TRANSACTIONS)

@@ -32,6 +32,7 @@ from node.partition.commands import (
     EXPIRE_PRODUCERS_MAX,
     PRODUCERS_MAX,
     Append,
+    ChangeGroup,
     Configure,
     CorrectTime,
     DropPositions,
@@ -81,7 +82,7 @@ _LEASE_LEFT_MS = 60_000  # It leaves consumers this long to extend their leases.
 _SEEK_ROWS = 8  # a seek in the record index costs about as much as this many steps
 # These commands reveal or remove records or queues, which readers and queue leaders have to learn.
 _AFFECTS_CONSUMERS = frozenset(
-    (DropPositions, Redrive, EndRedrive, CorrectTime, StageInputs, EndTransaction)
+    (DropPositions, Redrive, EndRedrive, CorrectTime, StageInputs, EndTransaction, ChangeGroup)
 )
 
 
