@@ -26,6 +26,7 @@ from node.api.log_writing import LogWritingApi
 from node.api.publishing import PublisherApi
 from node.api.queues import QueueApi
 from node.api.routing import RoutingApi
+from node.api.stream_entries import StreamEntriesApi
 from node.auth.audit import AuditLog
 from node.auth.authenticator import Authenticator
 from node.auth.logins import LoginStore
@@ -39,6 +40,8 @@ from node.config import default_of
 from node.consume.dead_letters.exchange_router import DeadLetterRouter
 from node.consume.groups.coordinator import GroupCoordinator
 from node.consume.service import ConsumeService
+from node.entries.leader import EntryLeader
+from node.entries.service import EntryService
 from node.metadata.catalog_access import CatalogAccess
 from node.metadata.objects.access import ObjectStore
 from node.metadata.objects.endpoints import advertise
@@ -148,6 +151,8 @@ class Services:
         admin = self._admin(cluster, router, access, disk, counters, options)
         self._connect_queues(cluster, router, counters, admin, spill_files)
         self._transactions = self._new_transactions(cluster, router, admin, counters)
+        leader = EntryLeader(router, self._producing, cluster.platform.engine, disk, counters)
+        self._entries = EntryService(router, leader, cluster.platform.random, self._tasks)
         self.api = self._api(cluster, router, access, disk, counters, admin, options.security)
 
     def _connect_queues(
@@ -284,6 +289,7 @@ class Services:
             groups=GroupApi(
                 GroupCoordinator(cluster, router, access, self._objects, self._tasks), admission
             ),
+            stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
             transactions=self._transactions,
             connections=ConnectionApi(self._connections(cluster, router, admin), admission),
             admission=admission,
@@ -383,6 +389,7 @@ class Services:
         deadline = Deadline(grace_s)
         await self._transactions.steps.stop(within_s=grace_s)
         await self._transient.stop(within_s=deadline.left_s())
+        await self._entries.stop(within_s=deadline.left_s())
         await self._publisher.stop(within_s=deadline.left_s())
         await self._producing.stop(within_s=deadline.left_s())
         await self._links.close()

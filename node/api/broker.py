@@ -25,6 +25,7 @@ from node.api.routing import RoutingApi
 from node.api.rules import AccessRule, Rule, denied
 from node.api.security import SecurityApi
 from node.api.sessions import own_session
+from node.api.stream_entries import StreamEntriesApi
 from node.api.transactions import TransactionApi
 from node.auth.logins import LoginStore
 from node.auth.namespace_usage import NamespaceUsage
@@ -71,6 +72,7 @@ class BrokerApi:
         routing: RoutingApi,
         consuming: ConsumingApi,
         groups: GroupApi,
+        stream_entries: StreamEntriesApi,
         transactions: TransactionService,
         connections: ConnectionApi,
         admission: Admission,
@@ -93,6 +95,7 @@ class BrokerApi:
         self.routing = routing
         self.consuming = consuming
         self.groups = groups
+        self.stream_entries = stream_entries
         self.transactions = TransactionApi(transactions, routing, self._ack_rule, admission, usage)
         self.callers = CallerApi(admission, logins)
         ownership = ProducerOwnership(producers, admission)

@@ -43,6 +43,7 @@ class WireProtocol(Enum):
     SQS = b"\x01"
     KAFKA = b"\x02"
     AMQP = b"\x03"
+    REDIS = b"\x04"
 
 
 def is_ordinary_name(name: str) -> bool:

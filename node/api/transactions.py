@@ -35,6 +35,7 @@ from node.rpc.produce_request import ReceivedProduce
 from node.transactions.inspection import Found
 from node.transactions.service import TransactionService
 from node.transactions.steps import TIMEOUT_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN
+from node.transactions.work import PlannedBatch
 from node.v1 import wire_pb2 as wire
 from quorumq.v1 import transactions_pb2 as pb
 from quorumq.v1.messaging_pb2 import AckRequest
@@ -126,20 +127,38 @@ class TransactionApi:
         """
         with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
             publisher.check(messages)
-            step = pb.TransactRequest(
-                acks=acks, end=pb.TRANSACTION_END_COMMIT, timeout_ms=int(2_000 * PATIENCE_S)
-            )
-            await self._authorize(ticket, step)
-            session, number = self._sessions.pop() if self._sessions else (self._new_session(), 0)
-            step.session, step.number = session, number + 1
-            deadline = Deadline(PATIENCE_S) if context.deadline is None else Deadline.of(context)
-            if await self._commit(step, messages, context, deadline):
-                self._sessions.append((session, step.number))
+            await self._commit_once(ticket, messages, (), acks)
+
+    async def commit_planned(
+        self, planned: Sequence[PlannedBatch], acks: Sequence[AckRequest], context: RequestContext
+    ) -> None:
+        """Does the same for batches that another part of the API has admitted."""
+        with AS_REFUSALS, await self._admission.admit("Transact", context) as ticket:
+            await self._commit_once(ticket, (), planned, acks)
+
+    async def _commit_once(
+        self,
+        ticket: Ticket,
+        messages: Sequence[RoutedMessage],
+        planned: Sequence[PlannedBatch],
+        acks: Sequence[AckRequest],
+    ) -> None:
+        context = ticket.context
+        step = pb.TransactRequest(
+            acks=acks, end=pb.TRANSACTION_END_COMMIT, timeout_ms=int(2_000 * PATIENCE_S)
+        )
+        await self._authorize(ticket, step)
+        session, number = self._sessions.pop() if self._sessions else (self._new_session(), 0)
+        step.session, step.number = session, number + 1
+        deadline = Deadline(PATIENCE_S) if context.deadline is None else Deadline.of(context)
+        if await self._commit(step, messages, planned, context, deadline):
+            self._sessions.append((session, step.number))
 
     async def _commit(
         self,
         step: pb.TransactRequest,
         messages: Sequence[RoutedMessage],
+        planned: Sequence[PlannedBatch],
         context: RequestContext,
         deadline: Deadline,
     ) -> bool:
@@ -148,7 +167,7 @@ class TransactionApi:
         while True:
             try:
                 response = await self._service.steps.transact(
-                    caller, step, messages, deadline, drops_refused=True
+                    caller, step, messages, deadline, drops_refused=True, planned=planned
                 )
             except RequestRefused as refused:
                 error = refused.error

@@ -156,6 +156,7 @@ class Append:
       session, lease_ms, first (relative to the batch), count. An outdated entry is ignored.
     - `transaction` hides the records until it ends. It requires a `producer` without OPENED rules,
       and excludes dedup ids. With `commits`, storing the batch also commits the transaction.
+    - `entries` chooses the records' entry ids (node/partition/entries), and may refuse some.
 
     With `dedup_ids`, one for each record, the batch is stored without its repeated and refused
     records. It is uncompressed and has no `dedup_id`, `origin` or `expected_next_offset`.
@@ -179,6 +180,15 @@ class Append:
     dedup_ids: tuple[bytes, ...] = ()  # b"" for a record without id
     transaction: TransactionRef | None = None
     commits: bool = False
+    entries: bytes = b""
+
+
+@dataclass(slots=True)
+class ChangeEntries:
+    """Carries any change of a Redis stream's entries other than an addition."""
+
+    stamp: Stamp
+    data: bytes
 
 
 @dataclass(slots=True)
@@ -543,6 +553,7 @@ Command = (
     | Configure
     | SetMachineVersion
     | CorrectTime
+    | ChangeEntries
     | MarkIdle
 )
 
@@ -571,6 +582,14 @@ class CommandRefused:
     latest_offset: int | None = None
     limit: tuple[str, int] | None = None
     feature: str = ""
+
+
+@dataclass(slots=True)
+class EntriesChanged:
+    """Carries a serialized EntryResult. It `is_repeat` if an earlier command has had the effect."""
+
+    result: bytes
+    is_repeat: bool = False
 
 
 @dataclass(slots=True)
@@ -743,6 +762,7 @@ Reply = (
     | Coordinated
     | TransactionEnded
     | AppendedInPart
+    | EntriesChanged
     | Imported
     | SlotMapFenced
     | Delivered
@@ -780,6 +800,12 @@ class RecordsAppended:
     features: int
     columns: bytes
     skipped: int = 0  # a bit for each record of the batch that was not stored
+    ids: bytes = b""  # the runs of entry ids, unless they follow from the time and the offsets
 
 
-Effect = RecordsAppended | Trimmed | RecordsCompacted
+@dataclass(slots=True)
+class EntriesDeleted:
+    """Tells readers and queues that entries have joined the set of compacted offsets."""
+
+
+Effect = RecordsAppended | Trimmed | RecordsCompacted | EntriesDeleted

@@ -11,6 +11,7 @@ import struct
 from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import partial
 
 from cluster import features
 from node.partition.append_runs import add_answer, runs_of
@@ -25,6 +26,7 @@ from node.partition.commands import (
     AppendedInPart,
     AssignPartition,
     CancelRecords,
+    ChangeEntries,
     ChangeGroup,
     Command,
     CommandRefused,
@@ -83,6 +85,10 @@ from node.partition.compaction_progress import CompactionProgress
 from node.partition.coordinator.table import CoordinatorTable
 from node.partition.dead_letters import DeadLetterOrigins
 from node.partition.dedup import DedupWindow
+from node.partition.entries.changes import add_entries, change_entries
+from node.partition.entries.idempotence import IdempotenceWindow
+from node.partition.entries.ids import ID_MAX
+from node.partition.entries.table import EntryTable
 from node.partition.fence import SlotMapFence
 from node.partition.holes import Hole, Holes
 from node.partition.idle_marks import IdleMarks
@@ -119,6 +125,8 @@ _NO_ROOM = CommandRefused(
     "the partition retains too many aborted records; shorten the topic's retention",
     limit=("aborted_state_bytes_per_partition", ABORTED_BYTES_MAX),
 )
+_CROWDED_ID = ID_MAX - (1 << 20)  # Above it, the ids may not suffice for a whole batch.
+_NO_IDS = CommandRefused(Reason.QUOTA, "a Redis client has used up the partition's entry ids")
 
 Outcome = tuple[Reply, tuple[Effect, ...]]
 
@@ -146,6 +154,8 @@ class PartitionMachine:
         self.settings = Settings()
         self.producers = Producers()
         self.dedup = DedupWindow()
+        self.entries = EntryTable(is_active=machine_version >= features.REDIS_STREAMS)
+        self.idempotence = IdempotenceWindow()
         self.positions = Positions()
         self.holes = Holes()
         self.compacted = CompactedOffsets()
@@ -169,6 +179,8 @@ class PartitionMachine:
         self.skip(index)
         self._advance_clocks(command.stamp)
         if type(command) is Append:
+            if command.entries:
+                return add_entries(self, command, partial(self._append, index))
             return self._append(index, command)
         if type(command) is Deliver:
             return self._deliver(command), ()
@@ -303,7 +315,9 @@ class PartitionMachine:
             case Redrive() | EndRedrive():
                 reply = self._redrive(command)
             case Trim():
-                return self._trim(command)
+                return self.trim(command)
+            case ChangeEntries():
+                return change_entries(self, command.data)
             case Compact() | EndCompaction():
                 return self._compact(command)
             case ExpireProducers():
@@ -355,6 +369,11 @@ class PartitionMachine:
             state.next_offset != self.next_offset or state.first_offset < self.first_offset
         ):
             return CommandRefused(Reason.BAD_REQUEST, "the state does not match the records")
+        if state.entries.writers and not self.entries.is_active:
+            text = f"entry ids need machine version {features.REDIS_STREAMS}"
+            return CommandRefused(Reason.FEATURE_NOT_ENABLED, text)
+        if state.entries.is_active and self.entries.is_active:
+            self.entries, self.idempotence = state.entries, state.idempotence
         state.abort_transactions()
         self.first_offset, self.next_offset = state.first_offset, state.next_offset
         self.stable_offset = self.next_offset
@@ -401,7 +420,9 @@ class PartitionMachine:
         return Noted()
 
     def _append(self, index: int, append: Append) -> Outcome:
-        base_offset = self.next_offset
+        base_offset, entries = self.next_offset, self.entries
+        if entries.last_id > _CROWDED_ID and not append.entries:
+            return _NO_IDS, ()
         if append.dedup_ids:
             reply, skipped = self._assign_runs(append)
         elif append.transaction is None:
@@ -430,6 +451,11 @@ class PartitionMachine:
             append.columns,
             skipped,
         )
+        if entries.is_active and not append.entries:
+            if now_ms << 64 | base_offset > entries.last_id:
+                entries.last_id = now_ms << 64 | self.next_offset - 1
+            else:
+                effect.ids = entries.take_next(effect.record_count)
         return reply, (effect,)
 
     def _assign_offsets(self, append: Append) -> Appended | CommandRefused:
@@ -717,7 +743,7 @@ class PartitionMachine:
             )
         )
 
-    def _trim(self, command: Trim) -> Outcome:
+    def trim(self, command: Trim) -> Outcome:
         """Keeps pending dead letters, even those given up after the leader proposed the trim."""
         records = self.count_records()
         pending = [(queue, queue.pending_records(self.stable_offset)) for queue in self.queues]
@@ -803,6 +829,8 @@ class PartitionMachine:
         )
         self.machine_version = max(self.machine_version, command.machine_version)
         self.queues.context.machine_version = self.machine_version
+        if self.machine_version >= features.REDIS_STREAMS and not self.entries.is_active:
+            self.entries.activate(self.next_offset, self.wall_time_ms, self.time_corrections)
         return MachineVersionSet(self.machine_version)
 
     def freeze(self) -> FrozenPartition:
@@ -825,8 +853,10 @@ class PartitionMachine:
             b"compaction": self.compaction,
             b"coordinator": self.coordinator,
             b"dedup": self.dedup,
+            b"entries": self.entries,
             b"fence": self.fence,
             b"holes": self.holes,
+            b"idempotence": self.idempotence,
             b"idle": self.idle_marks,
             b"import": self.imports,
             b"origins": self.origins,
@@ -907,6 +937,7 @@ class PartitionMachine:
             expiry_ms,
         ) = _CORE_LAYOUT.unpack(data)
         self.queues.context.machine_version = self.machine_version
+        self.entries.is_active = self.machine_version >= features.REDIS_STREAMS
         self.dedup.restore_bounds(dedup_first, dedup_next)
         self.settings = Settings(version, count, DedupOverflow(overflow), window_ms, expiry_ms)
 

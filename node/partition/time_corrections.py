@@ -55,6 +55,11 @@ class TimeCorrections:
             stored_ms = max(stored_ms, boundaries_ms[at - 1])
         return min(stored_ms, boundaries_ms[at]) if at < len(boundaries_ms) else stored_ms
 
+    def copy(self) -> TimeCorrections:
+        copy = TimeCorrections()
+        copy._replace(self._corrections)
+        return copy
+
     def has_refuted(self, now: Stamp) -> bool:
         return any(one.is_refuted(now) for one in self._corrections)
 

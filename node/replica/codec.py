@@ -20,6 +20,7 @@ from node.partition.commands import (
     Append,
     AssignPartition,
     CancelRecords,
+    ChangeEntries,
     ChangeGroup,
     Command,
     CommitPositions,
@@ -142,6 +143,9 @@ def encode_append(append: Append) -> bytes:
         _fill_transaction(body.transaction, append.transaction)
         body.commits = append.commits
         message.machine_version = features.TRANSACTIONS
+    if append.entries:
+        body.entries = append.entries
+        message.machine_version = features.REDIS_STREAMS
     header = message.SerializeToString()
     # Field 15's tag and length. The length is a varint padded to five bytes, which every protobuf
     # parser reads, so that the batch's place follows from header_bytes alone.
@@ -194,6 +198,11 @@ def latest_due_ms(columns: bytes, append_time_ms: int) -> int:
     return max((relative_ms, *parsed.deliver_at_ms))
 
 
+def with_entry_ids(columns: bytes, id_runs: bytes) -> bytes:
+    """Returns a Columns message that also has these ids."""
+    return columns + pb.Columns(entry_ids=id_runs).SerializeToString()
+
+
 def _header_bytes(data: bytes | memoryview) -> int:
     """Returns where the header ends. The entry's CRC protects the rest, so it is not checked."""
     try:
@@ -230,6 +239,7 @@ def _decode_append(body: pb.Append, stamp: Stamp, batch: bytes | memoryview) -> 
         else None,
         partition_epoch=body.partition_epoch,
         dedup_ids=tuple(body.dedup_ids[:]),
+        entries=body.entries,
     )
     if rules and body.HasField("transaction"):
         append.transaction, append.commits = _read_transaction(body.transaction), body.commits
@@ -508,6 +518,7 @@ _register(PurgeQueue, "purge_queue", features.LEASE_OPTIONS)
 _register(Compact, "compact", features.COMPACTION)
 _register(EndCompaction, "end_compaction", features.COMPACTION)
 _register(FenceSlotMap, "fence_slot_map", features.GROWTH)
+_register(ChangeEntries, "change_entries", features.REDIS_STREAMS)
 _register(CorrectTime, "correct_time", features.TIME_CORRECTION)
 _register(ChangeGroup, "change_group", features.REDIS_STREAMS)
 _register(MarkIdle, "mark_idle", features.QUEUE_IDLE_MARKS)

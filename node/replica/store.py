@@ -568,7 +568,7 @@ class PartitionStore:
         if compacted := self.machine.compacted:
             _, removed_bytes = compacted.above(row.base_offset)
             gone_bytes += removed_bytes
-            stored_bytes -= removed_bytes - compacted.above(row.next_offset)[1]
+            stored_bytes -= min(stored_bytes, removed_bytes - compacted.above(row.next_offset)[1])
         return BatchPlace(
             row.base_offset,
             row.next_offset,
@@ -661,6 +661,8 @@ def _skipped_slice(row: RecordRow) -> slice:
 
 def _row(appended: RecordsAppended) -> RecordRow:
     features, columns = appended.features, appended.columns
+    if appended.ids:
+        columns = codec.with_entry_ids(columns, appended.ids)
     if skipped := appended.skipped:
         bits = bytes_of(skipped)
         columns = columns_without(columns, appended.record_count, skipped)

@@ -169,6 +169,12 @@ class RecordIndex:
         key, value = self.encode(row)
         return key, (self._corrected_ms and reader.get(key)) or value
 
+    def stored_time_ms(self, row: RecordRow, reader: EngineReader | None = None) -> int:
+        """Returns a row's append time without corrections."""
+        if self._corrected_ms is None:
+            return row.append_time_ms
+        return decode_row(*self.stored(row, reader or self._reader)).append_time_ms
+
     def _lowest_stored(self) -> int:
         """Returns a lower bound of the base offsets in the engine."""
         try:

@@ -86,6 +86,7 @@ class StepRunner:
         deadline: Deadline,
         *,
         drops_refused: bool = False,
+        planned: Sequence[PlannedBatch] = (),
     ) -> pb.TransactResponse:
         """Runs a valid and authorized step; `StepPlanner.plan` explains the arguments. Raises
         RequestRefused as Transact describes."""
@@ -98,6 +99,8 @@ class StepRunner:
             command.abort.message = "its client aborted it"
             return _response((await self._coordinators.ask(command, deadline)).transaction)
         work = await self._planner.plan(step, messages, deadline, drops_refused=drops_refused)
+        for batch in planned:
+            work.add(batch)
         commits = step.end == pb.TRANSACTION_END_COMMIT
         begin = own.BeginStep(
             step=step.step,
@@ -255,6 +258,9 @@ class StepRunner:
                 attempt.has_committed = commits
 
     async def _append(self, attempt: _Attempt, batch: PlannedBatch, *, commits: bool) -> None:
+        if batch.write is not None:
+            await batch.write(attempt.ref, next(attempt.batch_numbers), attempt.deadline, commits)
+            return
         await self._produce.append_transactional(
             batch.topic,
             batch.partition,

@@ -2,29 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from cluster.api import RandomSource
 from node.metadata.topics.model import Topic
 from node.metadata.topics.topic_settings import settings_of
-from node.partition.commands import PositionCommit
+from node.partition.commands import PositionCommit, TransactionRef
 from node.partition.queue_turn import QueueAcks
 from node.records.batches import split_by_partition
 from node.routing.copies import RoutedMessage
+from node.rpc.call import Deadline
 
 _RUNS_PER_COMMAND = 20_000
 
 
 class PlannedBatch(NamedTuple):
     """`is_keyed` means that the topic's slot map chose the partition. `is_copy` marks messages from
-    an exchange, which are dropped if their queue is deleted."""
+    an exchange, which are dropped if their queue is deleted. `write` replaces the ordinary append,
+    and is given the batch's number and whether it commits."""
 
     topic: Topic
     partition: int
     data: bytes | memoryview
     is_keyed: bool
     is_copy: bool = False
+    write: Callable[[TransactionRef, int, Deadline, bool], Awaitable[None]] | None = None
 
 
 @dataclass(slots=True)

@@ -14,6 +14,7 @@ from cluster.interfaces import CorruptEntry, CorruptRow, EngineSnapshot
 from cluster.tasks import TaskGroup
 from node.backup.service.captures import Captures, capture_lost, last_transaction, letters_digest
 from node.backup.service.places import group_of
+from node.entries.index import row_ids
 from node.metadata.catalog_access import CatalogAccess, shown
 from node.metadata.catalog_codec import CATALOG_CODEC
 from node.metadata.objects.model import StoredObject
@@ -21,6 +22,8 @@ from node.metadata.partition_router import PartitionRouter
 from node.metadata.routing.model import StoredBinding, StoredExchange
 from node.metadata.security.model import StoredAcl, StoredQuota, StoredToken, StoredUser
 from node.metadata.topics.model import NamedProducer, Subscription, Topic
+from node.partition.entries.ids import pack_runs
+from node.replica import codec
 from node.replica.local import LocalReplica
 from node.replica.store import row_bytes, row_columns, row_features, stored_batch
 from node.rpc.call import Call, Deadline
@@ -159,7 +162,9 @@ class BackupExporter:
                     size += row_bytes(row) + len(row.columns)
                     if len(page.batches) >= _PAGE_BATCHES or (size > PAGE_BYTES and page.batches):
                         return pb.ExportRecordsResponse(batches=page.SerializeToString())
-                    _add_batch(page, row, _batch(local, snapshot, row))
+                    _add_batch(
+                        page, row, _batch(local, snapshot, row), _columns(local, snapshot, row)
+                    )
                     offset = row.next_offset
                 if len(rows) < _SLICE_BATCHES or rows[-1].base_offset >= end:
                     # A later batch may be younger than the capture, so it cannot date this gap.
@@ -280,7 +285,16 @@ def _batch(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow)
     return stored_batch(row, entry.data)
 
 
-def _add_batch(page: pb.BackupBatches, row: RecordRow, batch: bytes) -> None:
+def _columns(local: LocalReplica, snapshot: EngineSnapshot | None, row: RecordRow) -> bytes:
+    """A backup has corrected append times, from which the entry ids would not follow."""
+    store, columns = local.store, row_columns(row)
+    if not (store.machine.time_corrections and store.machine.entries.is_active):
+        return columns
+    ids = codec.with_entry_ids(b"", pack_runs(row_ids(store, row, snapshot)))
+    return columns if columns.endswith(ids) else columns + ids
+
+
+def _add_batch(page: pb.BackupBatches, row: RecordRow, batch: bytes, columns: bytes) -> None:
     page.batches.add(
         base_offset=row.base_offset,
         record_count=row.record_count,
@@ -288,6 +302,6 @@ def _add_batch(page: pb.BackupBatches, row: RecordRow, batch: bytes) -> None:
         created_min_ms=row.created_min_ms,
         created_max_ms=row.created_max_ms,
         features=row_features(row),
-        columns=row_columns(row),
+        columns=columns,
         batch=batch,
     )

@@ -1,0 +1,297 @@
+"""Admits the calls that add, read and remove the entries of Redis streams."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from node.api.admission import AS_REFUSALS, REVIEW_EVERY_S, Admission
+from node.api.context import RequestContext
+from node.api.reply_topics import may_name_reply, reply_topic_rule
+from node.api.rules import AccessRule
+from node.api.ticket import Ticket
+from node.api.transactions import TransactionApi
+from node.auth.namespace_usage import NamespaceUsage
+from node.auth.permissions import Action
+from node.auth.quotas import Traffic
+from node.entries.batch import Added as Added
+from node.entries.batch import EntryBatch, added_of
+from node.entries.batch import NewEntry as NewEntry
+from node.entries.batch import TrimRule as TrimRule
+from node.entries.pages import page_ids as page_ids
+from node.entries.service import EntryService, Reporter
+from node.metadata.partition_router import PartitionRouter
+from node.metadata.topics.model import Topic
+from node.metadata.topics.topic_settings import settings_of
+from node.partition.commands import TransactionRef
+from node.partition.entries.idempotence import DIGEST_BYTES as DIGEST_BYTES
+from node.partition.entries.ids import BLOCK_OFFSETS as BLOCK_OFFSETS
+from node.partition.entries.ids import ID_MAX as ID_MAX
+from node.partition.entries.ids import SEQUENCE_MAX as SEQUENCE_MAX
+from node.partition.entries.ids import Addition as Addition
+from node.partition.entries.ids import Deletion as Deletion
+from node.partition.entries.ids import IdMode as IdMode
+from node.partition.entries.ids import RefPolicy as RefPolicy
+from node.partition.entries.ids import pack_id as pack_id
+from node.partition.entries.ids import unpack_id as unpack_id
+from node.records.batches import batch_of
+from node.records.ingest import BatchLimits
+from node.replica import codec
+from node.rpc.call import Deadline
+from node.rpc.errors import RequestRefused
+from node.rpc.produce_request import ReceivedProduce
+from node.transactions.work import PlannedBatch
+from node.v1 import entries_pb2 as pb
+from node.v1 import wire_pb2 as wire
+from quorumq.v1.messaging_pb2 import AckRequest
+from quorumq.v1.records_pb2 import Record
+
+T = TypeVar("T")
+
+_PRODUCE = AccessRule(Action.PRODUCE, is_for_sending=True)
+_READ = AccessRule(Action.CONSUME)
+_DESCRIBE = AccessRule(Action.DESCRIBE)
+# These let a caller take entries away from all other readers.
+REMOVAL_RULES = (AccessRule(Action.PRODUCE), _READ)
+
+
+class EntryWriter:
+    """Adds entries to one stream for one caller, without admitting each of them anew.
+
+    It is valid until the catalog changes, and at most until credentials are next reviewed.
+    """
+
+    def __init__(
+        self,
+        service: EntryService,
+        admission: Admission,
+        topic: Topic,
+        group_id: int,
+        context: RequestContext,
+        *,
+        may_trim: bool,
+    ) -> None:
+        self.topic = topic
+        self.group_id = group_id
+        self.limits = settings_of(topic).limits
+        self._service = service
+        self._catalog, self._quotas = admission.catalog, admission.quotas
+        self._context = context
+        self._may_trim = may_trim
+        self._record_bytes_max = min(self.limits.record_bytes_max, self.limits.batch_bytes_max)
+        self._catalog_version = admission.catalog.version
+        self._now = asyncio.get_running_loop().time
+        self._valid_until = self._now() + REVIEW_EVERY_S
+
+    def offer(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T] | None:
+        """Queues an entry, or returns None if it needs `StreamEntriesApi.open_writer`."""
+        record, context = entry.record, self._context
+        if (
+            self._catalog.version != self._catalog_version
+            or self._now() > self._valid_until
+            or not self._service.has_room
+            or len(record) > self._record_bytes_max
+            or self.limits.requires_keys
+        ):
+            return None
+        if context.authorizer is not None and (
+            (entry.trim is not None and not self._may_trim)
+            or self._quotas.wait_s(context.principal, Traffic.PRODUCE)
+            or may_name_reply(record)
+        ):
+            return None
+        return self.queue(entry, report)
+
+    def queue(self, entry: NewEntry, report: Reporter[T]) -> asyncio.Future[T]:
+        self.count(entry)
+        return self._service.add(self.group_id, self.limits, entry, report)
+
+    def count(self, entry: NewEntry) -> None:
+        context = self._context
+        context.client.published += 1
+        if context.authorizer is not None:
+            self._quotas.charge(context.principal, Traffic.PRODUCE, len(entry.record))
+
+
+class StreamEntriesApi:
+    """Names a stream by its topic and partition. All methods raise RequestRefused."""
+
+    def __init__(
+        self,
+        service: EntryService,
+        router: PartitionRouter,
+        admission: Admission,
+        usage: NamespaceUsage,
+    ) -> None:
+        self._service = service
+        self._router = router
+        self._admission = admission
+        self._usage = usage
+        self._reply_rule = partial(reply_topic_rule, admission.catalog)
+        self._catalog_changed: asyncio.Event | None = None
+        router.watch_catalog(self._wake_waiters)
+
+    async def open_writer(
+        self, topic: str, partition: int, entries: Sequence[NewEntry], context: RequestContext
+    ) -> EntryWriter:
+        """Admits these entries, and waits until the caller's quota and the node have room. The
+        caller may then `queue` them."""
+        with AS_REFUSALS, await self._admission.admit("Produce", context) as ticket:
+            may_trim = any(entry.trim is not None for entry in entries)
+            rules = REMOVAL_RULES if may_trim else (_PRODUCE,)
+            found, group_id = await self._find(ticket, topic, partition, rules)
+            await self._service.ensure_version()
+            self._usage.check(found.name)
+            for entry in entries:
+                _check_record(entry.record, settings_of(found).limits)
+                if context.authorizer is not None and may_name_reply(entry.record):
+                    request = wire.ProduceRequest(topic=found.name)
+                    received = ReceivedProduce(request, batch_of([entry.record]))
+                    await self._admission.authorize(ticket, received, self._reply_rule)
+            writer = EntryWriter(
+                self._service, self._admission, found, group_id, context, may_trim=may_trim
+            )
+            if wait_s := self._admission.quotas.wait_s(context.principal, Traffic.PRODUCE):
+                await ticket.sleep(wait_s)
+            await self._service.wait_for_room(Deadline.of(context))
+            return writer
+
+    async def add_atomically(
+        self,
+        additions: Sequence[tuple[EntryWriter, Sequence[NewEntry]]],
+        acks: Sequence[AckRequest],
+        transactions: TransactionApi,
+        context: RequestContext,
+    ) -> list[list[Added]]:
+        """Adds the entries that each writer has admitted, and settles records, all or nothing.
+        Entries with unusable ids are left out. Returns the outcomes for each writer."""
+        with AS_REFUSALS:
+            for writer, entries in additions:
+                for entry in entries:
+                    writer.count(entry)
+            if len(additions) == 1 and not acks:
+                writer, entries = additions[0]
+                if len(batches := _batches(writer, entries)) == 1:
+                    request, deadline = batches[0].request(), Deadline.of(context)
+                    result = await self._service.change(writer.group_id, request, deadline)
+                    return [list(added_of(result))]
+            outcomes: list[list[Added]] = [[] for _ in additions]
+            planned = [
+                self._planned(writer, batch, added)
+                for (writer, entries), added in zip(additions, outcomes, strict=True)
+                for batch in _batches(writer, [entry._replace(trim=None) for entry in entries])
+            ]
+            await transactions.commit_planned(planned, acks, context)
+            for (writer, entries), added in zip(additions, outcomes, strict=True):
+                await self._trim_committed(writer, entries, added, context)
+            return outcomes
+
+    async def change(
+        self, topic: str, partition: int, change: pb.EntryChange, context: RequestContext
+    ) -> pb.EntryResult:
+        """Makes any change other than an addition."""
+        with AS_REFUSALS, await self._admission.admit("DeleteEntries", context) as ticket:
+            _, group_id = await self._find(ticket, topic, partition, REMOVAL_RULES)
+            request = pb.ChangeEntriesRequest(change=change)
+            return await self._service.change(group_id, request, Deadline.of(context))
+
+    async def read(
+        self, topic: str, partition: int, request: pb.ReadEntriesRequest, context: RequestContext
+    ) -> pb.EntryPage:
+        """Returns one page. It has every entry that was acknowledged before the call."""
+        with AS_REFUSALS, await self._admission.admit("Read", context) as ticket:
+            found, group_id = await self._find(ticket, topic, partition, (_READ,))
+            quotas = self._admission.quotas
+            if wait_s := quotas.wait_s(context.principal, Traffic.CONSUME):
+                await ticket.sleep(wait_s)
+            deadline = Deadline.of(context, wait_ms=request.wait_ms)
+            with context.client.poll(found.name):
+                page = await ticket.guard(partial(self._service.read, group_id, request, deadline))
+            context.client.delivered += len(page.records)
+            if context.authorizer is not None:
+                quotas.charge(context.principal, Traffic.CONSUME, page.ByteSize())
+            return page
+
+    async def describe(
+        self, topic: str, partition: int, context: RequestContext, *, entries_max: int = 0
+    ) -> pb.EntriesDescription:
+        """Returns only the length and the ids, unless entries are asked for."""
+        with AS_REFUSALS, await self._admission.admit("ListOffsets", context) as ticket:
+            rule = _READ if entries_max else _DESCRIBE
+            _, group_id = await self._find(ticket, topic, partition, (rule,))
+            request = pb.DescribeEntriesRequest(count_max=entries_max)
+            described = await self._service.describe(group_id, request, Deadline.of(context))
+            if entries_max and context.authorizer is not None:
+                size = described.ByteSize()
+                self._admission.quotas.charge(context.principal, Traffic.CONSUME, size)
+            return described
+
+    def catalog_change(self) -> asyncio.Event:
+        """Returns an event that is set by the next change, which may have created a stream."""
+        self._catalog_changed = self._catalog_changed or asyncio.Event()
+        return self._catalog_changed
+
+    def _wake_waiters(self) -> None:
+        changed, self._catalog_changed = self._catalog_changed, None
+        if changed is not None:
+            changed.set()
+
+    async def _find(
+        self, ticket: Ticket, name: str, partition: int, rules: Sequence[AccessRule]
+    ) -> tuple[Topic, int]:
+        request, deadline = wire.ProduceRequest(topic=name), Deadline.of(ticket.context)
+        await self._admission.authorize(ticket, request, *rules)
+        topic = await self._router.topic(request.topic, None, deadline)
+        topic = await self._router.with_partition(topic, partition, deadline)
+        return topic, self._router.group_id(topic, partition)
+
+    def _planned(self, writer: EntryWriter, batch: EntryBatch, added: list[Added]) -> PlannedBatch:
+        """The batches of a partition are written in order, so `added` is too."""
+        request = batch.request()
+
+        async def write(
+            ref: TransactionRef, number: int, deadline: Deadline, commits: bool
+        ) -> None:
+            request.transaction = codec.encode_transaction(ref)
+            request.batch_number, request.commits = number, commits
+            added.extend(added_of(await self._service.change(writer.group_id, request, deadline)))
+
+        partition = writer.topic.group_ids.index(writer.group_id)
+        return PlannedBatch(writer.topic, partition, request.batch, is_keyed=False, write=write)
+
+    async def _trim_committed(
+        self,
+        writer: EntryWriter,
+        entries: Sequence[NewEntry],
+        added: Sequence[Added],
+        context: RequestContext,
+    ) -> None:
+        """An abort could not undo a trim, so the last one follows the commit."""
+        pairs = zip(entries, added, strict=True)
+        rules = [one.trim for one, how in pairs if one.trim and not isinstance(how, Addition)]
+        if rules:
+            request = pb.ChangeEntriesRequest(change=pb.EntryChange(trim=rules[-1].message()))
+            with suppress(RequestRefused):  # The entries are stored, and the next trim makes up.
+                await self._service.change(writer.group_id, request, Deadline.of(context))
+
+
+def _batches(writer: EntryWriter, entries: Sequence[NewEntry]) -> list[EntryBatch]:
+    batches: list[EntryBatch] = []
+    for entry in entries:
+        if not (batches and batches[-1].add(entry)):
+            batches.append(EntryBatch(writer.limits))
+            batches[-1].add(entry)
+    return batches
+
+
+def _check_record(record: bytes, limits: BatchLimits) -> None:
+    """The leader would refuse the whole batch, which other clients share."""
+    if len(record) > (allowed := min(limits.record_bytes_max, limits.batch_bytes_max)):
+        text = f"the entry has {len(record)} bytes, and the topic allows {allowed}"
+        raise RequestRefused("RECORD_TOO_LARGE", text)
+    if limits.requires_keys and not Record.FromString(record).HasField("key"):
+        text = "the entry has no field 'key', which a compacted topic requires"
+        raise RequestRefused("MALFORMED_BATCH", text)

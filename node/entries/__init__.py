@@ -1,0 +1,1 @@
+"""Adds, reads and removes the entries of Redis streams, through any node."""

@@ -1,0 +1,146 @@
+"""Translates between entry ids and offsets, on a replica at machine version 13 or later.
+
+Ids rise with offsets, so the record index is searched like a sorted array. Removed records are
+never compared, because XSETID may have given lower ids to later ones. Functions raise CorruptRow.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from cluster.interfaces import EngineReader
+from node.partition.entries.ids import unpack_runs
+from node.partition.machine import PartitionMachine
+from node.partition.offset_bits import offsets_of, run_bits
+from node.replica.store import PartitionStore, row_columns
+from node.storage.record_index import RecordRow
+from node.v1.command_pb2 import Columns
+
+_GALLOP = 32  # Most searches are for recent entries, so they step back from the end by this factor.
+
+
+class StreamFacts(NamedTuple):
+    """Describes the visible entries. `first_id` is 0 if there are none."""
+
+    length: int
+    entries_added: int
+    first_id: int
+    last_id: int
+    max_deleted_id: int
+
+
+def row_ids(
+    store: PartitionStore, row: RecordRow, reader: EngineReader | None = None
+) -> Sequence[int]:
+    """Returns an id for each offset of the row, even if its record is removed."""
+    if (columns := row_columns(row)) and (packed := Columns.FromString(columns).entry_ids):
+        return unpack_runs(packed)
+    time_ms = store.index.stored_time_ms(row, reader)
+    first = store.machine.entries.implied_id(row.base_offset, time_ms)
+    return range(first, first + row.record_count)
+
+
+def live_offsets(machine: PartitionMachine, row: RecordRow, first: int, end: int) -> Sequence[int]:
+    """Returns the offsets of the row's records with first <= offset < end."""
+    first, end = max(first, row.base_offset, machine.first_offset), min(end, row.next_offset)
+    if first >= end or not machine.compacted:
+        return range(first, end)
+    bits = machine.stored_bits(first, end - first)
+    return range(first, end) if bits == run_bits(0, end - first) else offsets_of(first, bits)
+
+
+def live_ids(store: PartitionStore, first: int, end: int) -> Iterator[tuple[int, int]]:
+    """Yields the offset and the id of each record with first <= offset < end."""
+    first, end = store.machine.live_offset(first), min(end, store.machine.next_offset)
+    for row in store.live_rows(first) if first < end else ():
+        ids, base_offset = row_ids(store, row), row.base_offset
+        for offset in live_offsets(store.machine, row, first, end):
+            yield offset, ids[offset - base_offset]
+        if row.next_offset >= end:
+            return
+
+
+def id_at(store: PartitionStore, offset: int) -> int | None:
+    row = store.find(offset)
+    return None if row is None else row_ids(store, row)[offset - row.base_offset]
+
+
+def last_live_offset(machine: PartitionMachine, end: int) -> int | None:
+    """Returns the offset of the last record below `end`."""
+    offset = end - 1
+    while (offset := machine.compacted.skip_back(offset)) >= machine.first_offset:
+        if not (holes := machine.holes.within(offset, offset + 1) if machine.holes else ()):
+            return offset
+        offset = holes[0].first_offset - 1
+    return None
+
+
+def offset_after(store: PartitionStore, entry_id: int) -> int:
+    """Returns the offset of the first record with a higher id, or else the next offset."""
+    machine = store.machine
+    found = high = machine.next_offset
+    if entry_id >= machine.entries.last_id:
+        return found
+    low, step = machine.live_offset(0), 1
+    middle = low if entry_id <= 0 else high - 1
+    # Records below `low` have no higher id, and `found` is the first record from `high` on.
+    while low < high:
+        live = machine.live_offset(middle)
+        row = store.index.find(live) if live < high else None
+        if row is None or not (offsets := live_offsets(machine, row, low, high)):
+            high = middle
+        else:
+            ids, base = row_ids(store, row), row.base_offset
+            at = bisect_right(offsets, entry_id, key=lambda n: ids[n - base])
+            if 0 < at < len(offsets):
+                return offsets[at]
+            if at:
+                low = row.next_offset
+            else:
+                found, high = offsets[0], min(middle, offsets[0])
+            step *= _GALLOP
+        middle = max((low + high) // 2, high - step)
+    return found
+
+
+def offsets_of_ids(store: PartitionStore, ids: Iterable[int]) -> list[int | None]:
+    """Returns the offset of each id, or None. Ids in the same batch share one search."""
+    found: list[int | None] = []
+    known: list[int] = []
+    offsets: Sequence[int] = ()
+    for entry_id in ids:
+        if not (known and known[0] <= entry_id <= known[-1]):
+            row = store.find(offset_after(store, entry_id - 1))
+            if row is None:
+                found.append(None)
+                continue
+            offsets, all_ids = (
+                live_offsets(store.machine, row, 0, row.next_offset),
+                row_ids(store, row),
+            )
+            known = [all_ids[offset - row.base_offset] for offset in offsets]
+        at = bisect_left(known, entry_id)
+        found.append(offsets[at] if known[at] == entry_id else None)
+    return found
+
+
+def visible_last_id(store: PartitionStore) -> int:
+    """Returns an id that separates the visible entries from all that will become visible."""
+    machine = store.machine
+    if machine.stable_offset < machine.next_offset:
+        return (id_at(store, machine.stable_offset) or 1) - 1
+    return machine.entries.last_id
+
+
+def facts(store: PartitionStore) -> StreamFacts:
+    machine, table = store.machine, store.machine.entries
+    length = machine.count_records()
+    return StreamFacts(
+        length,
+        machine.stable_offset + table.added_shift,
+        (id_at(store, machine.live_offset(0)) or 0) if length else 0,
+        visible_last_id(store),
+        table.max_deleted_id,
+    )

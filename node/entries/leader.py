@@ -1,0 +1,209 @@
+"""Serves requests about entries on the leader of their partition."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from cluster import features
+from cluster.api import NotLeader, Throttled
+from cluster.interfaces import Engine
+from node.entries import index
+from node.entries.pages import page_between
+from node.metadata.partition_router import LeaderNotReady, PartitionRouter, topic_deleted
+from node.metadata.topics.topic_settings import settings_of
+from node.observability.counters import NodeCounters
+from node.partition.commands import (
+    Append,
+    ChangeEntries,
+    CommandRefused,
+    EntriesChanged,
+    ProducerSequence,
+    SequenceRules,
+)
+from node.partition.entries.ids import (
+    BLOCK_OFFSETS,
+    ID_MAX,
+    Addition,
+    pack_id,
+    unpack_id,
+    unpack_ids,
+)
+from node.produce.service import ProduceService
+from node.records.ingest import ingest
+from node.replica import codec
+from node.replica.local import LocalReplica
+from node.replica.store import PartitionStore
+from node.rpc.call import Deadline
+from node.rpc.errors import of_reply
+from node.storage.disk_watch import DiskRoom
+from node.v1 import entries_pb2 as pb
+
+TRANSACTION_WAIT_S = 1.0
+_IDS_PER_TURN = 100
+
+
+class EntryLeader:
+    """Its methods are partition operations, and may be repeated."""
+
+    def __init__(
+        self,
+        router: PartitionRouter,
+        produce: ProduceService,
+        engine: Engine,
+        disk: DiskRoom,
+        counters: NodeCounters,
+    ) -> None:
+        self._router = router
+        self._produce = produce
+        self._engine = engine
+        self._disk = disk
+        self._counters = counters
+
+    async def change(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
+        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
+        change, store, term = request.change, local.store, local.store.leader_term
+        latest = store.machine.entries.writers.get(change.writer)
+        if latest is not None and latest.number == change.number:
+            return pb.EntryResult.FromString(latest.result)  # A full disk must not hide it.
+        if change.HasField("add"):
+            return await self._add(local, request)
+        await _await_transactions(store)
+        await _find_offsets(store, change)
+        command = ChangeEntries(store.stamp(), change.SerializeToString())
+        return pb.EntryResult.FromString((await _propose(local, command, term)).result)
+
+    async def read(self, local: LocalReplica, request: pb.ReadEntriesRequest) -> pb.EntryPage:
+        await self._begin_read(local)
+        store, deadline = local.store, Deadline(request.wait_ms / 1000)
+        bounds = unpack_id(request.first_id), unpack_id(request.last_id), request.count_max
+        while True:
+            page = page_between(store, *bounds, is_reverse=request.is_reverse)
+            if page.records or not await _next_change(store, deadline):
+                return page
+
+    async def describe(
+        self, local: LocalReplica, request: pb.DescribeEntriesRequest
+    ) -> pb.EntriesDescription:
+        await self._begin_read(local)
+        store, machine = local.store, local.store.machine
+        facts, window = index.facts(store), machine.idempotence
+        description = pb.EntriesDescription(
+            length=facts.length,
+            entries_added=facts.entries_added,
+            first_id=pack_id(facts.first_id),
+            last_id=pack_id(facts.last_id),
+            max_deleted_id=pack_id(facts.max_deleted_id),
+        )
+        if not request.count_max:
+            return description
+        if (last := index.last_live_offset(machine, machine.stable_offset)) is not None:
+            blocks = last // BLOCK_OFFSETS - machine.live_offset(0) // BLOCK_OFFSETS + 1
+            description.blocks = min(blocks, facts.length)
+        description.idempotence.duration_s = window.duration_s
+        description.idempotence.size_max = window.size_max
+        tracked = window.tracked(store.stamp().log_time_ms)
+        description.tracked_producers, description.tracked_messages = tracked
+        description.added_messages, description.repeated_messages = window.added, window.repeated
+        description.first_entries.CopyFrom(page_between(store, 0, ID_MAX, request.count_max))
+        description.last_entry.CopyFrom(page_between(store, 0, ID_MAX, 1, is_reverse=True))
+        description.groups = len(machine.queues)
+        return description
+
+    async def _begin_read(self, local: LocalReplica) -> None:
+        await self._router.ensure_machine_version(local, features.REDIS_STREAMS)
+        await local.group.read_index()
+        await _await_transactions(local.store)
+
+    async def _add(self, local: LocalReplica, request: pb.ChangeEntriesRequest) -> pb.EntryResult:
+        loop, store = asyncio.get_running_loop(), local.store
+        begun_at = loop.time()
+        if (topic := self._router.catalog.topic(local.topic)) is None:
+            raise topic_deleted()
+        self._router.refuse_if_full(local, disk_full=self._disk.full)
+        if self._engine.pressure >= 1.0:
+            raise LeaderNotReady("the disk is behind")
+        append, _ = ingest(request.batch, settings_of(topic).limits, has_producer=False)
+        for trim in request.change.add.trims:
+            _find_trim_offset(store, trim)
+        append.stamp, append.entries = store.stamp(), request.change.SerializeToString()
+        if request.transaction:
+            append.transaction = ref = codec.decode_transaction(request.transaction)
+            rules, append.commits = SequenceRules.BATCH_NUMBERS, request.commits
+            append.producer = ProducerSequence(ref.producer_id, 1, request.batch_number, rules)
+        if not self._produce.gate(local, append):
+            raise LeaderNotReady("the length of the queue is not known yet")
+        reply = await _propose(local, append, store.leader_term)
+        result, counters = pb.EntryResult.FromString(reply.result), self._counters
+        if not reply.is_repeat:
+            count = append.record_count
+            stored = result.outcomes.count(Addition.STORED) if result.outcomes else count
+            counters.produce_requests += 1
+            counters.produce_seconds.observe(loop.time() - begun_at)
+            counters.produce_records += stored
+            counters.produce_bytes += len(request.batch) * stored // count
+        return result
+
+
+async def _propose(
+    local: LocalReplica, command: Append | ChangeEntries, term: int
+) -> EntriesChanged:
+    """The offsets in a command were looked up in `term`, and hold for no other."""
+    try:
+        reply = await local.group.propose(codec.encode(command), command, expected_term=term)
+    except Throttled as error:
+        raise LeaderNotReady(str(error)) from error
+    if isinstance(reply, CommandRefused):
+        raise of_reply(reply)
+    assert isinstance(reply, EntriesChanged), f"{reply!r} to a change of entries"
+    return reply
+
+
+async def _find_offsets(store: PartitionStore, change: pb.EntryChange) -> None:
+    """Adds what the machine cannot look up. An id keeps its offset, so the result stays true."""
+    match change.WhichOneof("kind"):
+        case "trim":
+            _find_trim_offset(store, change.trim)
+        case "delete":
+            ids = unpack_ids(change.delete.ids)
+            for at in range(0, len(ids), _IDS_PER_TURN):
+                if at:
+                    await asyncio.sleep(0)
+                offsets = index.offsets_of_ids(store, ids[at : at + _IDS_PER_TURN])
+                change.delete.offsets.extend(-1 if one is None else one for one in offsets)
+        case "remember":
+            (offset,) = index.offsets_of_ids(store, [unpack_id(change.remember.id)])
+            change.remember.offset = -1 if offset is None else offset
+        case "set_id":
+            change.set_id.next_offset = end = store.machine.next_offset
+            if (offset := index.last_live_offset(store.machine, end)) is not None:
+                change.set_id.top_id = pack_id(index.id_at(store, offset) or 0)
+
+
+def _find_trim_offset(store: PartitionStore, trim: pb.EntryTrim) -> None:
+    if trim.HasField("id_min"):
+        trim.offset = index.offset_after(store, unpack_id(trim.id_min) - 1)
+
+
+async def _await_transactions(store: PartitionStore) -> None:
+    """An open transaction hides the acknowledged entries behind it, but rarely for long."""
+    end, deadline = store.machine.entries.added_end, Deadline(TRANSACTION_WAIT_S)
+    while store.machine.stable_offset < end and await _next_change(store, deadline):
+        pass
+
+
+async def _next_change(store: PartitionStore, deadline: Deadline) -> bool:
+    """Returns False if nothing has changed by the deadline. Raises NotLeader."""
+    if not deadline.left_s():
+        return False
+    term, changed = store.leader_term, asyncio.Event()
+    store.listeners.append(changed.set)
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline.at):
+                await changed.wait()
+    finally:
+        store.listeners.remove(changed.set)
+    if not term or store.leader_term != term:
+        raise NotLeader("leadership was lost meanwhile")
+    return changed.is_set()

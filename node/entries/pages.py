@@ -1,0 +1,93 @@
+"""Reads entries into the pages that travel between nodes. Records stay serialized until they reach
+the node of their client. Functions raise CorruptEntry and CorruptRow."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
+
+from node.entries.index import last_live_offset, live_offsets, offset_after, row_ids
+from node.partition.entries.ids import ID_MAX, pack_runs, unpack_runs
+from node.records.batches import records_of
+from node.records.ingest import BYTES_LIMIT
+from node.replica.store import PartitionStore, row_bytes
+from node.storage.record_index import RecordRow
+from node.v1.entries_pb2 import EntryPage
+
+# These bound the time for which one page occupies the event loop.
+_PAGE_BYTES, _PAGE_ENTRIES, _PAGE_ROWS, _OPENED_BYTES = 1 << 20, 2_000, 250, 8 << 20
+
+
+def page_ids(page: EntryPage) -> Sequence[int]:
+    return unpack_runs(page.id_runs)
+
+
+def page_at(store: PartitionStore, offsets: Iterable[int]) -> EntryPage:
+    """Returns the entries at these offsets, in this order, and leaves out the removed ones."""
+    machine, ids, records = store.machine, list[int](), list[bytes]()
+    base_offset = next_offset = 0
+    stored: Sequence[bytes] = ()
+    stored_ids: Sequence[int] = ()
+    removed = 0
+    for offset in offsets:
+        if offset < machine.first_offset:
+            continue
+        if not base_offset <= offset < next_offset:
+            if (row := store.find(offset)) is None:
+                continue
+            base_offset, next_offset = row.base_offset, row.next_offset
+            stored, stored_ids = _records(store, row), row_ids(store, row)
+            removed = machine.compacted.bits(base_offset, row.record_count)
+        if not (removed and removed >> offset - base_offset & 1):
+            ids.append(stored_ids[offset - base_offset])
+            records.append(stored[offset - base_offset])
+    return EntryPage(records=records, id_runs=pack_runs(ids))
+
+
+def page_between(
+    store: PartitionStore, first_id: int, last_id: int, count_max: int, *, is_reverse: bool = False
+) -> EntryPage:
+    """Returns the first or the last of the visible entries with first_id <= id <= last_id."""
+    machine, page = store.machine, EntryPage()
+    first = offset_after(store, first_id - 1) if first_id else machine.live_offset(0)
+    end = machine.stable_offset
+    if first < end and last_id < ID_MAX:
+        end = min(end, offset_after(store, last_id))
+    if first >= end:
+        return page
+    rows = _rows_backwards(store, first, end) if is_reverse else store.live_rows(first)
+    wanted, room, opened_bytes = min(count_max or _PAGE_ENTRIES, _PAGE_ENTRIES), _PAGE_BYTES, 0
+    id_runs = []
+    for number, row in enumerate(rows, 1):
+        offsets, base = live_offsets(machine, row, first, end), row.base_offset
+        offsets = (offsets[::-1] if is_reverse else offsets)[:wanted]
+        stored, ids = _records(store, row), row_ids(store, row)
+        records = [stored[offset - base] for offset in offsets]
+        if (size := sum(map(len, records))) > room:
+            del records[1 + sum(total < room for total in accumulate(map(len, records))) :]
+        page.records.extend(records)
+        id_runs.append(pack_runs([ids[offset - base] for offset in offsets[: len(records)]]))
+        wanted, room, opened_bytes = (
+            wanted - len(records),
+            room - size,
+            opened_bytes + row_bytes(row),
+        )
+        if not wanted or room <= 0 or number == _PAGE_ROWS or opened_bytes > _OPENED_BYTES:
+            page.is_full = True
+            break
+        if not is_reverse and machine.live_offset(row.next_offset) >= end:
+            break
+    page.id_runs = b"".join(id_runs)
+    return page
+
+
+def _rows_backwards(store: PartitionStore, first: int, end: int) -> Iterator[RecordRow]:
+    while (offset := last_live_offset(store.machine, end)) is not None and offset >= first:
+        if (row := store.find(offset)) is None:
+            return
+        yield row
+        end = row.base_offset
+
+
+def _records(store: PartitionStore, row: RecordRow) -> Sequence[bytes]:
+    return records_of(store.batch(row), uncompressed_bytes_max=BYTES_LIMIT)

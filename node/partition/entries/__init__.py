@@ -1,0 +1,1 @@
+"""Gives the records of a partition the ids of Redis entries, and deletes entries."""

@@ -1,0 +1,204 @@
+"""Applies the changes that Redis clients make to a stream's entries, each of them once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+
+from node.partition.commands import (
+    Append,
+    CommandRefused,
+    Effect,
+    EntriesChanged,
+    Reason,
+    RecordsAppended,
+    Reply,
+)
+from node.partition.compacted import ABORTED_BYTES_MAX
+from node.partition.entries.idempotence import DIGEST_BYTES, Remembered
+from node.partition.entries.ids import (
+    ID_BYTES,
+    ID_MAX,
+    Addition,
+    IdMode,
+    RefPolicy,
+    automatic_id,
+    pack_id,
+    pack_runs,
+    unpack_id,
+    unpack_ids,
+)
+from node.partition.entries.partition import Partition
+from node.partition.entries.removal import delete_entries
+from node.partition.entries.table import LatestChange
+from node.partition.entries.trims import Trimmer
+from node.partition.offset_bits import bits_at
+from node.v1 import entries_pb2 as pb
+
+Outcome = tuple[Reply, tuple[Effect, ...]]
+
+_SUPERSEDED = CommandRefused(Reason.OPERATION_CONFLICT, "the writer has made a later change")
+_NO_ROOM = CommandRefused(
+    Reason.QUOTA,
+    "the partition has too many deleted entries among its records; trim it",
+    limit=("aborted_state_bytes_per_partition", ABORTED_BYTES_MAX),
+)
+
+
+@dataclass(slots=True)
+class _Numbering:
+    """Holds the decisions about a batch. They take effect only if the partition accepts it."""
+
+    ids: Sequence[int]
+    outcomes: bytes = b""
+    repeated_ids: list[int] = field(default_factory=list)
+    remembered: dict[bytes, int] = field(default_factory=dict)  # places in `ids`, by digests
+
+
+def add_entries(machine: Partition, append: Append, store: Callable[[Append], Outcome]) -> Outcome:
+    """Numbers the records of an append, and lets `store` give offsets to the accepted ones."""
+    change = pb.EntryChange.FromString(append.entries)
+    if (repeat := _answer_repeat(machine, change)) is not None:
+        return repeat, ()
+    numbering = _number(machine, change.add, append.record_count)
+    table, ids, outcomes = machine.entries, numbering.ids, numbering.outcomes
+    result = pb.EntryResult(id_runs=pack_runs(ids), outcomes=outcomes)
+    effects: tuple[Effect, ...] = ()
+    if ids:
+        reply, effects = store(replace(append, record_count=len(ids)) if outcomes else append)
+        if not effects:
+            return reply, ()
+        appended = effects[0]
+        assert isinstance(appended, RecordsAppended), f"{appended} of an append"
+        appended.ids = result.id_runs
+        if outcomes:
+            appended.skipped = bits_at([n for n, one in enumerate(outcomes) if one], len(outcomes))
+        old_last_id, table.last_id, table.added_end = table.last_id, ids[-1], machine.next_offset
+        for digests, place in numbering.remembered.items():
+            offset = -1 if append.transaction is None else appended.base_offset + place
+            machine.idempotence.remember(
+                digests, Remembered(ids[place], machine.log_time_ms, offset)
+            )
+        if change.add.trims:
+            effects += _trim_after(Trimmer(machine, old_last_id, ids), change.add, outcomes)
+    if numbering.repeated_ids:
+        machine.idempotence.repeated += len(numbering.repeated_ids)
+        result.repeated_ids = b"".join(map(pack_id, numbering.repeated_ids))
+    return _finish(machine, change, result), effects
+
+
+def change_entries(machine: Partition, data: bytes) -> Outcome:
+    """Applies any change other than an addition."""
+    change = pb.EntryChange.FromString(data)
+    if (repeat := _answer_repeat(machine, change)) is not None:
+        return repeat, ()
+    result = pb.EntryResult()
+    effects: tuple[Effect, ...] = ()
+    match change.WhichOneof("kind"):
+        case "trim":
+            length, trimmer = machine.count_records(), Trimmer(machine, machine.entries.last_id)
+            trimmer.trim(change.trim)
+            effects = trimmer.finish()
+            result.removed = length - machine.count_records()
+        case "delete":
+            if not machine.compacted.has_room_for_aborts:
+                return _NO_ROOM, ()
+            entries = zip(change.delete.offsets, unpack_ids(change.delete.ids), strict=True)
+            outcomes, effects = delete_entries(machine, entries, RefPolicy(change.delete.policy))
+            result.outcomes = bytes(outcomes)
+        case "set_id":
+            result.failure = _set_id(machine, change.set_id)
+        case "configure":
+            machine.idempotence.configure(change.configure.duration_s, change.configure.size_max)
+        case "remember":
+            result.failure = _remember(machine, change.remember)
+        case kind:
+            raise AssertionError(f"no change of entries: {kind}")
+    return _finish(machine, change, result), effects
+
+
+def _answer_repeat(machine: Partition, change: pb.EntryChange) -> Reply | None:
+    assert machine.entries.is_active, "a change of entries below machine version 13"
+    latest = machine.entries.writers.get(change.writer)
+    if latest is None or change.number > latest.number:
+        return None
+    return EntriesChanged(latest.result, True) if change.number == latest.number else _SUPERSEDED
+
+
+def _finish(machine: Partition, change: pb.EntryChange, result: pb.EntryResult) -> Reply:
+    latest = LatestChange(change.number, machine.applied_index, result.SerializeToString())
+    machine.entries.note_change(change.writer, latest)
+    return EntriesChanged(latest.result)
+
+
+def _number(machine: Partition, add: pb.EntryAdditions, count: int) -> _Numbering:
+    last_id, now_ms = machine.entries.last_id, machine.wall_time_ms
+    first = automatic_id(last_id, now_ms)
+    if not add.modes and first + count <= ID_MAX:
+        return _Numbering(range(first, first + count))
+    ids: list[int] = []
+    numbering, outcomes, operands, at = _Numbering(ids), bytearray(), add.operands, 0
+    for mode in add.modes or bytes(count):
+        entry_id, digests = automatic_id(last_id, now_ms), b""
+        if mode == IdMode.IDEMPOTENT:
+            digests, at = operands[at : at + 2 * DIGEST_BYTES], at + 2 * DIGEST_BYTES
+            place = numbering.remembered.get(digests)
+            if known := _known_id(machine, digests) if place is None else ids[place]:
+                numbering.repeated_ids.append(known)
+                outcomes.append(Addition.REPEATED)
+                continue
+        elif mode:
+            entry_id, at = unpack_id(operands[at : at + ID_BYTES]), at + ID_BYTES
+            if mode == IdMode.NEXT_SEQUENCE and entry_id >> 64 == (last_id + 1) >> 64:
+                entry_id = last_id + 1
+        if last_id == ID_MAX or entry_id <= last_id:
+            outcomes.append(Addition.EXHAUSTED if last_id == ID_MAX else Addition.TOO_SMALL)
+            continue
+        if digests:
+            numbering.remembered[digests] = len(ids)
+        outcomes.append(Addition.STORED)
+        ids.append(last_id := entry_id)
+    numbering.outcomes = bytes(outcomes) if len(ids) < count else b""
+    return numbering
+
+
+def _known_id(machine: Partition, digests: bytes) -> int:
+    """Returns the id of a remembered message, or 0. An aborted one must not suppress its retry."""
+    known = machine.idempotence.find(digests, machine.log_time_ms)
+    if known is None or (known.offset >= 0 and machine.compacted.bits(known.offset, 1)):
+        return 0
+    return known.entry_id
+
+
+def _trim_after(trimmer: Trimmer, add: pb.EntryAdditions, outcomes: bytes) -> tuple[Effect, ...]:
+    for trim in add.trims:
+        if not outcomes:
+            trimmer.trim(trim, trim.end_place)
+        elif Addition.STORED in outcomes[trim.first_place : trim.end_place]:
+            trimmer.trim(trim, outcomes.count(Addition.STORED, 0, trim.end_place))
+    return trimmer.finish()
+
+
+def _set_id(machine: Partition, wanted: pb.LastEntryId) -> pb.EntryFailure:
+    table, entry_id = machine.entries, unpack_id(wanted.id)
+    has_grown = machine.next_offset != wanted.next_offset
+    if entry_id < table.max_deleted_id:
+        return pb.ENTRY_FAILURE_BELOW_MAX_DELETED
+    if entry_id < (table.last_id if has_grown else unpack_id(wanted.top_id)):
+        return pb.ENTRY_FAILURE_BELOW_TOP
+    if wanted.HasField("entries_added"):
+        if wanted.entries_added < machine.count_records():
+            return pb.ENTRY_FAILURE_ADDED_BELOW_LENGTH
+        table.added_shift = wanted.entries_added - machine.stable_offset
+    table.last_id = entry_id
+    table.max_deleted_id = unpack_id(wanted.max_deleted_id) or table.max_deleted_id
+    return pb.ENTRY_FAILURE_UNSPECIFIED
+
+
+def _remember(machine: Partition, wanted: pb.IdempotentEntry) -> pb.EntryFailure:
+    entry_id, offset = unpack_id(wanted.id), wanted.offset
+    if not 0 <= offset < machine.stable_offset or machine.live_offset(offset) != offset:
+        return pb.ENTRY_FAILURE_NO_ENTRY
+    if not (known := _known_id(machine, wanted.digests)):
+        machine.idempotence.remember(wanted.digests, Remembered(entry_id, machine.log_time_ms))
+    return pb.ENTRY_FAILURE_UNSPECIFIED if known in (0, entry_id) else pb.ENTRY_FAILURE_OTHER_ENTRY

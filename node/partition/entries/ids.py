@@ -1,0 +1,90 @@
+"""Defines entry ids and their stored forms. The values of the enumerations are stored as well.
+
+An id is the integer `milliseconds << 64 | sequence`. A run is a range of consecutive ids.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Sequence
+from enum import IntEnum
+
+SEQUENCE_MAX = (1 << 64) - 1
+ID_MAX = (1 << 128) - 1
+ID_BYTES = 16
+BLOCK_OFFSETS = 100  # An approximate trim removes whole blocks, as Redis removes whole nodes.
+
+_RUN = struct.Struct(">QQI")
+
+
+class IdMode(IntEnum):
+    AUTOMATIC = 0
+    EXPLICIT = 1
+    NEXT_SEQUENCE = 2  # Only the milliseconds are given.
+    IDEMPOTENT = 3  # The id is automatic, unless the message is a repeat.
+
+
+class Addition(IntEnum):
+    STORED = 0
+    REPEATED = 1
+    TOO_SMALL = 2
+    EXHAUSTED = 3
+
+
+class RefPolicy(IntEnum):
+    """Selects how a removal treats entries that a group has not acknowledged."""
+
+    KEEP = 0  # They are removed, but stay in the pending lists.
+    DROP = 1  # They also leave the pending lists.
+    ACKED = 2  # They are not removed.
+
+
+class Deletion(IntEnum):
+    NOT_FOUND = 0
+    DELETED = 1
+    REFERENCED = 2
+
+
+def id_text(entry_id: int) -> str:
+    return f"{entry_id >> 64}-{entry_id & SEQUENCE_MAX}"
+
+
+def pack_id(entry_id: int) -> bytes:
+    return entry_id.to_bytes(ID_BYTES)
+
+
+def unpack_id(data: bytes) -> int:
+    return int.from_bytes(data)
+
+
+def unpack_ids(data: bytes) -> list[int]:
+    return [int.from_bytes(data[at : at + ID_BYTES]) for at in range(0, len(data), ID_BYTES)]
+
+
+def pack_run(first: int, count: int) -> bytes:
+    return _RUN.pack(first >> 64, first & SEQUENCE_MAX, count)
+
+
+def pack_runs(ids: Iterable[int]) -> bytes:
+    if isinstance(ids, range) and ids.step == 1:
+        return pack_run(ids.start, len(ids)) if ids else b""
+    packed, first, end = [], 0, 0
+    for entry_id in ids:
+        if entry_id != end:
+            if end > first:
+                packed.append(pack_run(first, end - first))
+            first = entry_id
+        end = entry_id + 1
+    if end > first:
+        packed.append(pack_run(first, end - first))
+    return b"".join(packed)
+
+
+def unpack_runs(data: bytes) -> Sequence[int]:
+    runs = [range(first := ms << 64 | n, first + count) for ms, n, count in _RUN.iter_unpack(data)]
+    return runs[0] if len(runs) == 1 else [entry_id for run in runs for entry_id in run]
+
+
+def automatic_id(last_id: int, now_ms: int) -> int:
+    """Returns the id that follows `last_id` at this time. It may exceed ID_MAX."""
+    return max(now_ms << 64, last_id + 1)

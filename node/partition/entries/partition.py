@@ -1,0 +1,38 @@
+"""Describes the parts of a PartitionMachine that changes of entries need."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from node.partition.commands import Effect, Reply, Trim
+from node.partition.compacted import CompactedOffsets
+from node.partition.entries.idempotence import IdempotenceWindow
+from node.partition.entries.table import EntryTable
+from node.partition.holes import Holes
+from node.partition.queues import Queues
+from node.partition.redrives import Redrives
+
+
+class Partition(Protocol):
+    applied_index: int
+    machine_version: int
+    first_offset: int
+    stable_offset: int
+    next_offset: int
+    log_time_ms: int
+    wall_time_ms: int
+    stored_bytes_ever: int
+    entries: EntryTable
+    idempotence: IdempotenceWindow
+    holes: Holes
+    compacted: CompactedOffsets
+    queues: Queues
+    redrives: Redrives
+
+    def count_records(self, first: int = 0, end: int | None = None) -> int: ...
+
+    def live_offset(self, offset: int) -> int: ...
+
+    def stored_bits(self, base: int, count: int) -> int: ...
+
+    def trim(self, command: Trim) -> tuple[Reply, tuple[Effect, ...]]: ...
