@@ -1,0 +1,52 @@
+"""Reads and writes entry ids as Redis does."""
+
+from __future__ import annotations
+
+import re
+
+from node.api.stream_entries import ID_MAX, SEQUENCE_MAX
+from node.protocols.redis.handlers import CommandError
+
+INVALID_ID = "ERR Invalid stream ID specified as stream command argument"
+
+_ID_BYTES_MAX = 127
+# Redis uses strtoull, which accepts a sign and leading space. It refuses only plain negatives.
+_NUMBER = re.compile(rb"\s*[+-]?[0-9]+")
+_NEGATIVE = re.compile(rb"-[1-9][0-9]*")
+
+
+def format_id(entry_id: int) -> bytes:
+    return b"%d-%d" % (entry_id >> 64, entry_id & SEQUENCE_MAX)
+
+
+def parse_id(text: bytes, missing_seq: int = 0, *, strict: bool = True) -> int:
+    """Unless it is `strict`, it also accepts `-` and `+`. Raises CommandError."""
+    if not strict and text in (b"-", b"+"):
+        return 0 if text == b"-" else ID_MAX
+    if len(text) > _ID_BYTES_MAX:
+        raise CommandError(INVALID_ID)
+    ms, dash, sequence = text.partition(b"-")
+    return _number(ms) << 64 | (_number(sequence) if dash else missing_seq)
+
+
+def parse_range(start: bytes, end: bytes) -> tuple[int, int]:
+    """Returns the first and the last id of an interval, both inclusive. Raises CommandError."""
+    if (first := _bound(start, 0, 1)) > ID_MAX:
+        raise CommandError("ERR invalid start ID for the interval")
+    if (last := _bound(end, SEQUENCE_MAX, -1)) < 0:
+        raise CommandError("ERR invalid end ID for the interval")
+    return first, last
+
+
+def _bound(text: bytes, missing_seq: int, step: int) -> int:
+    if len(text) > 1 and text.startswith(b"("):
+        return parse_id(text[1:], missing_seq) + step
+    return parse_id(text, missing_seq, strict=False)
+
+
+def _number(text: bytes) -> int:
+    if not text.isdigit() and (not _NUMBER.fullmatch(text) or _NEGATIVE.fullmatch(text)):
+        raise CommandError(INVALID_ID)
+    if abs(value := int(text)) > SEQUENCE_MAX:
+        raise CommandError(INVALID_ID)
+    return value & SEQUENCE_MAX

@@ -1,0 +1,198 @@
+"""Implements XLEN, XRANGE, XREVRANGE and XINFO STREAM."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from node.api.stream_entries import pack_id, page_ids, unpack_id
+from node.protocols.redis.entry_ids import format_id, parse_range
+from node.protocols.redis.entry_replies import entry_replies
+from node.protocols.redis.handlers import (
+    INTEGER_MAX,
+    NO_SUCH_KEY,
+    NULL_ARRAY,
+    SYNTAX,
+    CommandError,
+    Encoded,
+    Reply,
+    Session,
+    is_missing,
+    parse_integer,
+)
+from node.rpc.errors import RequestRefused
+from node.v1 import entries_pb2 as pb
+
+REPLY_BYTES_MAX = 32 << 20
+_FULL_COUNT = 10
+
+FullGroups = Callable[[Session, bytes, int], Awaitable[Reply]]
+
+
+class EntryList:
+    """Collects the pages of one stream for a reply. It `is_cut` if they exceed `bytes_max`."""
+
+    def __init__(self, bytes_max: int = REPLY_BYTES_MAX) -> None:
+        self.count = self.size = 0
+        self.is_cut = False
+        self._bytes_max = bytes_max
+        self._pages: list[bytes] = []
+
+    async def read(
+        self,
+        session: Session,
+        key: bytes,
+        request: pb.ReadEntriesRequest,
+        page: pb.EntryPage | None = None,
+    ) -> EntryList:
+        """Reads what the request asks for, and modifies it. `page` is its first page, if known."""
+        count_max = request.count_max
+        page = page or await read_page(session, key, request)
+        while page is not None and page.records:
+            self._pages.append(b"".join(entry_replies(page)))
+            self.count += len(page.records)
+            self.size += len(self._pages[-1])
+            last_id = page_ids(page)[-1]
+            bound = request.first_id if request.is_reverse else request.last_id
+            if not page.is_full or self.count == count_max or last_id == unpack_id(bound):
+                break
+            if self.size >= self._bytes_max:
+                self.is_cut = True
+                break
+            if request.is_reverse:
+                request.last_id = pack_id(last_id - 1)
+            else:
+                request.first_id = pack_id(last_id + 1)
+            request.count_max, request.wait_ms = count_max and count_max - self.count, 0
+            page = await read_page(session, key, request)
+        return self
+
+    def reply(self) -> Encoded:
+        return Encoded(b"".join((b"*%d\r\n" % self.count, *self._pages)))
+
+    def whole_reply(self) -> Encoded:
+        if self.is_cut:
+            raise CommandError(
+                f"ERR the reply would exceed {self._bytes_max} bytes; use COUNT to read fewer entries"
+            )
+        return self.reply()
+
+
+def between(
+    first_id: int, last_id: int, count_max: int, *, is_reverse: bool = False
+) -> pb.ReadEntriesRequest:
+    return pb.ReadEntriesRequest(
+        first_id=pack_id(first_id),
+        last_id=pack_id(last_id),
+        count_max=count_max,
+        is_reverse=is_reverse,
+    )
+
+
+async def read_page(
+    session: Session, key: bytes, request: pb.ReadEntriesRequest
+) -> pb.EntryPage | None:
+    """Returns None if the key does not exist."""
+    api = session.api.stream_entries
+    try:
+        return await api.read(*session.stream(key), request, session.new_context())
+    except RequestRefused as refused:
+        if is_missing(refused):
+            return None
+        raise
+
+
+async def describe(
+    session: Session, key: bytes, entries_max: int = 0
+) -> pb.EntriesDescription | None:
+    """Returns None if the key does not exist."""
+    api, context = session.api.stream_entries, session.new_context()
+    try:
+        return await api.describe(*session.stream(key), context, entries_max=entries_max)
+    except RequestRefused as refused:
+        if is_missing(refused):
+            return None
+        raise
+
+
+async def xlen(session: Session, args: Sequence[bytes]) -> Reply:
+    described = await describe(session, args[0])
+    return 0 if described is None else described.length
+
+
+async def xrange(session: Session, args: Sequence[bytes]) -> Reply:
+    return await _range(session, args, parse_range(args[1], args[2]), is_reverse=False)
+
+
+async def xrevrange(session: Session, args: Sequence[bytes]) -> Reply:
+    return await _range(session, args, parse_range(args[2], args[1]), is_reverse=True)
+
+
+async def xinfo_stream(session: Session, args: Sequence[bytes], full_groups: FullGroups) -> Reply:
+    """`args` begins with the subcommand, as the client has spelled it."""
+    key = args[1]
+    try:
+        count = _full_count(args)
+    except CommandError:
+        if await describe(session, key) is None:  # Redis looks for the key first.
+            raise CommandError(NO_SUCH_KEY) from None
+        raise
+    described = await describe(session, key, 1 if count is None else count or 1 << 63)
+    if described is None:
+        raise CommandError(NO_SUCH_KEY)
+    reply = _summary(described)
+    if count is None:
+        reply[b"groups"] = described.groups
+        reply[b"first-entry"] = next(iter(entry_replies(described.first_entries)), None)
+        reply[b"last-entry"] = next(iter(entry_replies(described.last_entry)), None)
+    else:
+        request = between(0, unpack_id(described.last_id), count)
+        entries = await EntryList().read(session, key, request, described.first_entries)
+        reply[b"entries"] = entries.whole_reply()
+        reply[b"groups"] = await full_groups(session, key, count)
+    return reply
+
+
+async def _range(
+    session: Session, args: Sequence[bytes], bounds: tuple[int, int], *, is_reverse: bool
+) -> Reply:
+    count = None
+    for at in range(3, len(args), 2):
+        if args[at].lower() != b"count" or at + 1 == len(args):
+            raise CommandError(SYNTAX)
+        count = max(0, parse_integer(args[at + 1]))
+    if count == 0:
+        return [] if await describe(session, args[0]) is None else NULL_ARRAY
+    request = between(*bounds, count or 0, is_reverse=is_reverse)
+    return (await EntryList().read(session, args[0], request)).whole_reply()
+
+
+def _full_count(args: Sequence[bytes]) -> int | None:
+    """Returns None without FULL, and 0 for no limit."""
+    words = [word.lower() for word in args[2:]]
+    if not words or words == [b"full"]:
+        return _FULL_COUNT if words else None
+    if len(words) != 3 or words[:2] != [b"full", b"count"]:
+        raise CommandError(
+            "ERR unknown subcommand or wrong number of arguments for"
+            f" '{args[0].decode()}'. Try XINFO HELP."
+        )
+    count = parse_integer(words[2])
+    return _FULL_COUNT if count < 0 else count
+
+
+def _summary(described: pb.EntriesDescription) -> dict[bytes, Reply]:
+    return {
+        b"length": described.length,
+        b"radix-tree-keys": described.blocks,
+        b"radix-tree-nodes": described.blocks + 1,
+        b"last-generated-id": format_id(unpack_id(described.last_id)),
+        b"max-deleted-entry-id": format_id(unpack_id(described.max_deleted_id)),
+        b"entries-added": min(described.entries_added, INTEGER_MAX),
+        b"recorded-first-entry-id": format_id(unpack_id(described.first_id)),
+        b"idmp-duration": described.idempotence.duration_s,
+        b"idmp-maxsize": described.idempotence.size_max,
+        b"pids-tracked": described.tracked_producers,
+        b"iids-tracked": described.tracked_messages,
+        b"iids-added": described.added_messages,
+        b"iids-duplicates": described.repeated_messages,
+    }

@@ -1,0 +1,77 @@
+"""Defines what the handler of a command is given, and what it may return.
+
+A handler is `async def name(session, args)`, where `args` lacks the command's name and has the
+length that the command table allows. It raises CommandError or RequestRefused.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Protocol
+
+from node.api.broker import BrokerApi
+from node.api.context import RequestContext
+from node.api.stream_entries import EntryWriter
+from node.rpc.errors import RequestRefused
+
+INTEGER_MAX = (1 << 63) - 1
+SYNTAX = "ERR syntax error"
+NO_SUCH_KEY = "ERR no such key"
+
+_INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
+
+
+class CommandError(Exception):
+    """Becomes an error reply. Its text begins with the code, such as `ERR`."""
+
+
+class Encoded(bytes):
+    """Is a complete reply that is the same in RESP2 and RESP3."""
+
+    __slots__ = ()
+
+
+class NullArray:
+    """Is the null that RESP2 writes as an array. None is the one that it writes as a string."""
+
+
+@dataclass(frozen=True, slots=True)
+class Pairs:
+    """Is a map in RESP3, and an array of pairs in RESP2. A dict is a flat array in RESP2."""
+
+    pairs: list[tuple[bytes, object]]
+
+
+OK, NULL_ARRAY = Encoded(b"+OK\r\n"), NullArray()
+
+# Besides the types above, a reply is bytes, an int, None, a list, a dict or one of the two errors.
+Reply = object
+
+
+class Session(Protocol):
+    """Describes a connection to its handlers. `writers` is a cache by key, which the connection
+    clears when its user or its namespace changes. `may_block` is False within MULTI."""
+
+    api: BrokerApi
+    writers: dict[bytes, EntryWriter]
+    may_block: bool
+
+    def new_context(self) -> RequestContext: ...
+
+    def stream(self, key: bytes) -> tuple[str, int]:
+        """Returns the topic and the partition that a key names, whether or not they exist."""
+
+    async def create_stream(self, key: bytes) -> None:
+        """Creates an empty stream that keeps its entries, unless the key exists."""
+
+
+def is_missing(refused: RequestRefused) -> bool:
+    """Returns whether the refusal means that a key does not exist."""
+    return refused.reason in ("TOPIC_NOT_FOUND", "PARTITION_NOT_FOUND")
+
+
+def parse_integer(text: bytes, error: str = "ERR value is not an integer or out of range") -> int:
+    if not _INTEGER.fullmatch(text) or not -INTEGER_MAX - 1 <= (value := int(text)) <= INTEGER_MAX:
+        raise CommandError(error)
+    return value
