@@ -14,6 +14,7 @@ from typing import NamedTuple
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
+from node.pending import views as named
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
@@ -41,6 +42,7 @@ class _Place(NamedTuple):
     offset: int
     row_id: int
     row: Row
+    holder: str = ""  # the session id of a named consumer
 
 
 async def browse(
@@ -92,7 +94,8 @@ async def browse(
 
 async def _rows_from(queue: Queue, position: int) -> list[_Place]:
     """Those with the next records, in order; at most _RECORDS_AT_ONCE."""
-    found: list[_Place] = []
+    pending = named.rows_from(queue, position, _RECORDS_AT_ONCE)
+    found = [_Place(row.base_offset, row_id, row, holder) for row_id, row, holder in pending]
     # All as of now: what goes from one table to another meanwhile would be in neither.
     for rows in [iter(list(table.items())) for table in queue.tables]:
         while some := list(islice(rows, _ROWS_AT_ONCE)):
@@ -108,19 +111,19 @@ async def _rows_from(queue: Queue, position: int) -> list[_Place]:
 
 def _held(
     queue: Queue, cursor: int, rows: list[_Place], begin: int, end: int
-) -> dict[int, tuple[int, Row]]:
+) -> dict[int, tuple[int, Row, str]]:
     """Each record begin <= offset < end that is not settled, with its row; 0 = none yet."""
     ahead = range(max(begin, cursor), end)
-    held: dict[int, tuple[int, Row]] = {
-        offset: (0, _NEVER_LEASED) for offset in ahead if offset not in queue.cancelled
+    held: dict[int, tuple[int, Row, str]] = {
+        offset: (0, _NEVER_LEASED, "") for offset in ahead if offset not in queue.cancelled
     }
-    for _, row_id, row in rows:
+    for _, row_id, row, holder in rows:
         for first, last in runs(row.base_offset, within(row, begin, end - begin)):
-            held.update(dict.fromkeys(range(first, last + 1), (row_id, row)))
+            held.update(dict.fromkeys(range(first, last + 1), (row_id, row, holder)))
     return held
 
 
-def _tell_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row) -> None:
+def _tell_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row, holder: str) -> None:
     shown.delivery_count, shown.failed_attempts = (
         row.history.delivery_count,
         row.history.failed_attempts,
@@ -128,8 +131,8 @@ def _tell_state(shown: pb.BrowsedRecord, queue: Queue, row_id: int, row: Row) ->
     match row:
         case Lease():
             shown.state, shown.lease_id = pb.RECORD_STATE_LEASED, row_id
-            if (session := queue.sessions.get(row.session)) is not None:
-                shown.session_id = session.session_id
+            session = queue.sessions.get(row.session)
+            shown.session_id = holder if session is None else session.session_id
         case Prepared():
             shown.state, shown.lease_id = pb.RECORD_STATE_LEASED, row.lease_id
         case DeadLetters():

@@ -4,19 +4,24 @@ where the partition is led."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from heapq import nsmallest
+from itertools import chain
 
 from node.consume.queue.leader.leader_link import FindQueue
 from node.consume.queue.session.pull import sessions_of
 from node.consume.stream.owners import PartitionOwners
 from node.metadata.partition_router import PartitionRouter
 from node.partition.offset_bits import runs
+from node.partition.pending.consumers import Consumer
 from node.partition.queue import Queue
 from node.partition.queue_turn import SettlementOutcome
+from node.pending import views as named
+from node.pending.service import Group, GroupService
 from node.replica.local import LocalReplica
 from node.rpc.errors import RequestRefused
 from node.v1 import consume_pb2 as own
+from node.v1.pending_pb2 import GroupStep
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import messaging_pb2 as messaging
 
@@ -29,7 +34,14 @@ class ConsumerViews:
     """One per node. `find(group id, subscription id)` raises NotLeader, RequestRefused. Requests
     name the subscription by `subscription`, which holds its id; their page tokens are ids."""
 
-    def __init__(self, router: PartitionRouter, find: FindQueue, owners: PartitionOwners) -> None:
+    def __init__(
+        self,
+        router: PartitionRouter,
+        find: FindQueue,
+        owners: PartitionOwners,
+        groups: GroupService,
+    ) -> None:
+        self._groups = groups
         self._find = find
         self._owners = owners
         self.leases = router.offer(
@@ -55,40 +67,15 @@ class ConsumerViews:
         """`page_size` of those with an id above `page_token`; `next_page_token` if there are
         more."""
         await local.group.read_index()
-        queue, now_ms = (
-            self._find(local.group_id, request.subscription)[1].queue,
-            local.store.stamp().log_time_ms,
-        )
-        lease_ids: Iterable[int] = queue.leases
-        if request.session_id:
-            numbers = _named(queue, request.session_id).values()
-            lease_ids = sorted(i for number in numbers for i in queue.leases_of[number])
-        after, range_count, response = int(request.page_token), 0, pb.ListLeasesResponse()
-        for lease_id in lease_ids:  # they rise
-            if lease_id <= after:
-                continue
-            lease = queue.leases[lease_id]
-            held = list(runs(lease.base_offset, lease.bits))
-            range_count += len(held)
+        queue = self._find(local.group_id, request.subscription)[1].queue
+        range_count, response = 0, pb.ListLeasesResponse()
+        for lease in _leases(local, queue, request.session_id, int(request.page_token)):
+            range_count += len(lease.ranges)
             is_full = len(response.leases) == request.page_size or range_count > RANGES_MAX
             if response.leases and is_full:
                 response.next_page_token = str(response.leases[-1].lease_id)
                 break
-            response.leases.add(
-                partition=local.partition,
-                lease_id=lease_id,
-                session_id=queue.sessions[lease.session].session_id,
-                ranges=[
-                    messaging.DeliveryRange(
-                        first=first,
-                        last=last,
-                        delivery_count=lease.history.delivery_count,
-                        failed_attempts=lease.history.failed_attempts,
-                    )
-                    for first, last in held
-                ],
-                remaining_ms=max(0, lease.expires_at_ms - now_ms) if lease.expires_at_ms else None,
-            )
+            response.leases.append(lease)
         return response
 
     async def _release(
@@ -98,13 +85,20 @@ class ConsumerViews:
         leader = self._find(local.group_id, request.subscription)[1]
         queue = leader.queue
         wanted = dict.fromkeys(lease.lease_id for lease in request.leases)
+        group, pending = Group(local.group_id, request.subscription), 0
+        if (consumer := named.consumer_of(queue, request.session_id)) is not None:
+            pending += await named.release(self._groups, group, GroupStep(consumer=consumer.name))
+        for lease_id in wanted:
+            if (entries := named.entries_of(queue, lease_id)).ms:
+                pending += await named.release(self._groups, group, GroupStep(entries=entries))
         for number in _named(queue, request.session_id).values():
             wanted.update(queue.leases_of[number])
         counts = {i: queue.leases[i].bits.bit_count() for i in wanted if i in queue.leases}
         returned = [number for i in counts for number in (i, 0, 0, 0, 0)]
         outcomes = await leader.settle(own.SettleRequest(returned=returned)) if counts else b""
         return pb.ReleaseLeasesResponse(
-            released_records=sum(
+            released_records=pending
+            + sum(
                 count
                 for count, outcome in zip(counts.values(), outcomes, strict=True)
                 if outcome == SettlementOutcome.SETTLED
@@ -133,7 +127,10 @@ class ConsumerViews:
                 silent_ms=silent_ms,
                 session_timeout_ms=session.timeout_ms,
             )
-        return response
+        others = named.sessions(queue, local.partition, local.store.stamp().wall_time_ms)
+        found = chain(response.sessions, (s for s in others if s.session_id > request.page_token))
+        chosen = nsmallest(request.page_size, found, key=lambda session: session.session_id)
+        return pb.ListSessionsResponse(sessions=chosen)
 
     def _stream_sessions(
         self, local: LocalReplica, request: pb.ListSessionsRequest
@@ -154,18 +151,60 @@ class ConsumerViews:
                 raise _no_session(request.session_id)
             return pb.KickSessionResponse()
         leader = self._find(local.group_id, request.subscription_id)[1]
-        named = _named(leader.queue, request.session_id)
-        held = sum(leader.queue.held_by[number] for number in named.values())
+        if (consumer := named.consumer_of(leader.queue, request.session_id)) is not None:
+            return await self._kick_named(local, leader.queue, request, consumer)
+        sessions = _named(leader.queue, request.session_id)
+        held = sum(leader.queue.held_by[number] for number in sessions.values())
         # Also by its own name: it may have a stream here, and no session yet.
-        session_ids = dict.fromkeys((request.session_id, *named))
+        session_ids = dict.fromkeys((request.session_id, *sessions))
         if not request.message:
-            if not named and leader.consumers.get(request.session_id) is None:
+            if not sessions and leader.consumers.get(request.session_id) is None:
                 raise _no_session(request.session_id)
             return pb.KickSessionResponse(released_records=held)
         kicks = [leader.sessions.kick(session_id, request.message) for session_id in session_ids]
         if not any(await asyncio.gather(*kicks)):
             raise _no_session(request.session_id)
         return pb.KickSessionResponse(released_records=held)
+
+    async def _kick_named(
+        self, local: LocalReplica, queue: Queue, request: own.KickRequest, consumer: Consumer
+    ) -> pb.KickSessionResponse:
+        """Removes a Redis client's consumer. Unlike XGROUP DELCONSUMER, it loses no entry."""
+        assert queue.group is not None
+        held = queue.group.pending.by_consumer.get(consumer.number, 0)
+        if request.message:
+            group = Group(local.group_id, request.subscription_id)
+            await named.release(self._groups, group, GroupStep(consumer=consumer.name, force=True))
+        return pb.KickSessionResponse(released_records=held)
+
+
+def _leases(
+    local: LocalReplica, queue: Queue, session_id: str, after: int
+) -> Iterator[pb.LeaseInfo]:
+    """Yields the leases with higher ids, in order."""
+    lease_ids: Iterable[int] = queue.leases
+    if session_id:
+        numbers = _named(queue, session_id).values()
+        lease_ids = sorted(i for number in numbers for i in queue.leases_of[number])
+    now_ms = local.store.stamp().log_time_ms
+    for lease_id in (lease_id for lease_id in lease_ids if lease_id > after):
+        lease = queue.leases[lease_id]
+        yield pb.LeaseInfo(
+            partition=local.partition,
+            lease_id=lease_id,
+            session_id=queue.sessions[lease.session].session_id,
+            ranges=[
+                messaging.DeliveryRange(
+                    first=first,
+                    last=last,
+                    delivery_count=lease.history.delivery_count,
+                    failed_attempts=lease.history.failed_attempts,
+                )
+                for first, last in runs(lease.base_offset, lease.bits)
+            ],
+            remaining_ms=max(0, lease.expires_at_ms - now_ms) if lease.expires_at_ms else None,
+        )
+    yield from named.leases(queue, local.partition, session_id, after)
 
 
 def _named(queue: Queue, session_id: str) -> dict[str, int]:

@@ -37,6 +37,7 @@ from node.metadata.partition_router import PartitionRouter
 from node.metadata.service import MetadataService
 from node.metadata.topology import Topology
 from node.observability.counters import NodeCounters
+from node.pending.service import GroupService
 from node.read.offsets import Offsets
 from node.storage.disk_watch import DiskRoom
 
@@ -54,6 +55,7 @@ class AdminService:
         offsets: Offsets,
         find_queue: FindQueue,
         owners: PartitionOwners,
+        stream_groups: GroupService,
         disk: DiskRoom,
         limits: Mapping[str, int],
         counters: NodeCounters,
@@ -82,7 +84,7 @@ class AdminService:
             offsets=offsets,
             views=subscription_views,
         )
-        consumer_views = ConsumerViews(router, find_queue, owners)
+        consumer_views = ConsumerViews(router, find_queue, owners, stream_groups)
         self.consumers = AdminConsumers(
             access=access,
             router=router,

@@ -33,9 +33,11 @@ def progress_of(local: LocalReplica, subscription_id: str) -> pb.SubscriptionPar
 
 
 def consumers_of(queue: Queue) -> int:
-    """Counts the sessions of a queue, and each consumer of a session that several share."""
+    """Counts the sessions of a queue, named consumers, and each consumer of a shared session."""
     further = sum(max(0, presence.consumers - 1) for presence in queue.presence.values())
-    return len(queue.sessions) + further
+    return (
+        len(queue.sessions) + further + (0 if queue.group is None else len(queue.group.consumers))
+    )
 
 
 def _queue_progress(local: LocalReplica, queue: Queue) -> pb.SubscriptionPartition:

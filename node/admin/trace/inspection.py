@@ -21,8 +21,10 @@ from node.metadata.topics.model import Subscription, SubscriptionKind
 from node.metadata.topics.subscription_settings import QueueRules, queue_settings
 from node.metadata.topics.topic_settings import settings_of
 from node.partition.lease_deadlines import deadline_of
+from node.partition.pending.context import history_of
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
+from node.pending import views as named
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
@@ -181,7 +183,7 @@ class Inspection:
             delivery.notes.append("It was cancelled before it was ever delivered.")
         elif queue.settled.holds_all(self._offset, 1):
             self._inspect_settled(inspected, row, queue, stored)
-        else:
+        elif not _inspect_pending(delivery, queue, self._offset, self._now_ms):
             await self._inspect_unsettled(delivery, row, queue, stored)
 
     def _inspect_stream(self, delivery: pb.DeliveryTrace, subscription_id: str) -> None:
@@ -292,6 +294,24 @@ class Inspection:
             delivery.waits.extend(queue_waits(subject, queue, settings, leader))
             if leader is None:
                 delivery.notes.append("Only the leader knows about key order and consumers.")
+
+
+def _inspect_pending(delivery: pb.DeliveryTrace, queue: Queue, offset: int, now_ms: int) -> bool:
+    """Describes a record that a Redis consumer group holds. Returns False for any other."""
+    entry = None if queue.group is None else queue.group.pending.at_offset(offset)
+    if queue.group is None or entry is None or not entry.holds:
+        return False
+    _add_history(delivery, history_of(entry))
+    delivery.state, holder = pb.TRACE_STATE_LEASED, delivery.holder
+    holder.lease_id = named.lease_id_of(entry)
+    holder.session_id = named.holder_of(queue.group, entry.consumer)
+    holder.consumer_name = holder.session_id.removeprefix(named.SESSION_PREFIX)
+    idle = f"has been idle for {max(0, now_ms - entry.delivered_at_ms)} ms"
+    delivery.notes.append(
+        f"The Redis entry {entry.ms}-{entry.seq} {idle if entry.consumer else 'has no consumer'}."
+        " It stays pending until a client acknowledges it, and another consumer may claim it."
+    )
+    return True
 
 
 async def _find_row(queue: Queue, offset: int) -> tuple[int, Row]:

@@ -118,11 +118,13 @@ def nack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> Non
 
 
 def release(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
-    """Returns up to `count` entries of a consumer to the queue, which delivers them like new."""
+    """Returns the listed entries, or up to `count` of a consumer's, to the queue."""
     group, queue = context.group, context.queue
-    if (consumer := group.consumers.get(step.consumer)) is None:
-        return
-    own = list(islice(group.pending.scan(consumer=consumer.number), step.count))
+    consumer = None if step.HasField("entries") else group.consumers.get(step.consumer)
+    if consumer is None:
+        own = list(filter(None, map(group.pending.get, sorted(set(ids_of(step.entries))))))
+    else:
+        own = list(islice(group.pending.scan(consumer=consumer.number), step.count))
     for _, similar in groupby(own, lambda one: (one.offset // CHUNK_OFFSETS, one.deliveries)):
         if not queue.has_room_for_rows:
             result.limit = "rows_per_queue"
@@ -136,5 +138,5 @@ def release(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
             queue.waiting.add(Waiting(base, bits, history_of(entries[0]), 0))
         queue.context.counts.released_records += len(entries)
         result.count += len(entries)
-    if step.force and consumer.number not in group.pending.by_consumer:
+    if consumer is not None and step.force and consumer.number not in group.pending.by_consumer:
         group.consumers.remove(consumer)

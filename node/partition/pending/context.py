@@ -2,35 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Protocol
-
+from node.partition.entries.partition import Partition
 from node.partition.pending.chunk import Pending
 from node.partition.pending.consumers import Consumer
 from node.partition.pending.group import StreamGroup
 from node.partition.queue import Queue
 from node.partition.queue_rows import History, Waiting
 from node.partition.queue_turn import QueueTurn
-from node.partition.queues import Queues
 from node.partition.requeuer import Requeuer
 from node.v1 import pending_pb2 as pb
 
 DELIVERIES_MAX = (1 << 63) - 1  # XNACK FATAL sets this count, and it stays.
 
 _CLAIMED = "the entry was claimed from its consumer"
-
-
-class Partition(Protocol):
-    """Describes the parts of a PartitionMachine that groups need."""
-
-    queues: Queues
-    first_offset: int
-    stable_offset: int
-    log_time_ms: int
-    wall_time_ms: int
-
-    def stored_bits(self, base: int, count: int) -> int: ...
-
-    def live_offset(self, offset: int) -> int: ...
 
 
 class StepContext:

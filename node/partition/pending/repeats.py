@@ -41,7 +41,7 @@ class RecentSteps:
 
     def add(self, step: pb.GroupStep, result: pb.StepResult, log_time_ms: int) -> None:
         callers = self._callers
-        caller = callers[step.caller] = callers.pop(step.caller, None) or _Caller()
+        caller = callers[step.caller] = callers.pop(step.caller, _Caller())
         caller.heard_at_ms = log_time_ms
         if (floor := step.floor) > caller.floor:
             caller.floor = floor

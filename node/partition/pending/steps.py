@@ -5,16 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from node.partition.commands import CommandRefused, Effect, GroupChanged, Reason, Reply
+from node.partition.entries.ids import Deletion
+from node.partition.entries.partition import Partition
+from node.partition.entries.removal import delete_entries
 from node.partition.offset_bits import bits_at, run_bits
-from node.partition.pending import claims
+from node.partition.pending import claims, references
 from node.partition.pending.chunk import CHUNK_OFFSETS
-from node.partition.pending.context import Partition, StepContext
+from node.partition.pending.context import StepContext
 from node.partition.pending.group import StreamGroup
 from node.partition.pending.ids import id_of, ids_of
 from node.partition.pending.reads import NewEntries, read_history
 from node.v1 import pending_pb2 as pb
 
 _Step = pb.GroupStep
+_NOT_PENDING, _DELETED, _STILL_REFERENCED = -1, 1, 2
 _UNKNOWN_QUEUE = CommandRefused(Reason.BAD_REQUEST, "the partition does not know the subscription")
 _SETTLING = (_Step.KIND_ACK, _Step.KIND_ACK_DELETE, _Step.KIND_NACK)
 
@@ -28,7 +32,7 @@ def change_group(machine: Partition, data: bytes) -> tuple[Reply, tuple[Effect, 
     queue.has_changed = True
     context = StepContext(machine, queue, group, change.failed_attempts_max)
     new_entries = NewEntries(context, change) if change.HasField("window") else None
-    results = []
+    results, effects = [], list[Effect]()
     for step in change.steps:
         if (result := group.recent.result_of(step)) is None:
             result = pb.StepResult()
@@ -37,12 +41,14 @@ def change_group(machine: Partition, data: bytes) -> tuple[Reply, tuple[Effect, 
             elif step.kind == _Step.KIND_READ_NEW:
                 assert new_entries is not None, "a read without a window"
                 new_entries.read(step, result)
+            elif step.kind == _Step.KIND_ACK_DELETE:
+                effects += _ack_delete(machine, context, step, result)
             else:
                 _APPLIERS[step.kind](context, step, result)
             if not result.is_postponed:
                 group.recent.add(step, result, machine.log_time_ms)
         results.append(result)
-    return GroupChanged(tuple(results)), ()
+    return GroupChanged(tuple(results)), tuple(effects)
 
 
 def _is_staged(group: StreamGroup, step: pb.GroupStep) -> bool:
@@ -57,7 +63,10 @@ def _create(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> 
     if group.is_created:
         return
     group.is_created, result.count = True, 1
-    if group.last_id is not None or queue.sessions or queue.row_count:
+    if queue.next_id > 1:  # Other consumers have been served.
+        return
+    if group.last_id is not None:
+        group.is_shared = False
         return
     if queue.cursor != context.machine.live_offset(step.position):
         queue.seek(_position(context, step))
@@ -112,6 +121,33 @@ def _delete_consumer(context: StepContext, step: pb.GroupStep, result: pb.StepRe
 def _ack(context: StepContext, step: pb.GroupStep, result: pb.StepResult) -> None:
     result.count = context.group.pending.remove_ids(step.entries.ms, step.entries.seq)
     context.queue.count_acknowledged(result.count)
+
+
+def _ack_delete(
+    machine: Partition, context: StepContext, step: pb.GroupStep, result: pb.StepResult
+) -> tuple[Effect, ...]:
+    pending, queues = context.group.pending, machine.queues
+    doomed: dict[int, tuple[int, int]] = {}  # the offset and id, by place in the step
+    for place, entry_id in enumerate(ids_of(step.entries)):
+        if (entry := pending.get(entry_id)) is None:
+            result.outcomes.append(_NOT_PENDING)
+            continue
+        pending.remove_range(entry.offset, entry.offset + 1)
+        context.queue.count_acknowledged(1)
+        offset = entry.offset if context.is_stored(entry.offset) else None
+        if step.mode == _Step.MODE_ACKED and references.is_referenced(queues, offset, entry_id):
+            result.outcomes.append(_STILL_REFERENCED)
+            continue
+        if step.mode == _Step.MODE_DELETE_REFERENCES:
+            references.drop_id(queues, entry_id)
+        if offset is not None:
+            doomed[place] = offset, entry_id
+        result.outcomes.append(_DELETED)
+    outcomes, effects = delete_entries(machine, doomed.values())
+    for place, outcome in zip(doomed, outcomes, strict=True):
+        if outcome is Deletion.REFERENCED:  # Another queue is moving it as a dead letter.
+            result.outcomes[place] = _STILL_REFERENCED
+    return effects
 
 
 _APPLIERS: dict[int, Callable[[StepContext, pb.GroupStep, pb.StepResult], None]] = {

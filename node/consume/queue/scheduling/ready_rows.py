@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from node.consume.queue.scheduling.priority import PriorityPolicy
 from node.consume.queue.scheduling.tenant_fairness import TENANT_RECORDS, TenantFairnessPolicy
 from node.partition.offset_bits import first_bit
@@ -28,6 +30,10 @@ class ReadyRows:
     @property
     def records(self) -> int:
         return sum(self.records_by_priority.values())
+
+    def bits_by_row(self) -> Iterator[tuple[int, int]]:
+        """Yields the id and the ready bits of each row."""
+        return ((row_id, bits) for row_id, (_, bits) in self._rows.items())
 
     def put(self, row_id: int, row: Waiting, bits: int) -> None:
         """Sets which records of the row are ready."""

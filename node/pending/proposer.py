@@ -1,0 +1,123 @@
+"""Combines the steps of one group into ChangeGroup commands. Runs on the partition leader.
+
+One command is in flight at a time, so each window begins at the applied cursor. Steps that arrive
+meanwhile share the next command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+
+from cluster.api import NotLeader
+from node.consume.queue.leader.queue_leader import QueueLeader
+from node.entries import index
+from node.metadata.partition_router import propose
+from node.partition.commands import ChangeGroup, GroupChanged
+from node.partition.pending.ids import NO_OFFSET, id_message, id_of, ids_of
+from node.pending.window import needs_scheduler, plan_window, stream_facts
+from node.replica.local import LocalReplica
+from node.v1 import pending_pb2 as pb
+
+STEP_ENTRIES_MAX = 10_000
+
+_Step = pb.GroupStep
+_Queued = tuple[pb.GroupStep, asyncio.Future[pb.StepResult]]
+_COMMAND_STEPS_MAX = 500
+_REFRESH_S = 0.25
+_MOVES = (_Step.KIND_CREATE, _Step.KIND_SET_ID)
+
+
+class StepProposer:
+    """Has a queue of steps, which `run` empties. `on_delivered` gets the number of new entries."""
+
+    def __init__(
+        self, local: LocalReplica, leader: QueueLeader, on_delivered: Callable[[int], None]
+    ) -> None:
+        self._local = local
+        self._leader = leader
+        self._on_delivered = on_delivered
+        self._queued: deque[_Queued] = deque()
+
+    def add(self, step: pb.GroupStep) -> asyncio.Future[pb.StepResult]:
+        result: asyncio.Future[pb.StepResult] = asyncio.get_running_loop().create_future()
+        self._queued.append((step, result))
+        return result
+
+    async def run(self) -> None:
+        """Returns when no step is left."""
+        while batch := self._next_batch():
+            try:
+                results = await self._apply([step for step, _ in batch])
+            except Exception as error:  # The router of each caller decides whether to repeat.
+                for _, future in batch:
+                    if not future.done():
+                        future.set_exception(error)
+                continue
+            for (_, future), result in zip(batch, results, strict=True):
+                if not future.done():
+                    future.set_result(result)
+
+    def _next_batch(self) -> list[_Queued]:
+        batch: list[_Queued] = []
+        entries = 0
+        while self._queued and len(batch) < _COMMAND_STEPS_MAX and entries < STEP_ENTRIES_MAX:
+            step, future = queued = self._queued.popleft()
+            if not future.done():
+                batch.append(queued)
+                entries += step.count + len(step.entries.ms)
+                if _sets_last_id(step):  # Later reads need a window at the new position.
+                    break
+        return batch
+
+    async def _apply(self, steps: list[pb.GroupStep]) -> tuple[pb.StepResult, ...]:
+        leader, store = self._leader, self._local.store
+        queue, reads = leader.queue, [s for s in steps if s.kind == _Step.KIND_READ_NEW]
+        if reads and needs_scheduler(leader):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_REFRESH_S):
+                    await leader.refresh()
+        if leader.has_ended or not store.leader_term:
+            raise NotLeader("the queue has another leader")
+        for step in steps:
+            self._resolve(step)
+        change = pb.GroupChange(
+            subscription_id=queue.subscription_id,
+            steps=steps,
+            failed_attempts_max=leader.settings().failed_attempts_max,
+        )
+        if reads:
+            change.window.SetInParent()
+            plan_window(leader, sum(step.count for step in reads), change.window)
+            change.stream.CopyFrom(stream_facts(store))
+        if has_moved := steps[-1].kind in _MOVES:
+            self._local.moves_back()
+        next_row_id, delivered = queue.next_id, queue.delivered_records
+        reply = await propose(self._local, ChangeGroup(store.stamp(), change.SerializeToString()))
+        assert isinstance(reply, GroupChanged), f"{reply!r} to a ChangeGroup"
+        if has_moved:
+            leader.changed()
+        elif not leader.is_idle or queue.next_id != next_row_id:
+            leader.sync_from_state()
+            leader.wake()
+        self._on_delivered(queue.delivered_records - delivered)
+        return tuple(one for one in reply.results if isinstance(one, pb.StepResult))
+
+    def _resolve(self, step: pb.GroupStep) -> None:
+        """Adds what the machine cannot look up."""
+        store = self._local.store
+        if step.force and step.entries.ms:
+            offsets = index.offsets_of_ids(store, ids_of(step.entries))
+            step.entries.offsets[:] = [NO_OFFSET if n is None else n for n in offsets]
+        if _sets_last_id(step):
+            if not step.HasField("id"):
+                step.id.CopyFrom(id_message(index.visible_last_id(store)))
+            step.position = index.offset_after(store, id_of(step.id))
+            if step.HasField("entries_read"):
+                step.entries_read = min(step.entries_read, index.facts(store).entries_added)
+
+
+def _sets_last_id(step: pb.GroupStep) -> bool:
+    return step.kind in _MOVES or (step.kind == _Step.KIND_CLAIM and step.HasField("id"))
