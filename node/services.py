@@ -48,6 +48,7 @@ from node.metadata.objects.endpoints import advertise
 from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.producer_ids import ProducerIds
 from node.observability.counters import NodeCounters
+from node.pending.service import GroupService
 from node.produce.links import Links
 from node.produce.producers import ProducerService
 from node.produce.publisher import Publisher
@@ -257,7 +258,7 @@ class Services:
         usage = NamespaceUsage(cluster, router)
         self._tasks.start(usage.run(), name="namespace usage")
         fetching = FetchService(router, self._offsets, self._reading)
-        queues = QueueApi(self._queues, admission)
+        coordinator = GroupCoordinator(cluster, router, access, self._objects, self._tasks)
         return BrokerApi(
             produce=self._producing,
             unary=UnaryProduce(
@@ -283,13 +284,12 @@ class Services:
                 counters=counters,
             ),
             log_reading=LogReadingApi(fetching, NewestRecords(router), router, admission),
-            queues=queues,
+            queues=(queues := QueueApi(self._queues, admission)),
             routing=RoutingApi(self._routing, queues, admission, usage, disk),
             consuming=ConsumingApi(admission),
-            groups=GroupApi(
-                GroupCoordinator(cluster, router, access, self._objects, self._tasks), admission
-            ),
+            groups=GroupApi(coordinator, admission),
             stream_entries=StreamEntriesApi(self._entries, router, admission, usage),
+            stream_groups=self._stream_groups,
             transactions=self._transactions,
             connections=ConnectionApi(self._connections(cluster, router, admin), admission),
             admission=admission,
@@ -335,13 +335,16 @@ class Services:
         counters: NodeCounters,
         options: ServiceOptions,
     ) -> AdminService:
+        find_queue, random = self._consuming.dispatchers.queue_leader, cluster.platform.random
+        self._stream_groups = GroupService(router, access, find_queue, random, self._tasks)
         return AdminService(
             cluster,
             router,
             access,
             offsets=self._offsets,
-            find_queue=self._consuming.dispatchers.queue_leader,
+            find_queue=find_queue,
             owners=self._consuming.owners,
+            stream_groups=self._stream_groups,
             disk=disk,
             limits={**LIMITS, **options.limits},
             counters=counters,

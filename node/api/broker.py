@@ -26,6 +26,7 @@ from node.api.rules import AccessRule, Rule, denied
 from node.api.security import SecurityApi
 from node.api.sessions import own_session
 from node.api.stream_entries import StreamEntriesApi
+from node.api.stream_groups import StreamGroupApi
 from node.api.transactions import TransactionApi
 from node.auth.logins import LoginStore
 from node.auth.namespace_usage import NamespaceUsage
@@ -33,6 +34,7 @@ from node.auth.permissions import Action, Permission
 from node.auth.quotas import Traffic
 from node.auth.service import SecurityAdmin
 from node.consume.service import ConsumeService
+from node.pending.service import GroupService
 from node.produce.producers import ProducerService
 from node.produce.service import ProduceService
 from node.produce.unary import UnaryProduce
@@ -72,6 +74,7 @@ class BrokerApi:
         routing: RoutingApi,
         consuming: ConsumingApi,
         groups: GroupApi,
+        stream_groups: GroupService,
         stream_entries: StreamEntriesApi,
         transactions: TransactionService,
         connections: ConnectionApi,
@@ -95,6 +98,7 @@ class BrokerApi:
         self.routing = routing
         self.consuming = consuming
         self.groups = groups
+        self.stream_groups = StreamGroupApi(stream_groups, admission, self.admin, wall_ms)
         self.stream_entries = stream_entries
         self.transactions = TransactionApi(transactions, routing, self._ack_rule, admission, usage)
         self.callers = CallerApi(admission, logins)
@@ -109,6 +113,9 @@ class BrokerApi:
             AccessRule(None, "name"),
             ownership.name_rule,
         )
+        self._add_consumer_calls(consume, admission)
+
+    def _add_consumer_calls(self, consume: ConsumeService, admission: Admission) -> None:
         self._pull = admission.download("Pull", self._pull_listed, _CONSUME, own_session)
         self.commit = admission.query("Commit", consume.positions.commit, _CONSUME)
         self.get_positions = admission.query(

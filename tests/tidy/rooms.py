@@ -66,6 +66,7 @@ LAYERS = (
     "node.routing",
     "node.queues",
     "node.admin",
+    "node.pending",
     "node.consume",
     "node.consume.groups",
     "node.consume.dead_letters",

@@ -1,0 +1,121 @@
+"""Implements the subcommands of XGROUP. Their `args` begin with the subcommand."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from node.api.stream_groups import MISSING, id_message
+from node.protocols.redis.entry_ids import parse_id
+from node.protocols.redis.entry_reading import describe
+from node.protocols.redis.group_names import check_group, consumer_name, group_ref, requiring_group
+from node.protocols.redis.handlers import (
+    OK,
+    CommandError,
+    Reply,
+    Session,
+    is_missing,
+    parse_integer,
+)
+from node.rpc.errors import RequestRefused
+from node.v1.pending_pb2 import GroupStep
+
+_NO_KEY = (
+    "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use"
+    " the MKSTREAM option to create an empty stream automatically."
+)
+_CREATE_ARGS_MAX = 7
+
+
+async def xgroup_create(session: Session, args: Sequence[bytes]) -> Reply:
+    step, key = GroupStep(kind=GroupStep.KIND_CREATE), args[1]
+    makes_stream = _parse_options(args, step)
+    try:
+        _parse_position(args, step, is_complete=len(args) <= _CREATE_ARGS_MAX)
+    except CommandError:
+        if not makes_stream and await describe(session, key) is None:
+            raise CommandError(_NO_KEY) from None
+        raise
+    api, ref = session.api.stream_groups, group_ref(session, key, args[2])
+    with requiring_group(key, args[2], _NO_KEY):
+        try:
+            is_new = await api.create(ref, step, session.new_context())
+        except RequestRefused as refused:
+            if not (makes_stream and is_missing(refused)):
+                raise
+            await session.create_stream(key)
+            is_new = await api.create(ref, step, session.new_context())
+    if not is_new:
+        raise CommandError("BUSYGROUP Consumer Group name already exists")
+    return OK
+
+
+async def xgroup_setid(session: Session, args: Sequence[bytes]) -> Reply:
+    step, ref = GroupStep(kind=GroupStep.KIND_SET_ID), group_ref(session, args[1], args[2])
+    _parse_options(args, step)
+    with requiring_group(args[1], args[2], _NO_KEY):
+        try:
+            _parse_position(args, step, is_complete=len(args) in (4, 6))
+        except CommandError:
+            await check_group(session, ref)
+            raise
+        await session.api.stream_groups.step(ref, step, session.new_context())
+    return OK
+
+
+async def xgroup_destroy(session: Session, args: Sequence[bytes]) -> Reply:
+    ref = group_ref(session, args[1], args[2])
+    try:
+        await session.api.stream_groups.destroy(ref, session.new_context())
+    except RequestRefused as refused:
+        if is_missing(refused):
+            raise CommandError(_NO_KEY) from None
+        if refused.reason not in MISSING:
+            raise
+        return 0
+    return 1
+
+
+async def xgroup_createconsumer(session: Session, args: Sequence[bytes]) -> Reply:
+    return await _change_consumer(session, args, GroupStep.KIND_CREATE_CONSUMER)
+
+
+async def xgroup_delconsumer(session: Session, args: Sequence[bytes]) -> Reply:
+    return await _change_consumer(session, args, GroupStep.KIND_DELETE_CONSUMER)
+
+
+async def _change_consumer(session: Session, args: Sequence[bytes], kind: GroupStep.Kind) -> Reply:
+    ref = group_ref(session, args[1], args[2])
+    step = GroupStep(kind=kind, consumer=consumer_name(args[3]))
+    with requiring_group(args[1], args[2], _NO_KEY):
+        return (await session.api.stream_groups.step(ref, step, session.new_context())).result.count
+
+
+def _parse_options(args: Sequence[bytes], step: GroupStep) -> bool:
+    """Returns whether MKSTREAM is among them."""
+    makes_stream, words = False, iter(args[4:])
+    for word in words:
+        if word.lower() == b"mkstream" and step.kind == GroupStep.KIND_CREATE:
+            makes_stream = True
+        elif word.lower() != b"entriesread" or (value := next(words, None)) is None:
+            raise _bad_subcommand(args)
+        elif (entries_read := parse_integer(value)) < -1:
+            raise CommandError("ERR value for ENTRIESREAD must be positive or -1")
+        elif entries_read == -1:
+            step.ClearField("entries_read")
+        else:
+            step.entries_read = entries_read
+    return makes_stream
+
+
+def _parse_position(args: Sequence[bytes], step: GroupStep, *, is_complete: bool) -> None:
+    if not is_complete:
+        raise _bad_subcommand(args)
+    if args[3] != b"$":
+        step.id.CopyFrom(id_message(parse_id(args[3], strict=step.kind == GroupStep.KIND_CREATE)))
+
+
+def _bad_subcommand(args: Sequence[bytes]) -> CommandError:
+    return CommandError(
+        f"ERR unknown subcommand or wrong number of arguments for '{args[0].decode()}'."
+        " Try XGROUP HELP."
+    )

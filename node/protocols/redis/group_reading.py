@@ -1,0 +1,148 @@
+"""Implements XREADGROUP."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+
+from node.api.stream_entries import page_ids
+from node.api.stream_groups import (
+    ID_MAX,
+    MISSING,
+    STEP_ENTRIES_MAX,
+    Outcome,
+    StreamRead,
+    id_message,
+    ids_of,
+)
+from node.protocols.redis.entry_following import STREAMS_MAX, parse_timeout_ms
+from node.protocols.redis.entry_ids import format_id, parse_id
+from node.protocols.redis.entry_replies import entry_replies
+from node.protocols.redis.group_names import check_group, consumer_name, group_ref, no_key_or_group
+from node.protocols.redis.handlers import (
+    NULL_ARRAY,
+    SYNTAX,
+    CommandError,
+    Encoded,
+    Pairs,
+    Reply,
+    Session,
+    parse_integer,
+)
+from node.rpc.errors import RequestRefused
+from node.v1.pending_pb2 import GroupStep
+
+_ARRAY_HEAD_BYTES = len(b"*2\r\n")
+
+
+class _Options:
+    """Reads the arguments up to the list of streams. `step` is what their reads have in common."""
+
+    def __init__(self, args: Sequence[bytes]) -> None:
+        self.step = GroupStep(kind=GroupStep.KIND_READ_NEW, count=STEP_ENTRIES_MAX)
+        self.block_ms: int | None = None
+        self.group: bytes | None = None
+        at = 0
+        while at + 1 >= len(args) or args[at].lower() != b"streams":
+            at += 1 + self._option(args[at : at + 3])
+        count, odd = divmod(len(args) - at - 1, 2)
+        if odd:
+            raise CommandError(
+                "ERR Unbalanced 'xreadgroup' list of streams: for each stream key an ID or '>' must"
+                " be specified."
+            )
+        if count > STREAMS_MAX:
+            raise CommandError(f"ERR a command reads at most {STREAMS_MAX} streams")
+        self.keys, self.positions = args[at + 1 : at + 1 + count], args[at + 1 + count :]
+
+    def _option(self, args: Sequence[bytes]) -> int:
+        """Returns the number of values that the first argument has taken."""
+        match [word.lower() for word in args[:1]] + list(args[1:]):
+            case [b"noack", *_]:
+                self.step.no_ack = True
+                return 0
+            case [b"group", group, consumer]:
+                self.group, self.step.consumer = group, consumer_name(consumer)
+                return 2
+            case [b"count", value, *_]:
+                count = parse_integer(value)
+                self.step.count = count if 0 < count < STEP_ENTRIES_MAX else STEP_ENTRIES_MAX
+            case [b"block", value, *_]:
+                self.block_ms = parse_timeout_ms(value)
+            case [b"claim", value, *_]:
+                idle_ms = parse_integer(
+                    value, "ERR min-idle-time is not an integer or out of range"
+                )
+                if idle_ms < 0:
+                    raise CommandError("ERR min-idle-time must be a positive integer")
+                self.step.min_idle_ms = idle_ms
+            case _:
+                raise CommandError(SYNTAX)
+        return 1
+
+
+async def xreadgroup(session: Session, args: Sequence[bytes]) -> Reply:
+    options = _Options(args)
+    if (group := options.group) is None:
+        raise CommandError("ERR Missing GROUP option for XREADGROUP")
+    reads: list[StreamRead] = []
+    try:
+        for key, position in zip(options.keys, options.positions, strict=True):
+            reads.append(StreamRead(group_ref(session, key, group), GroupStep()))
+            reads[-1].step.CopyFrom(options.step)
+            _parse_position(position, reads[-1].step)
+    except CommandError:
+        for key, read in zip(options.keys, reads, strict=False):
+            try:
+                await check_group(session, read.ref)
+            except RequestRefused as refused:
+                raise _error(refused, key, group) from None
+        raise
+    block_ms = options.block_ms if session.may_block else None
+    await session.api.stream_groups.read(reads, session.new_context(), block_ms)
+    pairs: list[tuple[bytes, object]] = []
+    for key, read in zip(options.keys, reads, strict=True):
+        if read.outcome is not None and read.has_reply:
+            pairs.append((key, delivered_entries(read.outcome, read.step)))
+        elif read.refused is not None and not pairs:  # Delivered entries must reach the client.
+            raise _error(read.refused, key, group)
+    return Pairs(pairs) if pairs else NULL_ARRAY
+
+
+def delivered_entries(outcome: Outcome, step: GroupStep) -> Reply:
+    """Returns the entries of a read or a claim. Only a history lists deleted ones."""
+    result, replies = outcome.result, [one for page in outcome.pages for one in entry_replies(page)]
+    has_claims = step.kind == GroupStep.KIND_READ_NEW and step.HasField("min_idle_ms")
+    if len(replies) == outcome.done and not has_claims:
+        return Encoded(b"".join((b"*%d\r\n" % len(replies), *replies)))
+    by_id = dict(zip((n for page in outcome.pages for n in page_ids(page)), replies, strict=True))
+    claims = zip(result.idle_ms, result.delivery_counts, strict=True)
+    entries: list[Reply] = []
+    for entry_id in islice(ids_of(result.entries), outcome.done):
+        reply, claim = by_id.get(entry_id), next(claims, (0, 0))
+        if reply is not None and has_claims:
+            entries.append(Encoded(b"*4\r\n%b:%d\r\n:%d\r\n" % (reply[_ARRAY_HEAD_BYTES:], *claim)))
+        elif reply is not None:
+            entries.append(reply)
+        elif step.kind == GroupStep.KIND_READ_HISTORY:
+            entries.append([format_id(entry_id), NULL_ARRAY])
+    return entries
+
+
+def _parse_position(position: bytes, step: GroupStep) -> None:
+    if position in (b"$", b"+"):
+        sign = position.decode()
+        raise CommandError(
+            f"ERR The {sign} ID is meaningless in the context of XREADGROUP: you want to read the"
+            " history of this consumer by specifying a proper ID, or use the > ID to get new"
+            f" messages. The {sign} ID would just return an empty result set."
+        )
+    if position != b">" and (after := parse_id(position)) < ID_MAX:
+        step.kind = GroupStep.KIND_READ_HISTORY
+        step.id.CopyFrom(id_message(after + 1))
+
+
+def _error(refused: RequestRefused, key: bytes, group: bytes) -> Exception:
+    if refused.reason not in MISSING:
+        return refused
+    return no_key_or_group(key, group, " in XREADGROUP with GROUP option")

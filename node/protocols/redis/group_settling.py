@@ -1,0 +1,127 @@
+"""Implements XACK, XACKDEL and XNACK."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from node.api.stream_entries import RefPolicy
+from node.api.stream_groups import MISSING, GroupRef
+from node.protocols.redis.entry_changes import parse_deletion
+from node.protocols.redis.entry_ids import parse_id
+from node.protocols.redis.group_names import (
+    check_group,
+    entries_of,
+    group_ref,
+    parse_entries,
+    quoted,
+    requiring_group,
+)
+from node.protocols.redis.handlers import CommandError, Reply, Session, parse_integer
+from node.rpc.errors import RequestRefused
+from node.v1.pending_pb2 import GroupStep, StepResult
+from quorumq.v1.messaging_pb2 import AckRequest
+
+_NOT_FOUND = -1
+_NUMIDS = "ERR numids must be a positive integer"
+_NACK_MODES = {
+    b"silent": GroupStep.MODE_SILENT,
+    b"fail": GroupStep.MODE_FAIL,
+    b"fatal": GroupStep.MODE_FATAL,
+}
+_DELETION_MODES = {
+    RefPolicy.KEEP: GroupStep.MODE_KEEP_REFERENCES,
+    RefPolicy.DROP: GroupStep.MODE_DELETE_REFERENCES,
+    RefPolicy.ACKED: GroupStep.MODE_ACKED,
+}
+
+
+async def xack(session: Session, args: Sequence[bytes]) -> Reply:
+    result = await _settle(session, args, GroupStep(kind=GroupStep.KIND_ACK), args[2:])
+    return 0 if result is None else result.count
+
+
+async def xackdel(session: Session, args: Sequence[bytes]) -> Reply:
+    policy, ids = parse_deletion(args[2:])
+    step = GroupStep(kind=GroupStep.KIND_ACK_DELETE, mode=_DELETION_MODES[policy])
+    result = await _settle(session, args, step, ids)
+    return [_NOT_FOUND] * len(ids) if result is None else list(result.outcomes)
+
+
+async def _settle(
+    session: Session, args: Sequence[bytes], step: GroupStep, ids: Sequence[bytes]
+) -> StepResult | None:
+    """Returns None if the key or the group does not exist, which is no error here."""
+    ref = group_ref(session, args[0], args[1])
+    try:
+        try:
+            step.entries.CopyFrom(parse_entries(ids))
+        except CommandError:
+            await check_group(session, ref)
+            raise
+        return (await session.api.stream_groups.step(ref, step, session.new_context())).result
+    except RequestRefused as refused:
+        if refused.reason not in MISSING:
+            raise
+        return None
+
+
+async def prepare_xack(
+    session: Session, args: Sequence[bytes], taken: set[tuple[GroupRef, int]]
+) -> tuple[int, AckRequest | None]:
+    """Returns the reply of an XACK within MULTI, and the request for the broker's transaction.
+
+    `taken` collects the entries of that transaction's XACKs. If the transaction fails with
+    LEASE_LOST, another client has acknowledged one of them, and all must be prepared again.
+    """
+    ref, api = group_ref(session, args[0], args[1]), session.api.stream_groups
+    try:
+        try:
+            entries = entries_of([n for n in map(parse_id, args[2:]) if (ref, n) not in taken])
+        except CommandError:
+            await check_group(session, ref)
+            raise
+        ids, request = await api.prepare_ack(ref, entries, session.new_context())
+    except RequestRefused as refused:
+        if refused.reason not in MISSING:
+            raise
+        return 0, None
+    taken.update((ref, entry_id) for entry_id in ids)
+    return len(ids), request
+
+
+async def xnack(session: Session, args: Sequence[bytes]) -> Reply:
+    ref = group_ref(session, args[0], args[1])
+    with requiring_group(args[0], args[1]):
+        try:
+            step = _parse_nack(args[2:])
+        except CommandError:
+            await check_group(session, ref)
+            raise
+        return (await session.api.stream_groups.step(ref, step, session.new_context())).result.count
+
+
+def _parse_nack(args: Sequence[bytes]) -> GroupStep:
+    if (mode := _NACK_MODES.get(args[0].lower())) is None:
+        raise CommandError("ERR mode must be SILENT, FAIL, or FATAL")
+    step, at = GroupStep(kind=GroupStep.KIND_NACK, mode=mode), 1
+    ids: Sequence[bytes] = ()
+    while at < len(args):
+        word, has_value = args[at].lower(), at + 1 < len(args)
+        if word == b"force":
+            step.force, at = True, at + 1
+        elif word == b"retrycount" and has_value:
+            if (count := parse_integer(args[at + 1])) < 0:
+                raise CommandError("ERR Invalid RETRYCOUNT value, must be >= 0")
+            step.retry_count, at = count, at + 2
+        elif word == b"ids" and has_value:
+            if (count := parse_integer(args[at + 1], _NUMIDS)) < 1:
+                raise CommandError(_NUMIDS)
+            if len(ids := args[at + 2 : at + 2 + count]) < count:
+                raise CommandError("ERR number of IDs doesn't match numids")
+            at += 2 + count
+        else:
+            raise CommandError(f"ERR Unrecognized XNACK option {quoted(args[at])}")
+    if not ids:
+        raise CommandError("ERR syntax error, expected IDS keyword")
+    step.entries.CopyFrom(parse_entries(ids))
+    return step
