@@ -11,6 +11,7 @@ from heapq import nsmallest
 from itertools import islice
 from typing import NamedTuple
 
+from node.entries.index import shown_id
 from node.partition.offset_bits import runs
 from node.partition.queue import Queue
 from node.partition.queue_rows import DeadLetters, History, Lease, Prepared, Row, Waiting, within
@@ -82,6 +83,7 @@ async def browse(
             _tell_state(shown, queue, *held[offset])
             if not _is_wanted(request, shown, body):
                 continue
+            shown.entry_id = shown_id(store, stored.row, offset)
             response.records.append(shown)
             size += shown.ByteSize()
             if len(response.records) == request.page_size or size > BYTES_MAX:

@@ -8,6 +8,7 @@ import asyncio
 import heapq
 
 from cluster.api import Cluster, Group
+from node.entries.index import shown_id
 from node.metadata.partition_router import PartitionRouter, propose
 from node.metadata.workers import worker_of
 from node.partition.commands import Trim, Trimmed
@@ -132,6 +133,7 @@ class PartitionViews:
             partition=local.partition,
             offset=offset,
             append_time_ms=row.append_time_ms,
+            entry_id=shown_id(local.store, row, offset),
             record=records_pb2.RecordBatch.FromString(single).records.records[0],
             leader_epoch=local.group.term,
         )
@@ -191,6 +193,7 @@ def _removal(machine: PartitionMachine) -> str:
     causes = {
         "aborted with its transaction": machine.transactions.removals,
         "removed by compaction": machine.compaction_serial,
+        "deleted by a Redis client": machine.compaction_serial and machine.entries.writers,
     }
     return " or ".join(text for text, count in causes.items() if count)
 

@@ -27,6 +27,7 @@ _STATES = {
 _BROWSE_COLUMNS = (
     ("partition", "partition"),
     ("offset", "offset"),
+    ("entry id", "entry_id"),
     ("state", "state"),
     ("deliveries", "delivery_count"),
     ("failures", "failed_attempts"),
@@ -56,7 +57,7 @@ def command() -> None:
 def get(ctx: click.Context, topic: str, partition: int, offset: int, value_only: bool) -> None:
     """Show the record at OFFSET of PARTITION."""
 
-    record = run(ctx, lambda client: client.admin.get_record(topic, partition, offset))
+    record, entry_id = run(ctx, lambda client: client.admin.get_entry(topic, partition, offset))
     if value_only:
         sys.stdout.buffer.write(record.value or b"")
         return
@@ -65,6 +66,7 @@ def get(ctx: click.Context, topic: str, partition: int, offset: int, value_only:
     if output.form == "table":
         shown["timestamp"] = shown_time(record.timestamp_ms)
         shown["append_time"] = shown_time(record.append_time_ms)
+        shown["entry_id"] = entry_id
     output.one(shown)
 
 

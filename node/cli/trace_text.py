@@ -49,6 +49,8 @@ def _record(trace: pb.RecordTrace, title: str) -> Iterator[str]:
         yield _field("state", _ABSENCES[trace.presence])
     if trace.append_time_ms:
         yield _field("stored", shown_time(trace.append_time_ms))
+    if trace.entry_id:
+        yield _field("entry id", trace.entry_id)
     if trace.HasField("producer"):
         one = trace.producer
         details = f"id {one.producer_id}, epoch {one.epoch}, sequence {one.sequence}"

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from cluster.interfaces import EngineReader
-from node.partition.entries.ids import unpack_runs
+from node.partition.entries.ids import id_text, unpack_runs
 from node.partition.machine import PartitionMachine
 from node.partition.offset_bits import offsets_of, run_bits
 from node.replica.store import PartitionStore, row_columns
@@ -40,6 +40,13 @@ def row_ids(
     time_ms = store.index.stored_time_ms(row, reader)
     first = store.machine.entries.implied_id(row.base_offset, time_ms)
     return range(first, first + row.record_count)
+
+
+def shown_id(store: PartitionStore, row: RecordRow, offset: int) -> str:
+    """Returns the id of one of the row's records as text, which is empty below version 13."""
+    if not store.machine.entries.is_active:
+        return ""
+    return id_text(row_ids(store, row)[offset - row.base_offset])
 
 
 def live_offsets(machine: PartitionMachine, row: RecordRow, first: int, end: int) -> Sequence[int]:

@@ -7,10 +7,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 
 from node.entries.index import last_live_offset, live_offsets, offset_after, row_ids
+from node.partition.commands import ADDRESSED
 from node.partition.entries.ids import ID_MAX, pack_runs, unpack_runs
+from node.partition.machine import PartitionMachine
 from node.records.batches import records_of
 from node.records.ingest import BYTES_LIMIT
-from node.replica.store import PartitionStore, row_bytes
+from node.replica.store import PartitionStore, row_bytes, row_features
 from node.storage.record_index import RecordRow
 from node.v1.entries_pb2 import EntryPage
 
@@ -59,7 +61,11 @@ def page_between(
     wanted, room, opened_bytes = min(count_max or _PAGE_ENTRIES, _PAGE_ENTRIES), _PAGE_BYTES, 0
     id_runs = []
     for number, row in enumerate(rows, 1):
-        offsets, base = live_offsets(machine, row, first, end), row.base_offset
+        if row.base_offset >= end:
+            break
+        if not (offsets := _shared_offsets(machine, row, first, end)):
+            continue
+        base = row.base_offset
         offsets = (offsets[::-1] if is_reverse else offsets)[:wanted]
         stored, ids = _records(store, row), row_ids(store, row)
         records = [stored[offset - base] for offset in offsets]
@@ -72,13 +78,26 @@ def page_between(
             room - size,
             opened_bytes + row_bytes(row),
         )
-        if not wanted or room <= 0 or number == _PAGE_ROWS or opened_bytes > _OPENED_BYTES:
+        if not wanted or room <= 0 or number >= _PAGE_ROWS or opened_bytes > _OPENED_BYTES:
             page.is_full = True
             break
         if not is_reverse and machine.live_offset(row.next_offset) >= end:
             break
     page.id_runs = b"".join(id_runs)
     return page
+
+
+def _shared_offsets(
+    machine: PartitionMachine, row: RecordRow, first: int, end: int
+) -> Sequence[int]:
+    """Like any reader, a range omits redriven dead letters, and their copies for one queue."""
+    if row_features(row) & ADDRESSED:
+        return ()
+    offsets, base = live_offsets(machine, row, first, end), row.base_offset
+    present = machine.redrives.present(base, row.record_count)
+    if present.bit_count() == row.record_count:
+        return offsets
+    return [offset for offset in offsets if present >> offset - base & 1]
 
 
 def _rows_backwards(store: PartitionStore, first: int, end: int) -> Iterator[RecordRow]:

@@ -184,6 +184,8 @@ class PartitionMachine:
             return self._append(index, command)
         if type(command) is Deliver:
             return self._deliver(command), ()
+        if type(command) is ChangeEntries:
+            return change_entries(self, command.data)
         return self._apply_other(index, command)
 
     def done_below(self, subscription_id: str) -> int:
@@ -316,8 +318,6 @@ class PartitionMachine:
                 reply = self._redrive(command)
             case Trim():
                 return self.trim(command)
-            case ChangeEntries():
-                return change_entries(self, command.data)
             case Compact() | EndCompaction():
                 return self._compact(command)
             case ExpireProducers():

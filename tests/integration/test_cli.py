@@ -73,6 +73,8 @@ async def test_lines_in_and_records_out(cluster: LocalCluster, topic: str, tmp_p
     place = records[1_234]
     get = ("record", "get", topic, str(place["partition"]), str(place["offset"]))
     assert (await quorumq(cluster, "-o", "json", *get)).json == place
+    entry_id = f"{place['append_time_ms']}-{place['offset']}"
+    assert entry_id in (await quorumq(cluster, *get)).out
     only = await quorumq(cluster, *get, "--value")
     assert only.out == place["value"]
     beyond = await quorumq(cluster, "record", "get", topic, "0", "99999")

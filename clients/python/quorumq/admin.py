@@ -158,19 +158,24 @@ class Admin(ServiceCalls):
 
     async def get_record(self, topic: str, partition: int, offset: int) -> Record:
         """Raises RecordNotFound when it is gone, OffsetOutOfRange when it is not there yet."""
+        return (await self.get_entry(topic, partition, offset))[0]
+
+    async def get_entry(self, topic: str, partition: int, offset: int) -> tuple[Record, str]:
+        """Like `get_record`, and also returns the id that the record has for Redis clients."""
         response = await self._call(
             methods.GET_RECORD,
             pb.GetRecordRequest(
                 topic=topic, partition=partition, offset=offset, max_message_bytes=MESSAGE_BYTES_MAX
             ),
         )
-        return record_of(
+        record = record_of(
             response.record,
             topic=topic,
             partition=response.partition,
             offset=response.offset,
             append_time_ms=response.append_time_ms,
         )
+        return record, response.entry_id
 
     async def delete_records(
         self, topic: str, before: Mapping[int, int] | None = None

@@ -95,6 +95,7 @@ class BlockingAdmin(_BlockingService[Admin]):
     metadata = waiting(Admin.metadata)
     list_offsets = waiting(Admin.list_offsets)
     get_record = waiting(Admin.get_record)
+    get_entry = waiting(Admin.get_entry)
     delete_records = waiting(Admin.delete_records)
     list_producers = waiting(Admin.list_producers)
     create_subscription = waiting(Admin.create_subscription)

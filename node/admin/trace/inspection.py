@@ -15,6 +15,7 @@ from node.consume.dead_letters.provenance import (
     redrive_of,
 )
 from node.consume.queue.leader.queue_leader import QueueLeader
+from node.entries.index import shown_id
 from node.metadata.catalog import TopicCatalog
 from node.metadata.objects.group_records import group_owner
 from node.metadata.topics.model import Subscription, SubscriptionKind
@@ -114,6 +115,7 @@ class Inspection:
         body = records_of(store.batch(row), uncompressed_bytes_max=BYTES_LIMIT)[place]
         record, append = records_pb2.Record.FromString(body), append_of(self._local, row)
         response.append_time_ms = row.append_time_ms
+        response.entry_id = shown_id(store, row, offset)
         if store.machine.redrives.present(offset, 1):
             response.presence = pb.RECORD_PRESENCE_STORED
             _add_content(response, record)

@@ -102,6 +102,7 @@ class Tracer:
             offset=offset,
             presence=answer.presence,
             append_time_ms=answer.append_time_ms,
+            entry_id=answer.entry_id,
             record=answer.record if answer.HasField("record") else None,
             value_bytes=answer.value_bytes if answer.HasField("value_bytes") else None,
             producer=answer.producer if answer.HasField("producer") else None,

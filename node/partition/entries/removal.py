@@ -10,14 +10,15 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 
 from node.partition.commands import UNSTAMPED, Effect, EntriesDeleted, Trim
+from node.partition.compacted import CHUNK_OFFSETS
 from node.partition.entries.ids import BLOCK_OFFSETS, Deletion, RefPolicy
 from node.partition.entries.partition import Partition
-from node.partition.offset_bits import offsets_of, runs
+from node.partition.offset_bits import lowest, offsets_of, runs
 from node.partition.pending import references
 
 Range = tuple[int, int]
 
-SPARED_MAX = 10_000  # A trim with ACKED ends after it has passed this many pending entries.
+SPARED_CHUNKS_MAX = 4  # A trim with ACKED ends after so many chunks that have pending entries.
 _STEP_OFFSETS = 1 << 16
 
 
@@ -74,16 +75,16 @@ def limited(machine: Partition, first: int, offset: int, limit: int) -> int:
 def acknowledged_ranges(machine: Partition, end: int, count_max: int) -> list[Range]:
     """Returns the oldest ranges below `end` that no group needs, with `count_max` records."""
     end = min([end, *(queue.cursor for queue in machine.queues)])
-    ranges, at = [], machine.live_offset(0)
-    for _ in range(SPARED_MAX):
-        if at >= end or count_max <= 0:
-            break
-        stop = references.first_referenced(machine.queues, at, end)
-        if (count := machine.count_records(at, stop)) > count_max:
-            stop = offset_keeping(machine, count - count_max, stop)
-        if count:
-            ranges.append((at, stop))
-        at, count_max = machine.live_offset(stop + 1), count_max - count
+    ranges: list[Range] = []
+    at, spared_chunks = machine.live_offset(0), 0
+    while at < end and count_max > 0 and spared_chunks < SPARED_CHUNKS_MAX:
+        count = min(CHUNK_OFFSETS, end - at)
+        stored = machine.stored_bits(at, count)
+        spared = stored & references.referenced_bits(machine.queues, at, count)
+        if bits := lowest(stored ^ spared, count_max):
+            ranges += ((first, last + 1) for first, last in runs(at, bits))
+        count_max, spared_chunks = count_max - bits.bit_count(), spared_chunks + bool(spared)
+        at = machine.live_offset(at + count)
     return ranges
 
 

@@ -20,7 +20,7 @@ _EMPTY_HEAD = VERSION_BYTE + bytes(_HEAD.size)
 
 class LatestChange(NamedTuple):
     number: int
-    index: int
+    entry_index: int
     result: bytes
 
 
@@ -67,7 +67,7 @@ class EntryTable:
         self.writers[writer] = change
         self._changed_writers[writer] = None
         if len(self.writers) > WRITERS_MAX:
-            oldest = min(self.writers, key=lambda one: (self.writers[one].index, one))
+            oldest = min(self.writers, key=lambda one: (self.writers[one].entry_index, one))
             del self.writers[oldest]
             self._changed_writers[oldest] = None
 
@@ -108,4 +108,4 @@ class EntryTable:
 
 
 def _encode(change: LatestChange) -> bytes:
-    return VERSION_BYTE + _WRITER_HEAD.pack(change.number, change.index) + change.result
+    return VERSION_BYTE + _WRITER_HEAD.pack(change.number, change.entry_index) + change.result

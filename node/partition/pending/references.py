@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from node.partition.offset_bits import first_bit, run_bits
+from node.partition.offset_bits import run_bits
 from node.partition.pending.ids import SEQ_MASK
 from node.partition.queue import Queue
-
-_STEP_OFFSETS = 16_384
 
 
 def referenced_bits(queues: Iterable[Queue], base: int, count: int) -> int:
@@ -19,14 +17,6 @@ def referenced_bits(queues: Iterable[Queue], base: int, count: int) -> int:
         if queue.group is not None:
             bits |= queue.group.pending.bits(base, count)
     return bits
-
-
-def first_referenced(queues: Iterable[Queue], first: int, end: int) -> int:
-    """Returns the first referenced offset from `first` on, or else `end`."""
-    for base in range(first, end, _STEP_OFFSETS):
-        if bits := referenced_bits(queues, base, min(_STEP_OFFSETS, end - base)):
-            return base + first_bit(bits)
-    return end
 
 
 def is_referenced(queues: Iterable[Queue], offset: int | None, entry_id: int) -> bool:

@@ -112,7 +112,7 @@ def _laid_out(fields: Sequence[bytes]) -> pb.Record:
             layout.append(_HEADER)
         else:
             layout += b"x" + _LENGTHS.pack(len(name), len(value)) + name + value
-    if layout.rstrip(b"h") not in (b"v", b"kv"):
+    if bytes(layout).rstrip(b"h") not in (b"v", b"kv"):
         record.protocol_data = _LAYOUT + layout
     return record
 

@@ -72,7 +72,7 @@ class EntryList:
     def whole_reply(self) -> Encoded:
         if self.is_cut:
             raise CommandError(
-                f"ERR the reply would exceed {self._bytes_max} bytes; use COUNT to read fewer entries"
+                f"ERR the reply would exceed {self._bytes_max} bytes; use a lower COUNT"
             )
         return self.reply()
 

@@ -25,13 +25,15 @@ export function recordLink(position) {
 export function RecordDrawer({ topic, known, actions }) {
   const position = parsePosition(useRoute().params.record);
   const found = known.find((it) => position && positionText(it) === positionText(position));
-  const fetched = useQuery(position && !found ? [topic, position] : null, async (signal) => {
+  // The data API does not report entry ids. A record that an action may remove is not asked for again.
+  const isComplete = found && (found.entry_id !== undefined || actions);
+  const fetched = useQuery(position && !isComplete ? [topic, position] : null, async (signal) => {
     const body = { topic, ...position, max_message_bytes: RECORD_BYTES_MAX };
     const response = await admin("GetRecord", body, signal);
     return fromProto(response.record, response);
   });
   if (!position) return null;
-  const query = found ? { data: found } : fetched;
+  const query = found ? { data: { entry_id: fetched.data?.entry_id, ...found } } : fetched;
   const close = () => setParams({ record: "", format: "" });
   return html`<${Dialog} kind="drawer" title="${shortName(topic)} ${positionText(position)}" onClose=${close}>
     <div class="dialog-body">${loaded(query, (record) => html`<${RecordDetails} record=${record} />`)}</div>

@@ -34,6 +34,7 @@ export function RecordDetails({ record }) {
       Stored: time(record.append_time_ms),
       "Producer's time":
         record.timestamp_ms === record.append_time_ms ? "" : time(record.timestamp_ms),
+      "Entry id": record.entry_id && code(record.entry_id),
       Subject: record.subject && code(record.subject),
       "Dedup id": record.dedup_id && code(record.dedup_id),
       Priority: record.priority ? count(record.priority) : "",

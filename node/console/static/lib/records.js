@@ -11,6 +11,7 @@ import { timestamp } from "./format.js";
  * @property {Uint8Array | null} key
  * @property {Uint8Array | null} value
  * @property {{name: string, type: string, text: string, death?: ReturnType<typeof latestDeath>}[]} headers
+ * @property {string} [entry_id]
  * @property {string} [subject]
  * @property {string} [dedup_id]
  * @property {number} [priority]
@@ -67,14 +68,15 @@ export function fromDataApi(record) {
 }
 
 /** @param {Api.Record} record
- * @param {Position & {append_time_ms: number}} stored
+ * @param {Position & {append_time_ms: number, entry_id?: string}} stored
  * @returns {ShownRecord} */
-export function fromProto(record, { partition, offset, append_time_ms }) {
+export function fromProto(record, { partition, offset, append_time_ms, entry_id }) {
   return {
     ...record,
     partition,
     offset,
     append_time_ms,
+    entry_id,
     key: decoded(record.key),
     value: decoded(record.value),
     headers: record.headers.map(protoHeader),

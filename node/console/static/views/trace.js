@@ -182,6 +182,7 @@ function traceOf(trace) {
       : presence === "RECORD_PRESENCE_DELETED"
         ? "No longer; it was deleted"
         : "Unknown",
+    "Entry id": trace.entry_id && code(trace.entry_id),
     Producer:
       producer &&
       html`${code(shortName(producer.name) || `id ${producer.producer_id}`)}, sequence ${producer.sequence}`,
