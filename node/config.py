@@ -45,9 +45,9 @@ ENVIRONMENT_PREFIX = "QUORUMQ_"
 AUTH_MODES = ("disabled", "permissive", "required")
 TLS_MODES = ("allowed", "preferred", "required")
 # In the file, `[tls]` followed by `mode = ...` is the same as `tls_mode = ...`.
-FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs", "kafka", "amqp")
+FILE_TABLES = ("tls", "auth", "oidc", "http", "sqs", "kafka", "amqp", "redis")
 # The protocols of other brokers. Each has the settings NAME_listen and NAME_advertise.
-PROTOCOLS = ("sqs", "kafka", "amqp")
+PROTOCOLS = ("sqs", "kafka", "amqp", "redis")
 CLIENT_LISTENERS = ("grpc", "http", *PROTOCOLS)
 PROXY_HEADERS = ("x-forwarded-for", "forwarded")
 LOG_FORMATS = ("json", "console")
@@ -299,6 +299,26 @@ class NodeConfig:
         shown="any",
     )
 
+    # --- Redis Streams
+    redis_listen: str = _endpoint("", "Listen address for Redis Streams clients.", shown="disabled")
+    redis_advertise: str = _endpoint(
+        "",
+        "Address that Redis clients use to reach this node, as shown in node listings.",
+        shown="`redis_listen`, with the host of `advertise` in place of a wildcard",
+    )
+    redis_connections_max: int = _number(
+        4_096,
+        "Maximum Redis connections. At the limit, a new one replaces the oldest that has not logged"
+        " in, or is refused.",
+    )
+    redis_databases: tuple[str, ...] = _setting(
+        (),
+        parse_names,
+        "Namespaces of the Redis databases from 0 on, such as `default,shop`. Any later database N"
+        " is the namespace `dbN`. Set it alike on all nodes.",
+        shown="`default`",
+    )
+
     # --- proxies
     proxy_protocol_networks: tuple[str, ...] = _setting(
         (),
@@ -310,8 +330,9 @@ class NodeConfig:
     proxy_protocol_listeners: tuple[str, ...] = _setting(
         CLIENT_LISTENERS,
         parse_names,
-        "Ports to which `proxy_protocol_networks` applies: `grpc`, `http`, `sqs`, `kafka`, `amqp`.",
-        shown="all five",
+        "Ports to which `proxy_protocol_networks` applies: `grpc`, `http`, `sqs`, `kafka`, `amqp`,"
+        " `redis`.",
+        shown="all six",
     )
     proxy_protocol_optional: bool = _setting(
         False,
@@ -691,6 +712,9 @@ def check(config: NodeConfig) -> None:
     _check_choice("trusted_proxy_header", config.trusted_proxy_header, PROXY_HEADERS)
     for listener in config.proxy_protocol_listeners:
         _check_choice("proxy_protocol_listeners", listener, CLIENT_LISTENERS)
+    for namespace in config.redis_databases:
+        if not re.fullmatch(r"[A-Za-z0-9._-]{1,200}", namespace):
+            raise ConfigError("redis_databases", f"{namespace!r} is not a namespace")
     _check_network(config)
     _check_peers(config)
     _check_sizes(config)

@@ -51,6 +51,7 @@ _LISTENERS = {
     "sqs": _ListenerKind("sqs.listener:SqsServer", "SQS", "the Amazon SQS API"),
     "kafka": _ListenerKind("kafka.server:KafkaServer", "Kafka", "the Kafka protocol", True),
     "amqp": _ListenerKind("amqp.server:AmqpServer", "AMQP", "AMQP 0-9-1"),
+    "redis": _ListenerKind("redis.server:RedisServer", "Redis", "Redis Streams"),
 }
 
 

@@ -39,8 +39,8 @@ class LocalCluster:
     With `secure`, the nodes require TLS and authentication. Connect with `client_options`. With
     `http`, each node serves the HTTP API and the console at its `http_url`. With `sqs`, each node
     serves the Amazon SQS API at its `sqs_url`. With `kafka`, Kafka clients connect to
-    `kafka_bootstrap`. With `amqp`, each node serves AMQP 0-9-1 at its `amqp_url`. Each node
-    runs `workers` worker processes."""
+    `kafka_bootstrap`. With `amqp`, each node serves AMQP 0-9-1 at its `amqp_url`. With `redis`,
+    each node serves Redis Streams at its `redis_url`. Each node runs `workers` worker processes."""
 
     def __init__(
         self,
@@ -54,6 +54,7 @@ class LocalCluster:
         sqs: bool = False,
         kafka: bool = False,
         amqp: bool = False,
+        redis: bool = False,
         workers: int = 1,
     ) -> None:
         # Set it before the end to look at what a temporary cluster left behind.
@@ -69,7 +70,7 @@ class LocalCluster:
         self._environment = dict(environment or {})
         self.secure = secure
         self.http = http
-        listeners = {"http": http, "sqs": sqs, "kafka": kafka, "amqp": amqp}
+        listeners = {"http": http, "sqs": sqs, "kafka": kafka, "amqp": amqp, "redis": redis}
         self._listeners = [name for name, is_on in listeners.items() if is_on]
         self.tls = TlsDirectory(self.base_dir.absolute() / "tls")
         if secure and not self.tls.ca_file.exists():

@@ -142,6 +142,17 @@ class LocalNode:
         return str(self.settings.get("amqp_listen", ""))
 
     @property
+    def redis_endpoint(self) -> str:
+        """Returns `host:port` for Redis clients, or "" if there is no Redis port."""
+        return str(self.settings.get("redis_listen", ""))
+
+    @property
+    def redis_url(self) -> str:
+        """Returns the URL without credentials, or "" if there is no Redis port."""
+        scheme = "rediss" if self.settings.get("tls_cert_file") else "redis"
+        return f"{scheme}://{self.redis_endpoint}" if self.redis_endpoint else ""
+
+    @property
     def amqp_url(self) -> str:
         """Returns the URL of the vhost `/` without credentials, or "" if there is no AMQP port."""
         scheme = "amqps" if self.settings.get("tls_cert_file") else "amqp"

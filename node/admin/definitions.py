@@ -1,4 +1,4 @@
-"""Creates and alters topics together with their Kafka configs."""
+"""Creates and alters topics together with their Kafka configs or their Redis key."""
 
 from __future__ import annotations
 
@@ -53,6 +53,20 @@ class TopicDefinitions:
             name=request.name, config=request.config, validate_only=request.validate_only
         )
         return await self._topics.create_topic(create, call, amend=amend)
+
+    async def define_stream(
+        self, request: own.DefineStreamRequest, call: Call
+    ) -> pb.CreateTopicResponse:
+        await self.ensure_streams()
+        mark = own.StoredRedisKey(redis_key=request.redis_key).SerializeToString()
+        return await self._topics.create_topic(
+            pb.CreateTopicRequest(name=request.name),
+            call,
+            amend=lambda command: replace(command, settings=command.settings + mark),
+        )
+
+    async def ensure_streams(self) -> None:
+        await self._router.ensure_cluster_version(features.REDIS_STREAMS)
 
     async def configure_topic(self, request: own.ConfigureTopicRequest, call: Call) -> Empty:
         if request.config.compaction:

@@ -12,6 +12,7 @@ from node.api.connections import ConnectionApi
 from node.api.context import RequestContext
 from node.api.definitions import DefinitionsApi
 from node.api.rules import ADMIN_CLUSTER, AUTHENTICATED, CREATE_TOPIC, AccessRule
+from node.api.stream_keys import StreamKeysApi
 from node.api.topology import TopologyApi
 from node.api.trace_access import redact, trace_rule
 from node.auth.permissions import Action, Permission
@@ -41,6 +42,7 @@ class AdminApi:
         self.close_connection = connections.close_connection
         self.topology = TopologyApi(service.topology, admission)
         self.definitions = DefinitionsApi(service, admission)
+        self.stream_keys = StreamKeysApi(service, admission, self.topology)
         self._add_topic_calls(service, admission)
         self._add_subscription_calls(service, admission)
         self._add_cluster_calls(service, admission)

@@ -78,6 +78,12 @@ _NODE_ENVIRONMENT = {
     " another --port. Saved in --data-dir.",
 )
 @click.option(
+    "--redis",
+    is_flag=True,
+    help=f"Serve Redis Streams clients, from port {STANDARD_PORTS['redis_listen']} on, or from 120"
+    " above another --port. Saved in --data-dir.",
+)
+@click.option(
     "--set",
     "settings",
     multiple=True,
@@ -91,6 +97,7 @@ def command(
     secure: bool,
     kafka: bool,
     amqp: bool,
+    redis: bool,
     settings: tuple[str, ...],
 ) -> None:
     """Run a development cluster on 127.0.0.1 until interrupted.
@@ -104,12 +111,14 @@ def command(
     try:
         with dev_directory.locked_directory(data_dir) as directory:
             layout = dev_directory.resolve_layout(
-                directory, nodes, port, secure=secure, kafka=kafka, amqp=amqp
+                directory, nodes, port, secure=secure, kafka=kafka, amqp=amqp, redis=redis
             )
             if not layout.kafka:
                 overrides.setdefault("kafka_listen", "")
             if not layout.amqp:
                 overrides.setdefault("amqp_listen", "")
+            if not layout.redis:
+                overrides.setdefault("redis_listen", "")
             members = [_define_node(directory, layout, i, overrides) for i in layout.node_ids]
             with _reserved_ports(layout, members):
                 dev_directory.save_layout(directory, layout)
@@ -292,7 +301,8 @@ class DevSupervisor:
             *self._console_lines(),
             *self._sqs_lines(),
             *self._kafka_lines(),
-            *self._amqp_lines(),
+            *self._url_lines("AMQP", [node.amqp_url for node in self._nodes]),
+            *self._url_lines("Redis", [node.redis_url for node in self._nodes]),
             "\nIn another terminal:\n",
         ]
         if first.client_endpoint != f"127.0.0.1:{DEFAULT_PORT}" or os.getenv("QUORUMQ_SERVERS"):
@@ -351,12 +361,12 @@ class DevSupervisor:
         if token_file := first.settings.get("auth_root_token_file"):
             yield f"\nLog in as a user, or as :token with the password in {token_file}"
 
-    def _amqp_lines(self) -> Iterator[str]:
+    def _url_lines(self, protocol: str, urls: list[str]) -> Iterator[str]:
         first = self._nodes[0]
-        if not first.amqp_url:
+        if not urls[0]:
             return
-        yield "\nFor AMQP clients:\n"
-        yield from (f"  {node.amqp_url}" for node in self._nodes if node.amqp_url)
+        yield f"\nFor {protocol} clients:\n"
+        yield from (f"  {url}" for url in urls if url)
         if ca_file := first.settings.get("tls_ca_file"):
             yield f"\nTrust the CA in {ca_file}"
         if token_file := first.settings.get("auth_root_token_file"):

@@ -19,8 +19,14 @@ DEFAULT_PORT = 9400
 NODES_MAX = 15
 _PORT_OFFSETS = {"listen": 0, "peer_listen": 100, "metrics_listen": 200}
 # A cluster also starts if the port of an optional listener is taken.
-OPTIONAL_PORT_OFFSETS = {"http_listen": 80, "sqs_listen": 60, "kafka_listen": 40, "amqp_listen": 20}
-STANDARD_PORTS = {"kafka_listen": 9092, "amqp_listen": 5672}
+OPTIONAL_PORT_OFFSETS = {
+    "http_listen": 80,
+    "sqs_listen": 60,
+    "kafka_listen": 40,
+    "amqp_listen": 20,
+    "redis_listen": 120,
+}
+STANDARD_PORTS = {"kafka_listen": 9092, "amqp_listen": 5672, "redis_listen": 6379}
 PORT_MAX = 65_535 - max(_PORT_OFFSETS.values()) - NODES_MAX
 _LAYOUT_FILE = "dev.json"
 
@@ -34,6 +40,7 @@ class DevLayout:
     secure: bool = False
     kafka: bool = False
     amqp: bool = False
+    redis: bool = False
 
     @property
     def node_ids(self) -> range:
@@ -68,7 +75,14 @@ def locked_directory(path: Path | None) -> Iterator[Path]:
 
 
 def resolve_layout(
-    directory: Path, nodes: int | None, port: int | None, *, secure: bool, kafka: bool, amqp: bool
+    directory: Path,
+    nodes: int | None,
+    port: int | None,
+    *,
+    secure: bool,
+    kafka: bool,
+    amqp: bool,
+    redis: bool = False,
 ) -> DevLayout:
     """Returns the saved layout, or a new one. Raises CommandFailed if the options contradict it.
 
@@ -79,7 +93,7 @@ def resolve_layout(
     if not path.exists():
         if (directory / "node-1").exists():
             raise _rejected(f"{directory} contains node data that `quorumq dev` did not create")
-        return DevLayout(nodes or 1, port or DEFAULT_PORT, secure, kafka, amqp)
+        return DevLayout(nodes or 1, port or DEFAULT_PORT, secure, kafka, amqp, redis)
     try:
         fields = json.loads(path.read_bytes())
         saved = DevLayout(
@@ -88,6 +102,7 @@ def resolve_layout(
             secure or bool(fields.get("secure")),
             kafka or bool(fields.get("kafka")),
             amqp or bool(fields.get("amqp")),
+            redis or bool(fields.get("redis")),
         )
     except (ValueError, KeyError, TypeError):
         raise _rejected(f'{path} is not of the form {{"nodes": 3, "port": 9400}}') from None

@@ -50,6 +50,7 @@ from node.local_node import NodeEnded
 @click.option("--sqs", is_flag=True, help="Serve the Amazon SQS API on every node.")
 @click.option("--kafka", is_flag=True, help="Serve the Kafka protocol on every node.")
 @click.option("--amqp", is_flag=True, help="Serve AMQP 0-9-1 on every node.")
+@click.option("--redis", is_flag=True, help="Serve Redis Streams on every node.")
 def command(
     nodes: int,
     base_dir: Path | None,
@@ -60,6 +61,7 @@ def command(
     sqs: bool,
     kafka: bool,
     amqp: bool,
+    redis: bool,
 ) -> None:
     """Run a local cluster on free ports until interrupted."""
     pairs = dict(setting.partition("=")[::2] for setting in settings)
@@ -73,6 +75,7 @@ def command(
             sqs=sqs,
             kafka=kafka,
             amqp=amqp,
+            redis=redis,
         )
         uvloop.run(_run(cluster, control=control))
     except KeyboardInterrupt:
@@ -124,6 +127,7 @@ def _welcome(cluster: LocalCluster) -> str:
         *(["", f"SQS: {cluster.nodes[1].sqs_url}"] if cluster.nodes[1].sqs_url else []),
         *(["", f"Kafka: {cluster.kafka_bootstrap}"] if cluster.nodes[1].kafka_endpoint else []),
         *(["", f"AMQP: {cluster.nodes[1].amqp_url}"] if cluster.nodes[1].amqp_url else []),
+        *(["", f"Redis: {cluster.nodes[1].redis_url}"] if cluster.nodes[1].redis_url else []),
         "",
         "Talk to it from another terminal:",
         "",
@@ -187,6 +191,7 @@ def _status(cluster: LocalCluster) -> dict[str, Any]:
             "sqs_url": node.sqs_url,
             "kafka_endpoint": node.kafka_endpoint,
             "amqp_url": node.amqp_url,
+            "redis_url": node.redis_url,
             "data_dir": str(node.data_dir),
             "log": str(node.log_path),
         }

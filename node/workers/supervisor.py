@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_SHARED_PORTS = ("listen", "http_listen", "sqs_listen", "amqp_listen")
+_SHARED_PORTS = ("listen", "http_listen", "sqs_listen", "amqp_listen", "redis_listen")
 # A removed worker can learn of its removal before worker 0 does.
 _REMOVAL_CONFIRMED_WITHIN_S = 10.0
 

@@ -296,6 +296,7 @@ ROOMS = (
     _protocol("sqs", "aiohttp", "orjson"),
     _protocol("kafka", "aiokafka", "cramjam", "google_crc32c", "kafka", "zstandard"),
     _protocol("amqp"),
+    _protocol("redis"),
     # The importer checks definitions by the broker's own rules before it calls the client library.
     Room(
         "rabbitmq import",

@@ -30,7 +30,7 @@ def own_listeners(call: ManagementCall) -> dict[str, str]:
     """Returns this node's endpoints by protocol, under RabbitMQ's names where it has them."""
     config = call.server.node.config
     listeners = {"grpc": config.listen, "clustering": config.peer_listen}
-    for protocol in ("amqp", "http", "kafka", "sqs"):
+    for protocol in ("amqp", "http", "kafka", "redis", "sqs"):
         if endpoint := getattr(config, f"{protocol}_listen"):
             if config.tls_mode != "required" or protocol not in _ENCRYPTED:
                 listeners[protocol] = endpoint

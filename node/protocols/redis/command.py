@@ -1,0 +1,74 @@
+"""Defines a row of the command table, and finds the row for a request."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from node.protocols.redis.handlers import CommandError, Reply
+from node.protocols.redis.other_commands import refusal_of
+from node.protocols.redis.replies import quoted, status
+
+ALL_KEYS = (1, -1)
+
+
+class Command:
+    """Describes a command as COMMAND INFO does.
+
+    `arity` counts the name, and is a minimum if it is negative. `keys` are the positions of the
+    first and the last key. A subcommand is named like `xinfo|stream`. A handler receives the
+    arguments after the command's name. One that never waits is a plain function.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        arity: int,
+        handler: Callable[[Any, Any], Any] | None,
+        flags: str = "",
+        keys: tuple[int, int] = (0, 0),
+        subcommands: Iterable[Command] = (),
+    ) -> None:
+        self.name, self.arity, self.handler, self.keys = name, arity, handler, keys
+        self.flags = flags.split()
+        self.label = name.upper().replace("|", " ")
+        self.is_local = not inspect.iscoroutinefunction(handler)
+        self.uses_keys = "write" in self.flags or "readonly" in self.flags
+        self.needs_login = "no_auth" not in self.flags
+        self.is_blocking = "blocking" in self.flags
+        self.subcommands = {one.name.partition("|")[2].encode(): one for one in subcommands}
+        if self.subcommands:
+            self.subcommands[b"help"] = Command(f"{name}|help", 2, self._help)
+
+    def keys_of(self, request: Sequence[bytes]) -> Sequence[bytes]:
+        if "movablekeys" in self.flags:
+            start = 4 if request[1].lower() == b"group" else 1
+            words = (n for n in range(start, len(request)) if request[n].lower() == b"streams")
+            first = next(words, len(request)) + 1
+            return request[first : first + (len(request) - first) // 2]
+        first, last = self.keys
+        return request[first : last + 1 or None] if first else ()
+
+    def _help(self, _session: object, _args: object) -> Reply:
+        lines = [f"{self.label} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
+        return [status(line) for line in lines + [n.decode().upper() for n in self.subcommands]]
+
+
+def find_command(table: Mapping[bytes, Command], request: Sequence[bytes]) -> Command:
+    """Raises CommandError if there is no such command, or if it takes other arguments."""
+    command = table.get(request[0]) or table.get(request[0][:64].upper())
+    if command is None:
+        raise refusal_of(request)
+    if command.subcommands and len(request) > 1:
+        if (subcommand := command.subcommands.get(request[1][:64].lower())) is None:
+            name = quoted(request[1])
+            raise CommandError(f"ERR unknown subcommand '{name}'. Try {command.label} HELP.")
+        command = subcommand
+    if len(request) != command.arity and not 0 < -command.arity <= len(request):
+        raise wrong_arity(command.name)
+    return command
+
+
+def wrong_arity(name: str) -> CommandError:
+    return CommandError(f"ERR wrong number of arguments for '{name}' command")

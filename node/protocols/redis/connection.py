@@ -1,0 +1,369 @@
+"""Runs one Redis connection.
+
+Replies leave in the order of the commands. Consecutive XADDs run together, and so do consecutive
+XACKs or XDELs of different ids. Any other command waits for all earlier replies, so it sees their
+effects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections import deque
+from collections.abc import Coroutine, Mapping
+from contextlib import suppress
+from typing import Any
+
+from node.auth.credentials import Credentials
+from node.protocols.connection.client import ClientConnection
+from node.protocols.connection.login import Login
+from node.protocols.connection.server import ProtocolServer
+from node.protocols.redis import transactions
+from node.protocols.redis.command import Command, find_command
+from node.protocols.redis.entry_adding import queue_xadd, start_xadd
+from node.protocols.redis.entry_ids import parse_id
+from node.protocols.redis.handlers import CommandError, Reply
+from node.protocols.redis.parser import CommandParser, ProtocolError, size_of
+from node.protocols.redis.replies import encode, error_text
+from node.protocols.redis.session import ClientSession, as_reply
+from node.rpc.errors import RequestRefused
+
+logger = logging.getLogger(__name__)
+
+LOGIN_S_MAX = 30.0
+# Many clients send a whole pipeline before they read, so commands continue up to this backlog.
+UNREAD_BYTES_MAX = 32 << 20
+ADDS_IN_FLIGHT_MAX = 8_192
+_OTHERS_IN_FLIGHT_MAX = 256
+_OVERLAPPING_IDS_MAX = 4_096
+_COMMANDS_PER_TURN = 1_024
+_READ_AHEAD_BYTES = 64 << 10  # Reading goes on behind a blocked command, to notice a disconnect.
+_KEEPALIVE = (("TCP_KEEPIDLE", 300), ("TCP_KEEPINTVL", 100), ("TCP_KEEPCNT", 3))
+_FIRST_ID_AT = {"xack": 3, "xdel": 2}
+_HTTP_WORDS = (b"post", b"host:")
+_LOGIN_OPERATION = "RedisConnect"
+_NO_REPLY = object()
+
+
+class RedisConnection(ClientConnection):
+    """Takes commands from the parser, starts each when its turn has come, and sends the replies."""
+
+    def __init__(self, server: ProtocolServer, table: Mapping[bytes, Command], number: int) -> None:
+        self._commands = CommandParser()
+        super().__init__(server, self._commands, _LOGIN_OPERATION)
+        self.session = ClientSession(self, number, table)
+        self._table, self._xadd = table, table[b"XADD"]
+        self._counted = server.counted
+        self._replies: deque[asyncio.Future[Reply]] = deque()
+        self._running: Command | None = None  # All of `_replies` belong to this command.
+        self._is_exclusive = False  # No other command may start.
+        self._running_ids: set[tuple[bytes, int]] = set()
+        self._has_eof = False
+        self.set_deadline(LOGIN_S_MAX, self._check_login)
+
+    # --- the connection layer
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # Connections never time out, so only this finds a client whose machine has gone.
+        if (sock := transport.get_extra_info("socket")) is not None:
+            with suppress(OSError, AttributeError):
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                for option, value in _KEEPALIVE:
+                    sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+        super().connection_made(transport)
+
+    def eof_received(self) -> bool:
+        """A script that pipes commands into a socket still waits for the replies."""
+        self._has_eof = True
+        self.advance()
+        return True
+
+    def advance(self) -> None:
+        intake = self.intake
+        if self.server.is_stopping:
+            intake.discard()
+        is_waiting = intake.is_paused if intake.is_stopped else self._start_commands()
+        if self.session.is_blocked and (self.is_lost or intake.is_discarding or self._has_eof):
+            self._cancel_running()
+        if not self._replies:
+            if self.is_lost and (intake.is_discarding or not is_waiting):
+                intake.discard()
+                self.release()
+            elif intake.is_discarding or (self._has_eof and not is_waiting):
+                self.output.close()
+        is_full = is_waiting and self._commands.waiting_bytes >= _READ_AHEAD_BYTES
+        intake.settle(is_full=is_full or self._has_eof)
+
+    def resume_output(self) -> None:
+        self.advance()
+
+    def shut_down(self, within_s: float) -> None:
+        self.advance()
+
+    def on_lost(self) -> None:
+        self.login.end()
+        self.intake.stop_pausing()
+        self.advance()  # A client that wants no replies may close after its last command.
+
+    def terminate(self) -> None:
+        self.abort()
+        self._cancel_running()
+        self.advance()
+
+    def on_revoked(self, why: str) -> None:
+        self.abort("its credentials are no longer valid")
+
+    def log_closing(self, why: str) -> None:
+        level = self.server.log_level()
+        logger.log(level, "closing the Redis connection of %s: %a", self.peer[0], why)
+
+    # --- the login
+
+    async def log_in(self, credentials: Credentials | None) -> None:
+        login = self._new_login()
+        await login.complete(credentials)
+        self._replace_login(login)
+        self.clear_deadline()
+        self.server.listener.mark_busy(self.transport)
+
+    def log_out(self) -> None:
+        self._replace_login(self._new_login())
+        self.activity.user = ""
+        self.set_deadline(LOGIN_S_MAX, self._check_login)
+
+    def _new_login(self) -> Login:
+        callers = self.server.node.api.callers
+        login = Login(callers, _LOGIN_OPERATION, self.login.context.origin, self.on_revoked)
+        login.context.client = self.activity
+        return login
+
+    def _replace_login(self, login: Login) -> None:
+        self.login.end()
+        self.login = login
+        self.session.writers.clear()
+        if self.is_lost:
+            login.end()
+
+    def _check_login(self) -> None:
+        if not self.login.is_trusted:
+            self.abort(f"it has not authenticated within {LOGIN_S_MAX:.0f} s")
+
+    # --- commands
+
+    def _start_commands(self) -> bool:
+        """Returns whether input has to wait."""
+        ready = self._commands.ready
+        for _ in range(_COMMANDS_PER_TURN):
+            if self._is_exclusive or not (self.output.has_room or self._may_add_output()):
+                return True
+            try:
+                if not (ready or self._commands.parse(is_trusted=self.login.is_trusted)):
+                    return False
+            except ProtocolError as error:
+                self._fail(error)
+                return False
+            request = ready.popleft()
+            if not self._start(request):
+                ready.appendleft(request)
+                return True
+        self.intake.yield_turn()
+        return True
+
+    def _may_add_output(self) -> bool:
+        if self.is_lost:
+            return True
+        return (
+            self.output.is_paused
+            and not self.budget.is_congested
+            and self.transport.get_write_buffer_size() < UNREAD_BYTES_MAX
+        )
+
+    def _start(self, request: list[bytes]) -> bool:
+        """Returns False if the command has to wait."""
+        session = self.session
+        try:
+            command = find_command(self._table, request)
+            if command.needs_login and not self.login.is_trusted:
+                raise CommandError("NOAUTH Authentication required.")
+        except CommandError as error:
+            return self._refuse(request, error)
+        if self._replies and command is not self._running:
+            return False
+        session.last_command = command.name
+        if command.needs_login and not self.login.is_complete:
+            self._start_task(command, self._log_in_first(request), is_exclusive=True)
+        elif session.queued is not None and command.name not in transactions.NOT_QUEUED:
+            self._send(command.label, transactions.enqueue(session, command, request), counts=False)
+        elif command is self._xadd:
+            return self._start_xadd(request)
+        elif command.is_local:
+            self._run_locally(command, request)
+        else:
+            return self._start_call(command, request)
+        return True
+
+    def _refuse(self, request: list[bytes], error: CommandError) -> bool:
+        if request[0][:8].lower() in _HTTP_WORDS:
+            self.abort("it has sent an HTTP request, perhaps for a web page that attacks this port")
+        elif self._replies:
+            return False
+        else:
+            self._send("Unknown", transactions.rejected(self.session, request, error))
+        return True
+
+    def _start_xadd(self, request: list[bytes]) -> bool:
+        if len(self._replies) >= ADDS_IN_FLIGHT_MAX:
+            return False
+        try:
+            future = start_xadd(self.session, request[1:])
+        except Exception as failure:
+            future = asyncio.get_running_loop().create_future()
+            future.set_result(as_reply(failure))
+        if future is None:
+            self._hold(request)
+            self._start_task(self._xadd, self._queue_xadd(request), is_exclusive=True)
+        else:
+            self._expect(self._xadd, future)
+        return True
+
+    async def _queue_xadd(self, request: list[bytes]) -> Reply:
+        try:
+            await self.session.prepare(request[1:2])
+            future = await queue_xadd(self.session, request[1:])
+        except Exception as failure:
+            return as_reply(failure)
+        finally:
+            self._is_exclusive = False
+            self._commands.held_bytes = 0
+            asyncio.get_running_loop().call_soon(self.advance)
+        return await future
+
+    def _run_locally(self, command: Command, request: list[bytes]) -> None:
+        assert command.handler is not None
+        try:
+            reply = command.handler(self.session, request[1:])
+        except Exception as failure:
+            reply = as_reply(failure)
+        self._send(command.label, reply)
+
+    def _start_call(self, command: Command, request: list[bytes]) -> bool:
+        ids = _ids_of(command, request)
+        if self._replies and (
+            ids is None
+            or len(self._replies) >= _OTHERS_IN_FLIGHT_MAX
+            or len(self._running_ids) >= _OVERLAPPING_IDS_MAX
+            or not self._running_ids.isdisjoint(ids)
+        ):
+            return False
+        if self.budget.is_congested and not self.is_lost and command.name in transactions.READS:
+            return False
+        if self.is_lost and command.is_blocking:
+            return True  # Nobody would receive the entries.
+        self._running_ids.update(ids or ())
+        self.session.is_blocked = command.is_blocking and _blocks(request)
+        self._hold(request)
+        self._start_task(command, self.session.run(command, request), is_exclusive=ids is None)
+        return True
+
+    async def _log_in_first(self, request: list[bytes]) -> Reply:
+        """Logs in by certificate or anonymously, and then lets the command start again."""
+        try:
+            await self.log_in(None)
+        except RequestRefused as refused:
+            return as_reply(refused)
+        if not self.intake.is_discarding:
+            self._commands.ready.appendleft(request)
+        return _NO_REPLY
+
+    def _start_task(
+        self, command: Command, work: Coroutine[Any, Any, Reply], *, is_exclusive: bool
+    ) -> None:
+        self._is_exclusive = is_exclusive
+        self._expect(command, self.server.tasks.start(work, name="command"))
+
+    def _hold(self, request: list[bytes]) -> None:
+        """Counts the input of a running command against the budget of all connections."""
+        self._commands.held_bytes += size_of(request)
+
+    def _cancel_running(self) -> None:
+        self.intake.discard()
+        for future in self._replies:
+            if isinstance(future, asyncio.Task):
+                future.cancel()
+        self._replies.clear()
+        self.session.is_blocked = False
+
+    def _fail(self, error: ProtocolError) -> None:
+        """Closes the connection after the earlier replies and the error."""
+        self.log_closing(str(error))
+        self.intake.discard()
+        reply = CommandError(f"ERR Protocol error: {error}")
+        if self._replies:
+            self._replies.append(asyncio.get_running_loop().create_future())
+            self._replies[-1].set_result(reply)
+        else:
+            self._send("Unknown", reply)
+
+    # --- replies
+
+    def _expect(self, command: Command, future: asyncio.Future[Reply]) -> None:
+        if not self._replies:
+            self._running = command
+            future.add_done_callback(self._send_finished)
+        self._replies.append(future)
+
+    def _send_finished(self, _first: asyncio.Future[Reply]) -> None:
+        replies, parts = self._replies, []
+        assert self._running is not None
+        label = self._running.label
+        while replies and replies[0].done():
+            if (future := replies.popleft()).cancelled():
+                self._cancel_running()
+            elif type(reply := future.result()) is bytes:
+                parts.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
+            elif reply is not _NO_REPLY:
+                self._count_error(reply)
+                parts.append(encode(reply, self.session.version))
+        if parts:
+            requests = self._counted.requests
+            requests[label] = requests.get(label, 0) + len(parts)
+            self._write(b"".join(parts))
+        if replies:
+            replies[0].add_done_callback(self._send_finished)
+        else:
+            self._is_exclusive = self.session.is_blocked = False
+            self._running_ids.clear()
+            self._commands.held_bytes = 0
+        self.advance()
+
+    def _send(self, label: str, reply: Reply, *, counts: bool = True) -> None:
+        if counts:
+            self._counted.count(label)
+        self._count_error(reply)
+        self._write(encode(reply, self.session.version))
+
+    def _count_error(self, reply: Reply) -> None:
+        if isinstance(reply, Exception):
+            code, errors = error_text(reply).partition(" ")[0], self._counted.errors
+            errors[code] = errors.get(code, 0) + 1
+
+    def _write(self, data: bytes) -> None:
+        self.output.send(data)
+        if self.output.is_paused:  # The transport's buffer must show the whole backlog.
+            self.output.flush()
+
+
+def _ids_of(command: Command, request: list[bytes]) -> list[tuple[bytes, int]] | None:
+    """Returns the entries of a command whose order among its kind matters only for these."""
+    first = _FIRST_ID_AT.get(command.name)
+    if first is None or len(request) > _OVERLAPPING_IDS_MAX:
+        return None
+    try:
+        return [(request[1], parse_id(text)) for text in request[first:]]
+    except CommandError:
+        return None
+
+
+def _blocks(request: list[bytes]) -> bool:
+    return any(word[:6].lower() == b"block" for word in request[1:12])

@@ -1,0 +1,180 @@
+"""Implements the commands that find, list and delete keys."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Sequence
+
+from cluster.tasks import TaskGroup
+from node.api.stream_keys import Topic, key_of_stream
+from node.protocols.redis.command import ALL_KEYS, Command
+from node.protocols.redis.handlers import OK, SYNTAX, CommandError, Reply, parse_integer
+from node.protocols.redis.names import key_of
+from node.protocols.redis.patterns import compile_pattern
+from node.protocols.redis.replies import quoted, status
+from node.protocols.redis.session import DATABASES, ClientSession
+from node.rpc.errors import RequestRefused
+
+KEYS_PER_COMMAND_MAX = 10_000  # A cluster has no more topics than this.
+_SCANNED_TOPICS_MIN = 1_000  # Each call lists the catalog, so small steps would only cost more.
+_KEYS_PER_TURN = 100
+_PARALLEL_DELETIONS = 16
+_CURSOR = re.compile(rb"[0-9]{1,20}")
+
+
+def keys_of_topic(topic: Topic) -> list[bytes]:
+    """Returns no key if Redis clients cannot name the topic."""
+    key = key_of(topic.name.partition("/")[2])
+    key = key_of_stream(topic) if key is None else key
+    if key is None:
+        return []
+    return [b"%b#%d" % (key, n) for n in range(topic.partitions)] if topic.partitions > 1 else [key]
+
+
+async def _topics(session: ClientSession) -> list[Topic]:
+    return await session.keys.topics([session.namespace], session.new_context())
+
+
+async def _find(session: ClientSession, keys: Sequence[bytes]) -> list[Topic | None]:
+    """Returns the topic of each key, which may name a partition or a whole topic."""
+    if len(keys) > KEYS_PER_COMMAND_MAX:
+        raise CommandError(f"ERR a command may name {KEYS_PER_COMMAND_MAX} keys at most")
+    context, names = session.new_context(), []
+    await session.keys.catch_up(context)
+    for key in keys:
+        name = session.topic_name(key)
+        partition = None if session.keys.partitions(name, context) else session.partition_of(key)
+        names.append(name if partition is None else partition[0])
+    return await session.keys.find(names, context)
+
+
+async def _exists(session: ClientSession, args: Sequence[bytes]) -> int:
+    return sum(topic is not None for topic in await _find(session, args))
+
+
+async def _type(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    return status("stream" if await _exists(session, args) else "none")
+
+
+async def _ttl(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    return -1 if await _exists(session, args) else -2
+
+
+async def _persist(_session: ClientSession, _args: Sequence[bytes]) -> Reply:
+    return 0  # No key has a time to live that could be removed.
+
+
+async def _del(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    topics = {}
+    for key, topic in zip(args, await _find(session, args), strict=True):
+        if topic is None:
+            continue
+        if key_of_stream(topic) is None:
+            raise CommandError(
+                f"ERR '{quoted(key)}' was not created through Redis;"
+                " delete it with 'quorumq topic delete'"
+            )
+        if topic.name != session.topic_name(key):
+            raise CommandError(f"ERR '{quoted(key)}' is one partition, and cannot be deleted alone")
+        topics[topic.name] = topic
+    return await _delete(session, topics.values())
+
+
+async def _delete(session: ClientSession, topics: Iterable[Topic]) -> int:
+    waiting, outcomes, refusals = iter(topics), list[bool](), list[RequestRefused]()
+
+    async def delete_some() -> None:
+        try:
+            for topic in waiting:
+                outcomes.append(await session.keys.delete(topic, session.new_context()))
+        except RequestRefused as refused:
+            refusals.append(refused)
+
+    async with TaskGroup("deletions") as tasks:
+        for _ in range(_PARALLEL_DELETIONS):
+            tasks.start(delete_some(), name="delete")
+    if refusals:
+        raise refusals[0]
+    return sum(outcomes)
+
+
+async def _flush(session: ClientSession, args: Sequence[bytes], namespaces: list[str]) -> Reply:
+    if len(args) > 1 or (args and args[0].lower() not in (b"sync", b"async")):
+        raise CommandError(SYNTAX)
+    await session.keys.catch_up(session.new_context())
+    topics = await session.keys.topics(namespaces, session.new_context())
+    await _delete(session, [topic for topic in topics if key_of_stream(topic) is not None])
+    return OK
+
+
+async def _flushdb(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    return await _flush(session, args, [session.namespace])
+
+
+async def _flushall(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    return await _flush(session, args, [session.namespace_of(n) for n in range(DATABASES)])
+
+
+async def _matching(topics: Iterable[Topic], pattern: bytes) -> list[bytes]:
+    matches, found = compile_pattern(pattern).fullmatch, []
+    for count, key in enumerate((key for topic in topics for key in keys_of_topic(topic)), 1):
+        if matches(key):
+            found.append(key)
+        if count % _KEYS_PER_TURN == 0:
+            await asyncio.sleep(0)
+    return found
+
+
+async def _keys(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    return await _matching(await _topics(session), args[0])
+
+
+async def _dbsize(session: ClientSession, _args: Sequence[bytes]) -> Reply:
+    return len(await _matching(await _topics(session), b"*"))
+
+
+async def _randomkey(session: ClientSession, _args: Sequence[bytes]) -> Reply:
+    keys = await _matching(await _topics(session), b"*")
+    return keys[int.from_bytes(session.node.random_bytes(8)) % len(keys)] if keys else None
+
+
+async def _scan(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    """The cursor is the number of a topic. Numbers only rise, so any node can continue a scan."""
+    if not _CURSOR.fullmatch(args[0]) or (cursor := int(args[0])) >> 64:
+        raise CommandError("ERR invalid cursor")
+    pattern, count, kind = b"*", 1, b"stream"
+    for at in range(1, len(args), 2):
+        option = args[at].lower() if at + 1 < len(args) else b""
+        if option == b"match":
+            pattern = args[at + 1]
+        elif option == b"type":
+            kind = args[at + 1].lower()
+        elif option != b"count" or (count := parse_integer(args[at + 1])) < 1:
+            raise CommandError(SYNTAX)
+    topics = [topic for topic in await _topics(session) if topic.number >= cursor]
+    topics.sort(key=lambda topic: topic.number)
+    count = max(count, _SCANNED_TOPICS_MIN)
+    keys = await _matching(topics[:count], pattern) if kind == b"stream" else []
+    return [b"%d" % (topics[count].number if len(topics) > count else 0), keys]
+
+
+_ONE_KEY = (1, 1)
+COMMANDS = (
+    Command("exists", -2, _exists, "readonly fast", ALL_KEYS),
+    Command("touch", -2, _exists, "readonly fast", ALL_KEYS),
+    Command("type", 2, _type, "readonly fast", _ONE_KEY),
+    *(
+        Command(name, 2, _ttl, "readonly fast", _ONE_KEY)
+        for name in ("ttl", "pttl", "expiretime", "pexpiretime")
+    ),
+    Command("persist", 2, _persist, "write fast", _ONE_KEY),
+    Command("del", -2, _del, "write", ALL_KEYS),
+    Command("unlink", -2, _del, "write fast", ALL_KEYS),
+    Command("flushdb", -1, _flushdb, "write"),
+    Command("flushall", -1, _flushall, "write"),
+    Command("keys", 2, _keys, "readonly"),
+    Command("scan", -2, _scan, "readonly"),
+    Command("dbsize", 1, _dbsize, "readonly fast"),
+    Command("randomkey", 1, _randomkey, "readonly"),
+)

@@ -1,0 +1,184 @@
+"""Cuts the bytes of a connection into commands, and limits their size before they arrive.
+
+Small commands are split at line ends many at a time, and accepted if every announced length
+matches. Everything else takes the exact path, which is the only one that reports errors.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from typing import NamedTuple
+
+from node.protocols.redis.inline import split_inline
+
+COMMAND_BYTES_MAX = 32 << 20
+ARGUMENTS_MAX = 1 << 20
+LOGIN_ARGUMENT_BYTES_MAX = 16 << 10
+LOGIN_ARGUMENTS_MAX = 10
+LINE_BYTES_MAX = 64 << 10
+_ARGUMENT_OVERHEAD_BYTES = 48  # This is about what Python adds to each.
+
+_WINDOW_BYTES = 16 << 10
+_SMALL_CHUNK_BYTES = 4_096
+_COUNTS = {b"*%d" % count: count for count in range(1, 1_025)}
+_LENGTH_LINES = [b"$%d" % length for length in range(_WINDOW_BYTES + 1)]
+_NUMBER = re.compile(rb"0|-?[1-9][0-9]{0,17}")
+
+
+class ProtocolError(Exception):
+    """The input is malformed or too large, so the start of the next command is unknown."""
+
+
+class _Header(NamedTuple):
+    value: int | None  # This is None if the line has no number.
+    end: int
+
+
+class CommandParser:
+    """Puts commands into `ready`, each as the list of its name and its arguments."""
+
+    def __init__(self) -> None:
+        self.ready: deque[list[bytes]] = deque()
+        self.held_bytes = 0  # The connection counts the commands that it has taken here.
+        self.clear()
+
+    def clear(self) -> None:
+        self.ready.clear()
+        self._data, self._at = b"", 0
+        self._chunks: list[bytes] = []  # These follow `_data`.
+        self._chunk_bytes = 0
+        self._wanted = 0  # No progress is possible with fewer bytes than this.
+        self._exact_bytes = 0  # The exact path keeps this much input, as splitting has failed.
+        self._arguments: list[bytes] = []
+        self._missing = self._command_bytes = self._ready_bytes = 0
+
+    @property
+    def size(self) -> int:
+        return self.waiting_bytes + self.held_bytes
+
+    @property
+    def waiting_bytes(self) -> int:
+        parsed = self._command_bytes + _ARGUMENT_OVERHEAD_BYTES * len(self._arguments)
+        ready = self._ready_bytes if self.ready else 0
+        return len(self._data) - self._at + self._chunk_bytes + parsed + ready
+
+    def feed(self, data: bytes) -> None:
+        self._chunk_bytes += len(data)
+        # A chunk of one byte would otherwise take forty.
+        if self._chunks and len(self._chunks[-1]) + len(data) <= _SMALL_CHUNK_BYTES:
+            data = self._chunks.pop() + data
+        self._chunks.append(data)
+
+    def parse(self, *, is_trusted: bool) -> bool:
+        """Refills the empty `ready`, and returns whether it could. Raises ProtocolError."""
+        while not self.ready:
+            left = len(self._data) - self._at
+            if left + self._chunk_bytes < max(1, self._wanted):
+                break
+            if self._chunks and (self._wanted or left < _WINDOW_BYTES):
+                rest = [self._data[self._at :]] if left else []
+                self._data, self._at = b"".join(rest + self._chunks), 0
+                self._chunks, self._chunk_bytes = [], 0
+            self._wanted = 0
+            if self._missing or self._exact_bytes > 0 or not (is_trusted and self._split()):
+                start = self._at
+                self._parse_exactly(is_trusted)
+                self._exact_bytes -= self._at - start
+        if self._at and (self._wanted or 2 * self._at >= len(self._data)):
+            self._data, self._at = self._data[self._at :], 0
+        return bool(self.ready)
+
+    def _split(self) -> bool:
+        window = self._data[self._at : self._at + _WINDOW_BYTES]
+        lines = window.split(b"\r\n")
+        at, complete = 0, len(lines) - 1
+        add, length_line = self.ready.append, _LENGTH_LINES.__getitem__
+        while (count := _COUNTS.get(lines[at])) and (end := at + 2 * count + 1) <= complete:
+            arguments = lines[at + 2 : end : 2]
+            if lines[at + 1 : end : 2] != [*map(length_line, map(len, arguments))]:
+                break
+            add(arguments)
+            at = end
+        if not at:
+            self._exact_bytes = len(window)
+            return False
+        used = len(window) - sum(map(len, lines[at:])) - 2 * (complete - at)
+        self._at += used
+        self._ready_bytes = used + at * _ARGUMENT_OVERHEAD_BYTES // 2
+        return True
+
+    def _parse_exactly(self, is_trusted: bool) -> None:
+        """Ends with a command, an empty line or `_wanted`."""
+        if not self._missing:
+            if self._data[self._at] != ord("*"):
+                self._parse_inline()
+                return
+            if (header := self._header("mbulk")) is None:
+                return
+            if header.value is None or header.value > ARGUMENTS_MAX:
+                raise ProtocolError("invalid multibulk length")
+            if header.value > LOGIN_ARGUMENTS_MAX and not is_trusted:
+                raise ProtocolError("unauthenticated multibulk length")
+            self._missing, self._at = max(0, header.value), header.end
+        while self._missing:
+            if not self._parse_argument(is_trusted):
+                return
+        if self._arguments:
+            self.ready.append(self._arguments)
+            overhead = _ARGUMENT_OVERHEAD_BYTES * len(self._arguments)
+            self._ready_bytes = self._command_bytes + overhead
+            self._arguments, self._command_bytes = [], 0
+
+    def _parse_argument(self, is_trusted: bool) -> bool:
+        data = self._data
+        if (header := self._header("bulk")) is None:
+            return False
+        if data[self._at] != ord("$"):
+            found = data[self._at : self._at + 1].decode(errors="surrogateescape")
+            raise ProtocolError(f"expected '$', got '{found}'")
+        length, start = header
+        if length is None or not 0 <= length <= COMMAND_BYTES_MAX - self._command_bytes:
+            raise ProtocolError("invalid bulk length")
+        if length > LOGIN_ARGUMENT_BYTES_MAX and not is_trusted:
+            raise ProtocolError("unauthenticated bulk length")
+        end = start + length
+        if len(data) < end + 2:
+            self._wanted = end + 2 - self._at
+            return False
+        if data[end : end + 2] != b"\r\n":
+            raise ProtocolError("expected CRLF after a bulk string")
+        self._arguments.append(data[start:end])
+        self._at = end + 2
+        self._command_bytes += length
+        self._missing -= 1
+        return True
+
+    def _header(self, kind: str) -> _Header | None:
+        if (end := self._line_end(b"\r\n", f"too big {kind} count string")) < 0:
+            return None
+        number = _NUMBER.fullmatch(self._data, self._at + 1, end)
+        return _Header(None if number is None else int(number[0]), end + 2)
+
+    def _parse_inline(self) -> None:
+        if (end := self._line_end(b"\n", "too big inline request")) >= 0:
+            if (arguments := split_inline(self._data[self._at : end])) is None:
+                raise ProtocolError("unbalanced quotes in request")
+            if arguments:
+                self.ready.append(arguments)
+                self._ready_bytes = end - self._at + _ARGUMENT_OVERHEAD_BYTES * len(arguments)
+            self._at = end + 1
+
+    def _line_end(self, ending: bytes, error: str) -> int:
+        end = self._data.find(ending, self._at, self._at + LINE_BYTES_MAX)
+        if end < 0:
+            left = len(self._data) - self._at
+            if left >= LINE_BYTES_MAX:
+                raise ProtocolError(error)
+            self._wanted = left + 1
+        return end
+
+
+def size_of(request: list[bytes]) -> int:
+    """Returns about how much memory a parsed command takes."""
+    return sum(map(len, request)) + _ARGUMENT_OVERHEAD_BYTES * len(request)

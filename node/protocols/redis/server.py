@@ -1,0 +1,31 @@
+"""Serves the Redis protocol on a node."""
+
+from __future__ import annotations
+
+import itertools
+
+from node.protocols.connection.budget import MemoryBudget
+from node.protocols.connection.listener import Port
+from node.protocols.connection.output import LARGE_OUTPUT_BYTES
+from node.protocols.connection.server import ProtocolServer, ServerParts
+from node.protocols.redis.connection import RedisConnection
+from node.protocols.redis.table import COMMANDS
+
+RECEIVING_BYTES_MAX = 96 << 20
+# This applies only until a connection has logged in, which its first command usually does.
+UNUSED_S_MAX = 3_600.0
+
+
+class RedisServer(ProtocolServer):
+    """Accepts connections and commands while the node drains, as clients know no other node."""
+
+    def __init__(self, node: ServerParts, port: Port) -> None:
+        budget = MemoryBudget(
+            receiving_bytes_max=RECEIVING_BYTES_MAX, large_output_bytes=LARGE_OUTPUT_BYTES
+        )
+        super().__init__("redis", node, port, idle_s=UNUSED_S_MAX, budget=budget)
+        self.since_ms = node.wall_ms()
+        self._numbers = itertools.count(1)
+
+    def new_connection(self) -> RedisConnection:
+        return RedisConnection(self, COMMANDS, next(self._numbers))

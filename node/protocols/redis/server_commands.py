@@ -1,0 +1,208 @@
+"""Implements the commands with which clients and health checks inspect the server."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from node.api.topology import REPLICATION_FACTOR
+from node.protocols.redis.command import Command, find_command
+from node.protocols.redis.connection_commands import REDIS_VERSION, sessions_of
+from node.protocols.redis.handlers import SYNTAX, CommandError, Reply, parse_integer
+from node.protocols.redis.key_commands import keys_of_topic
+from node.protocols.redis.parser import COMMAND_BYTES_MAX
+from node.protocols.redis.patterns import compile_pattern
+from node.protocols.redis.replies import Members, Text, status
+from node.protocols.redis.session import DATABASES, ClientSession
+
+_PATTERNS_MAX = 64
+_ALL_SECTIONS = {b"all", b"default", b"everything"}
+_CATEGORIES = {"readonly": "@read", "write": "@write", "fast": "@fast", "blocking": "@blocking"}
+
+
+def _info(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    """Needs no other node, because some clients send it on every new connection."""
+    wanted = {name.lower() for name in args} or _ALL_SECTIONS
+    parts = [
+        f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in section(session))
+        for title, section in _SECTIONS.items()
+        if title.lower().encode() in wanted or wanted & _ALL_SECTIONS
+    ]
+    return Text("\r\n".join(parts))
+
+
+def _server(session: ClientSession) -> Iterator[tuple[str, object]]:
+    node = session.node
+    uptime_s = max(0, node.wall_ms() - vars(session.client.server)["since_ms"]) // 1000
+    yield from {
+        "redis_version": REDIS_VERSION,
+        "redis_mode": "standalone",
+        "quorumq_version": node.version,
+        "quorumq_node_id": node.config.machine_id,
+        "arch_bits": 64,
+        "tcp_port": _port(session),
+        "uptime_in_seconds": uptime_s,
+        "uptime_in_days": uptime_s // 86_400,
+    }.items()
+
+
+def _clients(session: ClientSession) -> Iterator[tuple[str, object]]:
+    sessions = list(sessions_of(session))
+    yield "connected_clients", len(sessions)
+    yield "blocked_clients", sum(one.is_blocked for one in sessions)
+    yield "maxclients", session.node.config.redis_connections_max
+
+
+def _stats(session: ClientSession) -> Iterator[tuple[str, object]]:
+    counted = session.client.server.counted
+    yield "total_commands_processed", sum(counted.requests.values())
+    yield "total_error_replies", sum(counted.errors.values())
+
+
+def _keyspace(session: ClientSession) -> Iterator[tuple[str, object]]:
+    counts: Counter[str] = Counter()
+    for topic in session.keys.known_topics(session.new_context()):
+        counts[topic.name.partition("/")[0]] += len(keys_of_topic(topic))
+    for database in range(DATABASES):
+        if keys := counts[session.namespace_of(database)]:
+            yield f"db{database}", f"keys={keys},expires=0,avg_ttl=0"
+
+
+_SECTIONS = {
+    "Server": _server,
+    "Clients": _clients,
+    "Memory": lambda _: (("maxmemory", 0), ("maxmemory_policy", "noeviction")),
+    "Persistence": lambda _: (("loading", 0), ("async_loading", 0), ("aof_enabled", 1)),
+    "Stats": _stats,
+    "Replication": lambda _: (("role", "master"), ("connected_slaves", 0)),
+    "Modules": lambda _: (),
+    "Cluster": lambda _: (("cluster_enabled", 0),),
+    "Keyspace": _keyspace,
+}
+
+
+def _port(session: ClientSession) -> str:
+    return session.node.config.redis_listen.rpartition(":")[2] or "0"
+
+
+def _config_get(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    if len(args) > _PATTERNS_MAX:
+        raise CommandError(f"ERR CONFIG GET takes {_PATTERNS_MAX} patterns at most")
+    settings = {
+        "appendfsync": "always",
+        "appendonly": "yes",
+        "cluster-enabled": "no",
+        "databases": DATABASES,
+        "maxclients": session.node.config.redis_connections_max,
+        "maxmemory": 0,
+        "maxmemory-policy": "noeviction",
+        "notify-keyspace-events": "",
+        "port": _port(session),
+        "proto-max-bulk-len": COMMAND_BYTES_MAX,
+        "replica-read-only": "yes",
+        "save": "",
+        "slave-read-only": "yes",
+        "timeout": 0,
+    }
+    patterns = [compile_pattern(pattern.lower()) for pattern in args[1:]]
+    return {
+        name: str(value)
+        for name, value in settings.items()
+        if any(pattern.fullmatch(name.encode()) for pattern in patterns)
+    }
+
+
+def _config_set(_session: ClientSession, _args: Sequence[bytes]) -> Reply:
+    raise CommandError("ERR unsupported command 'CONFIG SET': use the settings of the node")
+
+
+def _time(session: ClientSession, _args: Sequence[bytes]) -> Reply:
+    seconds, ms = divmod(session.node.wall_ms(), 1000)
+    return [str(seconds), str(ms * 1000)]
+
+
+def _wait(session: ClientSession, args: Sequence[bytes]) -> int:
+    """Returns the followers that a majority includes, because every write has waited for them."""
+    parse_integer(args[0])
+    if parse_integer(args[1], "ERR timeout is not an integer or out of range") < 0:
+        raise CommandError("ERR timeout is negative")
+    default = min(REPLICATION_FACTOR, len(session.api.admin.topology.active_nodes()))
+    factors = (writer.topic.replication_factor for writer in session.writers.values())
+    return min(factors, default=default) // 2
+
+
+def _waitaof(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    if parse_integer(args[0]) not in (0, 1):
+        raise CommandError("ERR value is out of range, value must between 0 and 1")
+    if parse_integer(args[1], "ERR value is out of range, must be positive") < 0:
+        raise CommandError("ERR value is out of range, must be positive")
+    return [1, _wait(session, args[1:])]
+
+
+def _described(command: Command) -> Reply:
+    first, last = command.keys
+    categories = [name for flag, name in _CATEGORIES.items() if flag in command.flags]
+    categories += ["@stream"] if command.name.startswith("x") else []
+    return [
+        command.name,
+        command.arity,
+        Members(map(status, command.flags)),
+        first,
+        last,
+        min(first, 1),
+        Members(map(status, categories)),
+        Members(),
+        Members(),
+        [_described(one) for one in command.subcommands.values()],
+    ]
+
+
+def _by_name(session: ClientSession) -> dict[bytes, Command]:
+    commands = session.table.values()
+    return {one.name.encode(): one for top in commands for one in (top, *top.subcommands.values())}
+
+
+def _command_info(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    known = _by_name(session)
+    if len(args) > 1_000:
+        raise CommandError("ERR COMMAND INFO takes 1000 names at most")
+    found = [known.get(name.lower()) for name in args[1:]] or session.table.values()
+    return [None if one is None else _described(one) for one in found]
+
+
+def _command_list(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    if args[1:] and [word.lower() for word in args[1:-1]] != [b"filterby", b"pattern"]:
+        raise CommandError(SYNTAX)
+    pattern = compile_pattern(args[-1].lower() if args[1:] else b"*")
+    return [name for name in _by_name(session) if pattern.fullmatch(name)]
+
+
+def _command_keys(session: ClientSession, args: Sequence[bytes]) -> Reply:
+    try:
+        keys = find_command(session.table, args[1:]).keys_of(args[1:])
+    except CommandError as error:
+        if "wrong number" in str(error):
+            raise CommandError("ERR Invalid number of arguments specified for command") from None
+        raise CommandError("ERR Invalid command specified") from None
+    if not keys:
+        raise CommandError("ERR The command has no key arguments")
+    return keys
+
+
+_COMMAND = (
+    Command("command|count", 2, lambda session, _args: len(session.table)),
+    Command("command|getkeys", -3, _command_keys),
+    Command("command|info", -2, _command_info),
+    Command("command|list", -2, _command_list),
+)
+_CONFIG = (Command("config|get", -3, _config_get), Command("config|set", -4, _config_set))
+# Without COMMAND DOCS, redis-cli takes its hints from the help that it has built in.
+COMMANDS = (
+    Command("info", -1, _info),
+    Command("command", -1, _command_info, subcommands=_COMMAND),
+    Command("config", -2, None, subcommands=_CONFIG),
+    Command("time", 1, _time, "fast"),
+    Command("role", 1, lambda _session, _args: ["master", 0, []], "fast"),
+    Command("wait", 3, _wait),
+    Command("waitaof", 4, _waitaof),
+)

@@ -1,0 +1,142 @@
+"""Holds what the commands of one connection share, finds their streams and runs them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from node.api.context import DEFAULT_NAMESPACE, RequestContext
+from node.api.stream_entries import EntryWriter
+from node.auth.credentials import Credentials
+from node.protocols.connection.intake import Intake
+from node.protocols.connection.login import Login
+from node.protocols.connection.server import ProtocolServer
+from node.protocols.redis.command import Command
+from node.protocols.redis.handlers import CommandError, Reply
+from node.protocols.redis.names import name_of
+from node.protocols.redis.replies import quoted
+from node.rpc.errors import RequestRefused, refused_of
+
+DATABASES = 16
+_PARTITION_KEY = re.compile(rb"(.*)#(0|[1-9][0-9]{0,3})", re.DOTALL)
+
+
+class Client(Protocol):
+    """Describes a connection to its commands."""
+
+    server: ProtocolServer
+    login: Login
+    intake: Intake
+    peer: tuple[str, int]
+    since_ms: int
+
+    async def log_in(self, credentials: Credentials | None) -> None:
+        """Replaces the identity, or raises RequestRefused and keeps it."""
+
+    def log_out(self) -> None: ...
+
+
+@dataclass(slots=True)
+class QueuedCommands:
+    """Holds the commands since MULTI."""
+
+    requests: list[tuple[Command, list[bytes]]] = field(default_factory=list)
+    size: int = 0
+    has_error: bool = False
+
+
+class ClientSession:
+    """Implements `handlers.Session`, and adds what the connection and key commands need."""
+
+    def __init__(self, client: Client, client_id: int, table: Mapping[bytes, Command]) -> None:
+        self.client, self.client_id, self.table = client, client_id, table
+        self.node = client.server.node
+        self.api = self.node.api
+        self.keys = self.api.admin.stream_keys
+        self.writers: dict[bytes, EntryWriter] = {}
+        self.may_block = True
+        self.version = 2  # of RESP
+        self.queued: QueuedCommands | None = None
+        self.library = {b"lib-name": "", b"lib-ver": ""}
+        self.last_command = "NULL"
+        self.is_blocked = False
+        self.select(0)
+
+    def new_context(self) -> RequestContext:
+        context = self.client.login.new_context()
+        context.namespace = self.namespace
+        return context
+
+    def namespace_of(self, database: int) -> str:
+        named = self.node.config.redis_databases or (DEFAULT_NAMESPACE,)
+        return named[database] if database < len(named) else f"db{database}"
+
+    def select(self, database: int) -> None:
+        self.database, self.namespace = database, self.namespace_of(database)
+        self.writers.clear()
+
+    async def run(self, command: Command, request: Sequence[bytes]) -> Reply:
+        """Returns the reply, which may be an error."""
+        assert command.handler is not None
+        try:
+            if command.uses_keys:
+                await self.prepare(command.keys_of(request))
+            reply = command.handler(self, request[1:])
+            return reply if command.is_local else await reply
+        except Exception as failure:
+            return as_reply(failure)
+
+    # --- keys
+
+    async def prepare(self, keys: Sequence[bytes]) -> None:
+        """Learns of new partitions that the keys may name. Raises RequestRefused, also while
+        the cluster has nodes that do not support streams."""
+        await self.keys.ensure_version()
+        if any(b"#" in key and self._may_be_new_partition(key) for key in keys):
+            await self.keys.catch_up(self.new_context())
+
+    def topic_name(self, key: bytes) -> str:
+        return f"{self.namespace}/{name_of(key)}"
+
+    def stream(self, key: bytes) -> tuple[str, int]:
+        """Raises CommandError for a topic with several partitions, which is not one stream."""
+        name = self.topic_name(key)
+        partitions = self._partitions(name)
+        if partitions > 1:
+            raise CommandError(
+                f"WRONGTYPE the topic has {partitions} partitions, whose keys are"
+                f" '{quoted(key)}#0' to '{quoted(key)}#{partitions - 1}'"
+            )
+        return (None if partitions else self.partition_of(key)) or (name, 0)
+
+    def partition_of(self, key: bytes) -> tuple[str, int] | None:
+        """Returns what a key like `orders#1` names, unless a topic has that very name."""
+        if (match := _PARTITION_KEY.fullmatch(key)) is None:
+            return None
+        name, partition = self.topic_name(match[1]), int(match[2])
+        return (name, partition) if self._partitions(name) > max(1, partition) else None
+
+    async def create_stream(self, key: bytes) -> None:
+        name = self.topic_name(key)
+        if self.stream(key)[0] == name:
+            try:
+                await self.keys.create(name, key, self.new_context())
+            except RequestRefused as refused:
+                if refused.reason != "ALREADY_EXISTS":
+                    raise
+
+    def _partitions(self, name: str) -> int:
+        return self.keys.partitions(name, self.client.login.context)
+
+    def _may_be_new_partition(self, key: bytes) -> bool:
+        if _PARTITION_KEY.fullmatch(key) is None or self._partitions(self.topic_name(key)):
+            return False
+        return self.partition_of(key) is None
+
+
+def as_reply(failure: BaseException) -> CommandError | RequestRefused:
+    """Logs a bug, and drops the frames that an exception would keep in memory."""
+    error = failure if isinstance(failure, CommandError) else refused_of(failure)
+    return error.with_traceback(None)

@@ -1,0 +1,201 @@
+"""Implements MULTI, EXEC and DISCARD.
+
+EXEC runs its commands in order. The first XADD or XACK takes all later ones along into one broker
+transaction, as far as they can overtake the commands in between without changing a reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from node.api.stream_groups import GroupRef
+from node.protocols.redis.command import ALL_KEYS, Command
+from node.protocols.redis.entry_adding import add_atomically
+from node.protocols.redis.group_commands import prepare_xack
+from node.protocols.redis.handlers import OK, CommandError, Encoded, Reply
+from node.protocols.redis.parser import size_of
+from node.protocols.redis.replies import encode, error_text, status
+from node.protocols.redis.session import ClientSession, QueuedCommands, as_reply
+from node.rpc.errors import RequestRefused
+from quorumq.v1.messaging_pb2 import AckRequest
+
+QUEUED_COMMANDS_MAX = 100_000
+QUEUED_BYTES_MAX = 48 << 20
+EXEC_REPLY_BYTES_MAX = 32 << 20
+NOT_QUEUED = ("multi", "exec", "discard", "watch", "quit", "reset")
+# These return entries, so their replies can be large.
+READS = ("xrange", "xrevrange", "xread", "xreadgroup", "xclaim", "xautoclaim", "xinfo|stream")
+
+_ATOMIC = ("xadd", "xack")
+_NEUTRAL = ("ping", "echo", "time", "unwatch", "wait", "waitaof")
+# Neither the replies to these nor their effects depend on the pending lists.
+_IGNORING_ACKS = ("xadd", "xdel", "xlen", "xrange", "xrevrange", "xread", "exists", "type", "ttl")
+_ATTEMPTS_MAX = 5
+_COMMANDS_PER_TURN = 256
+_QUEUED = status("QUEUED")
+_ABORTED = "EXECABORT Transaction discarded because of"
+
+Requests = Sequence[tuple[Command, list[bytes]]]
+
+
+def enqueue(session: ClientSession, command: Command, request: list[bytes]) -> Reply:
+    queued, size = session.queued, size_of(request)
+    assert queued is not None
+    if len(queued.requests) >= QUEUED_COMMANDS_MAX or queued.size + size > QUEUED_BYTES_MAX:
+        limits = f"{QUEUED_COMMANDS_MAX} commands and {QUEUED_BYTES_MAX} bytes"
+        return rejected(session, request, CommandError(f"ERR MULTI can queue {limits} at most"))
+    if not queued.has_error:
+        session.client.intake.hold_partial(size)
+        queued.size += size
+        queued.requests.append((command, request))
+    return _QUEUED
+
+
+def rejected(session: ClientSession, request: list[bytes], error: CommandError) -> Reply:
+    """Returns the reply to a command that cannot even be queued, after which EXEC must fail."""
+    if request[0][:5].lower() == b"exec":
+        forget_queued(session)
+        return CommandError(f"{_ABORTED}: {str(error).removeprefix('ERR ')}")
+    if session.queued is not None:
+        forget_queued(session)
+        session.queued = QueuedCommands(has_error=True)
+    return error
+
+
+def forget_queued(session: ClientSession) -> None:
+    if session.queued is not None:
+        session.client.intake.hold_partial(-session.queued.size)
+        session.queued = None
+
+
+def _multi(session: ClientSession, _args: Sequence[bytes]) -> Reply:
+    if session.queued is not None:
+        raise CommandError("ERR MULTI calls can not be nested")
+    session.queued = QueuedCommands()
+    return OK
+
+
+def _discard(session: ClientSession, _args: Sequence[bytes]) -> Reply:
+    if session.queued is None:
+        raise CommandError("ERR DISCARD without MULTI")
+    forget_queued(session)
+    return OK
+
+
+def _watch(session: ClientSession, _args: Sequence[bytes]) -> Reply:
+    if session.queued is not None:
+        raise CommandError("ERR WATCH inside MULTI is not allowed")
+    raise CommandError(
+        "ERR unsupported command 'WATCH': quorumq cannot make EXEC conditional;"
+        " XADD with an explicit id fails if the stream has advanced past it"
+    )
+
+
+async def _exec(session: ClientSession, _args: Sequence[bytes]) -> Reply:
+    if (queued := session.queued) is None:
+        raise CommandError("ERR EXEC without MULTI")
+    session.may_block = False
+    try:
+        if queued.has_error:
+            raise CommandError(f"{_ABORTED} previous errors.")
+        return await _run_all(session, queued.requests)
+    finally:
+        session.may_block = True
+        forget_queued(session)
+
+
+async def _run_all(session: ClientSession, requests: Requests) -> Reply:
+    done: dict[int, Reply] = {}
+    replies: list[Reply] = []
+    room, has_written = EXEC_REPLY_BYTES_MAX, False
+    for at, (command, request) in enumerate(requests):
+        if at not in done and command.name in _ATOMIC:
+            places = _atomic_places(requests, at)
+            try:
+                results = await _commit(session, [requests[place] for place in places])
+            except (CommandError, RequestRefused) as failure:
+                return _after_failure(failure, replies, len(requests), has_written=has_written)
+            done.update(zip(places, results, strict=True))
+        if at in done:
+            reply = done.pop(at)
+        elif (room <= 0 and "write" not in command.flags) or (room <= 0 and command.name in READS):
+            reply = CommandError(f"ERR the reply to EXEC exceeds {EXEC_REPLY_BYTES_MAX} bytes")
+        else:
+            reply = await session.run(command, request)
+        has_written |= "write" in command.flags
+        replies.append(encoded := Encoded(encode(reply, session.version)))
+        room -= len(encoded)
+        session.client.server.counted.count(command.label)
+        if at % _COMMANDS_PER_TURN == _COMMANDS_PER_TURN - 1:
+            await asyncio.sleep(0)
+    return replies
+
+
+def _after_failure(
+    failure: Exception, replies: list[Reply], count: int, *, has_written: bool
+) -> Reply:
+    """Skips the remaining commands, because an XDEL may rely on the XADD before it."""
+    error = as_reply(failure)
+    if has_written:
+        return replies + [error] * (count - len(replies))
+    if isinstance(error, RequestRefused) and not error.error.outcome_known:
+        return error
+    return CommandError(f"{_ABORTED}: {error_text(error).removeprefix('ERR ')}")
+
+
+def _atomic_places(requests: Requests, first: int) -> list[int]:
+    places = []
+    passed: dict[str, set[bytes]] = {"xadd": set(), "xack": set()}  # keys that each cannot pass
+    for at in range(first, len(requests)):
+        command, request = requests[at]
+        keys = command.keys_of(request)
+        if command.name in _ATOMIC:
+            if keys[0] in passed[command.name]:
+                break
+            places.append(at)
+        elif not keys and command.name not in _NEUTRAL:
+            break
+        else:
+            passed["xadd"].update(keys)
+            if command.name not in _IGNORING_ACKS:
+                passed["xack"].update(keys)
+    return places
+
+
+async def _commit(session: ClientSession, requests: Requests) -> list[Reply]:
+    """Tries again if somebody else has acknowledged one of the entries meanwhile."""
+    await session.prepare(list(dict.fromkeys(request[1] for _, request in requests)))
+    for _ in range(_ATTEMPTS_MAX - 1):
+        try:
+            return await _try_commit(session, requests)
+        except RequestRefused as refused:
+            if refused.reason != "LEASE_LOST":
+                raise
+    return await _try_commit(session, requests)
+
+
+async def _try_commit(session: ClientSession, requests: Requests) -> list[Reply]:
+    acks: list[AckRequest] = []
+    replies: dict[int, Reply] = {}
+    taken: set[tuple[GroupRef, int]] = set()
+    for at, (command, request) in enumerate(requests):
+        if command.name == "xack":
+            try:
+                replies[at], ack = await prepare_xack(session, request[1:], taken)
+            except CommandError as error:
+                replies[at] = error
+            else:
+                acks += [] if ack is None else [ack]
+    adds = [request[1:] for command, request in requests if command.name == "xadd"]
+    added = iter(await add_atomically(session, adds, acks))
+    return [replies[at] if at in replies else next(added) for at in range(len(requests))]
+
+
+COMMANDS = (
+    Command("multi", 1, _multi, "fast"),
+    Command("exec", 1, _exec),
+    Command("discard", 1, _discard, "fast"),
+    Command("watch", -2, _watch, "fast", ALL_KEYS),
+    Command("unwatch", 1, lambda _session, _args: OK, "fast"),
+)
