@@ -25,7 +25,7 @@ from node.api.context import RequestContext
 from node.api.group_rights import is_granted, may_delete, may_join, may_use, topic_rights
 from node.api.rules import denied, missing_right
 from node.auth.permissions import Action
-from node.consume.groups.commits import Failure, Failures
+from node.consume.groups.commits import Enlist, Failure, Failures
 from node.consume.groups.coordinator import GroupCoordinator
 from node.consume.groups.hosted import HostedGroup
 from node.consume.groups.model import (
@@ -57,6 +57,7 @@ __all__ = [
     "GROUP_PROTOCOLS_MAX",
     "GROUP_TOPICS_MAX",
     "CommittedOffset",
+    "Enlist",
     "Failure",
     "GroupApi",
     "GroupAssignment",
@@ -123,7 +124,10 @@ class GroupApi:
         claim: MemberClaim,
         offsets: Mapping[PartitionName, CommittedOffset],
         context: RequestContext,
+        enlist: Enlist | None = None,
     ) -> Failures:
+        """With `enlist`, the offsets are staged in a transaction. It receives the partitions that
+        have passed all checks, and its exceptions pass through."""
         async with self._open("OffsetCommit", name, context, Action.CONSUME, [claim]) as (
             term,
             group,
@@ -131,7 +135,7 @@ class GroupApi:
             failures = self._forbidden("OffsetCommit", context, Action.CONSUME, group, offsets)
             allowed = {key: offset for key, offset in offsets.items() if key not in failures}
             commits, principal = self._coordinator.commits, context.principal.name
-            return failures | await commits.commit(term, group, claim, allowed, principal)
+            return failures | await commits.commit(term, group, claim, allowed, principal, enlist)
 
     async def fetch_offsets(
         self, name: str, partitions: Sequence[PartitionName] | None, context: RequestContext

@@ -19,7 +19,7 @@ from node.metadata.partition_router import PartitionRouter
 from node.metadata.topics.producer_ids import ProducerIds
 from node.metadata.topics.topic_settings import settings_of
 from node.observability.counters import NodeCounters
-from node.partition.commands import SequenceRules
+from node.partition.commands import SequenceRules, TransactionRef
 from node.produce.service import ProduceService
 from node.records.ingest import BatchLimits
 from node.rpc.call import Deadline
@@ -49,6 +49,8 @@ class SelfFencedSequence(NamedTuple):
     epoch: int
     base_sequence: int
     resumes: bool = False  # See `SequenceRules.RESUMING`.
+    # The coordinator must just have issued this to the caller. `token` is then its producer id.
+    transaction: TransactionRef | None = None
 
 
 class LogWritingApi:
@@ -120,23 +122,21 @@ class LogWritingApi:
             if context.authorizer is not None:
                 await self._admission.authorize(ticket, request, _PRODUCE)
                 await self._admission.authorize(ticket, received, self._reply_rule)
+            transaction = None if sequence is None else sequence.transaction
             if sequence is not None:
-                await self._admission.authorize(ticket, sequence, self._owner_rule)
-                await self._identify(request.producer, sequence, context)
+                if transaction is None:
+                    await self._admission.authorize(ticket, sequence, self._owner_rule)
+                    await self._check_token(sequence, context)
+                _identify(request.producer, sequence)
             self._usage.check(target.topic)
-            return await self._service.enqueue(received, Deadline.of(context))
+            return await self._service.enqueue(
+                received, Deadline.of(context), transaction=transaction
+            )
 
-    async def _identify(
-        self, producer: wire.ProducerIdentity, sequence: SelfFencedSequence, context: RequestContext
-    ) -> None:
+    async def _check_token(self, sequence: SelfFencedSequence, context: RequestContext) -> None:
         if not self._is_owned(sequence.token, context):
             raise RequestRefused("PRODUCER_EXPIRED", "the producer id was not issued to the caller")
         await self._router.ensure_cluster_version(features.SELF_FENCING)
-        producer.producer_id = sequence.token % (1 << _ID_BITS)
-        producer.epoch = sequence.epoch + 1
-        producer.base_sequence = sequence.base_sequence
-        rules = SequenceRules.RESUMING if sequence.resumes else SequenceRules.SELF_FENCING
-        producer.sequence_rules = rules
 
     def _reply_rule(
         self, received: ReceivedProduce, context: RequestContext
@@ -165,3 +165,11 @@ class LogWritingApi:
         key = self._admission.catalog.cluster_id.encode()
         mac = hmac.digest(key, f"producer token {producer_id} {principal}".encode(), "sha256")
         return int.from_bytes(mac[:4]) >> (32 - _MAC_BITS) << _ID_BITS | producer_id
+
+
+def _identify(producer: wire.ProducerIdentity, sequence: SelfFencedSequence) -> None:
+    producer.producer_id = sequence.token % (1 << _ID_BITS)
+    producer.epoch = sequence.epoch + 1
+    producer.base_sequence = sequence.base_sequence
+    rules = SequenceRules.RESUMING if sequence.resumes else SequenceRules.SELF_FENCING
+    producer.sequence_rules = rules

@@ -27,6 +27,7 @@ _TOOLS = {
     "log-dirs": "LogDirsCommand",
     "reassign-partitions": "reassign.ReassignPartitionsCommand",
     "topics": "TopicCommand",
+    "transactions": "TransactionsCommand",
 }
 
 
@@ -50,7 +51,8 @@ class JavaTools:
             raise
 
     def attempt(self, tool: str, bootstrap: str, arguments: str, text: str = "") -> ToolResult:
-        words = [*arguments.split(), "--bootstrap-server", bootstrap]
+        words, server = arguments.split(), ["--bootstrap-server", bootstrap]
+        words = server + words if tool == "transactions" else words + server
         return self.main(f"org.apache.kafka.tools.{_TOOLS[tool]}", *words, text=text)
 
     def run(self, tool: str, bootstrap: str, arguments: str, text: str = "") -> str:

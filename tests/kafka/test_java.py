@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from tests.kafka.waiting import until
+from tests.kafka.waiting import PATIENCE_S, until
 from tests.kafka.wire import WireConnection
 
 
@@ -17,7 +17,7 @@ def run(java, cluster):
     return lambda tool, arguments, text="": java.run(tool, cluster.kafka_bootstrap, arguments, text)
 
 
-@pytest.mark.parametrize("check", ["records", "cooperative"])
+@pytest.mark.parametrize("check", ["records", "cooperative", "transactions"])
 def test_the_client_passes(java, cluster, name, check) -> None:
     done = java.main("ClientChecks", check, cluster.kafka_bootstrap, name)
     assert done.status == 0, done.errors
@@ -161,17 +161,38 @@ def test_the_cluster_is_described(run) -> None:
     assert run("broker-api-versions", "").count("Fetch(1): 4 to 12") == 3
 
 
-@pytest.mark.parametrize(
-    ("check", "refusal"),
-    [
-        ("transactions", "TransactionalIdAuthorizationException"),
-        ("share", "UnsupportedVersionException: The cluster does not support the share group"),
-    ],
-)
-def test_an_unsupported_feature_is_refused(java, cluster, name, check, refusal) -> None:
-    done = java.main("ClientChecks", check, cluster.kafka_bootstrap, name)
+def test_transactions_are_inspected_and_aborted(run, kafka, name) -> None:
+    def begin() -> None:
+        producer = kafka.producer(transactional_id=name)
+        producer.init_transactions(PATIENCE_S)
+        producer.begin_transaction()
+        producer.produce(name, b"open")
+        assert producer.flush(PATIENCE_S) == 0
+
+    def described() -> str:
+        return tool(f"describe --transactional-id {name}")
+
+    tool, partition = partial(run, "transactions"), f"--topic {name} --partition 0"
+    kafka.create(name)
+    begin()
+    (listed,) = until(lambda: [row for row in tool("list").splitlines() if name in row])
+    _, _, producer_id, state = listed.split()
+    assert state == "Ongoing"
+    assert f"{name}-0" in described()
+    row = tool(f"describe-producers {partition}").splitlines()[1].split()
+    assert (row[0], row[-1]) == (producer_id, "0")
+    assert len(tool(f"find-hanging {partition} --max-transaction-timeout 0").splitlines()) == 1
+    tool(f"abort {partition} --start-offset 0")
+    until(described, lambda shown: "CompleteAbort" in shown)
+    begin()
+    tool(f"forceTerminateTransaction --transactionalId {name}")
+    assert "Empty" in described()
+
+
+def test_share_groups_are_refused(java, cluster, name) -> None:
+    done = java.main("ClientChecks", "share", cluster.kafka_bootstrap, name)
     assert done.status == 1
-    assert refusal in done.errors
+    assert "UnsupportedVersionException: The cluster does not support the share" in done.errors
 
 
 def test_the_new_group_protocol_is_refused(java, cluster, name) -> None:

@@ -1,4 +1,4 @@
-"""Checks the example and the tables of docs/protocols/kafka.md."""
+"""Checks the examples and the tables of docs/protocols/kafka.md."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from tests.tidy.source import ROOT
 PAGE = (ROOT / "docs/protocols/kafka.md").read_text(encoding="utf-8")
 
 
-async def test_the_example_prints_the_documented_output(cluster) -> None:
-    ((source, expected),) = re.findall(r"```python\n(.*?)```\n\n```text\n(.*?)```", PAGE, re.DOTALL)
-    assert "127.0.0.1:9092" in source
-    source = source.replace("127.0.0.1:9092", cluster.kafka_bootstrap)
-    assert await run_example(source, {}) == expected
+async def test_the_examples_print_the_documented_output(cluster) -> None:
+    examples = re.findall(r"```python\n(.*?)```\n\n```text\n(.*?)```", PAGE, re.DOTALL)
+    assert len(examples) == 2
+    for source, expected in examples:
+        assert "127.0.0.1:9092" in source
+        program = source.replace("127.0.0.1:9092", cluster.kafka_bootstrap)
+        assert await run_example(program, {}) == expected
 
 
 def test_the_table_of_versions_is_what_a_node_advertises(cluster) -> None:

@@ -101,9 +101,24 @@ def test_an_open_producer_and_a_group_follow_added_partitions(kafka, name) -> No
     assert received == [(0, 0), (1, 1), (2, 0), (3, 0)]
 
 
-def test_transactions_are_refused_with_a_fatal_error(kafka, name) -> None:
-    with pytest.raises(KafkaException, match="transactions are not supported") as refusal:
-        kafka.producer(transactional_id=name).init_transactions(PATIENCE_S)
+def test_only_committed_records_and_offsets_are_seen(kafka, name) -> None:
+    kafka.create(name)
+    producer, consumer = kafka.producer(transactional_id=name), kafka.reader(name)
+    producer.init_transactions(PATIENCE_S)
+    group = consumer.consumer_group_metadata()
+    for offset, end in enumerate([producer.abort_transaction, producer.commit_transaction] * 2):
+        producer.begin_transaction()
+        producer.produce(name, b"%d" % offset)
+        producer.send_offsets_to_transaction([TopicPartition(name, 0, offset)], group, PATIENCE_S)
+        assert producer.flush(PATIENCE_S) == 0
+        end(PATIENCE_S)
+    assert values(receive(consumer, 2)) == [b"1", b"3"]
+    assert consumer.committed([TopicPartition(name, 0)], PATIENCE_S)[0].offset == 3
+
+    kafka.producer(transactional_id=name).init_transactions(PATIENCE_S)
+    producer.begin_transaction()
+    with pytest.raises(KafkaException, match="fenced") as refusal:
+        producer.send_offsets_to_transaction([TopicPartition(name, 0, 9)], group, PATIENCE_S)
     assert refusal.value.args[0].fatal()
 
 

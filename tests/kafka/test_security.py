@@ -14,7 +14,7 @@ from node.local_cluster import LocalCluster
 from quorumq import connect
 from tests.kafka.confluent import ConfluentClients, numbers, receive, result, values
 from tests.kafka.programs import output_of
-from tests.kafka.waiting import until
+from tests.kafka.waiting import PATIENCE_S, until
 
 USER, PASSWORD = "billing", "a password for tests"
 
@@ -102,6 +102,8 @@ def test_kafkas_tools_administer_users_and_acls(secure, java, name, tmp_path) ->
     assert "producer_byte_rate=1000000" in described
     tool("acls", f"--add {acl} --producer --idempotent --topic t --resource-pattern-type prefixed")
     tool("acls", f"--add {acl} --consumer --topic {name} --group {name}")
+    tool("acls", f"--add {acl} --operation Write --transactional-id {name}")
+    assert "operation=WRITE" in tool("acls", f"--list --transactional-id {name}")
     listed = tool("acls", f"--list --topic {name} --resource-pattern-type match")
     operations = re.findall(rf"User:{name}, host=\*, operation=(\w+), permissionType=ALLOW", listed)
     assert sorted(operations) == ["CREATE", "DESCRIBE", "DESCRIBE", "READ", "WRITE"]
@@ -114,6 +116,9 @@ def test_kafkas_tools_administer_users_and_acls(secure, java, name, tmp_path) ->
         consumer = kafka.consumer(name)
         consumer.subscribe([name])
         consumer.commit(receive(consumer, 1)[0], asynchronous=False)
+        kafka.producer(transactional_id=name).init_transactions(PATIENCE_S)
+        with pytest.raises(KafkaException, match="TRANSACTIONAL_ID_AUTHORIZATION_FAILED"):
+            kafka.producer(transactional_id="other").init_transactions(PATIENCE_S)
         with pytest.raises(KafkaException, match="TOPIC_AUTHORIZATION_FAILED"):
             result(kafka.admin.delete_topics([name]))
 

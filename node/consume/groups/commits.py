@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 from node.consume.groups.hosted import HostedGroup
 from node.consume.groups.model import (
@@ -16,7 +16,8 @@ from node.consume.groups.model import (
 from node.consume.groups.offsets import GroupOffsets
 from node.consume.groups.term import STEP_S, CoordinatorTerm
 from node.metadata.partition_router import PartitionRouter
-from node.partition.commands import POSITION_METADATA_BYTES_MAX
+from node.partition.commands import POSITION_METADATA_BYTES_MAX, TransactionRef
+from node.replica.codec import encode_transaction
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused
 from node.rpc.fan_out import ask_all
@@ -24,6 +25,8 @@ from node.v1.groups_pb2 import GroupOffset, GroupOffsetRequest
 
 Failure = GroupRefused | RequestRefused
 Failures = dict[PartitionName, Failure]
+# Makes partitions participants of a transaction.
+Enlist = Callable[[Sequence[PartitionName]], Awaitable[TransactionRef]]
 
 
 class GroupCommits:
@@ -40,15 +43,18 @@ class GroupCommits:
         claim: MemberClaim,
         offsets: Mapping[PartitionName, CommittedOffset],
         principal: str,
+        enlist: Enlist | None = None,
     ) -> Failures:
-        """Returns the partitions that failed. The others have replicated their offsets."""
+        """Returns the partitions that failed. The others have replicated their offsets, which
+        with `enlist` take effect when its transaction commits."""
         failures = self.unknown_partitions(offsets)
         if len(failures) == len(offsets):
             return failures
         try:
             if claim.generation >= 0 and not group.exists:
                 raise GroupRefused(GroupError.ILLEGAL_GENERATION)
-            group.machine.check_commit(claim, term.now_ms)
+            check = group.machine.check_staging if enlist else group.machine.check_commit
+            check(claim, term.now_ms)
         except GroupRefused as refused:
             return dict.fromkeys(offsets, refused) | failures
         for name, committed in offsets.items():
@@ -58,6 +64,8 @@ class GroupCommits:
         topics = list(dict.fromkeys(topic for topic, _ in valid))
         with group.claim(topics, principal):
             group.use(topics)
+            if enlist is not None:
+                return failures | await self._stage(term, group, valid, enlist)
             group.committed_topics.update(name[0] for name in valid if valid[name].offset >= 0)
             return failures | await self.write(term, group, valid)
 
@@ -72,30 +80,61 @@ class GroupCommits:
         with group.committing():
             await group.save(deadline)
             await term.confirm(deadline)
-            ids = await self._subscription_ids(group, offsets, deadline)
+            return await self._write_all(term, group, offsets, sequence, deadline)
 
-            async def write_one(name: PartitionName) -> GroupOffset | Failure:
-                if not isinstance(subscription_id := ids[name[0]], str):
-                    return subscription_id
-                request = GroupOffsetRequest(
-                    subscription_id=subscription_id,
-                    sequence=sequence,
-                    offset=offsets[name].offset,
-                    metadata=offsets[name].metadata,
-                )
-                try:
-                    return await self._write(term, self._group_id(name), request, deadline)
-                except GroupRefused as refused:
-                    return refused
+    async def _stage(
+        self,
+        term: CoordinatorTerm,
+        group: HostedGroup,
+        offsets: Mapping[PartitionName, CommittedOffset],
+        enlist: Enlist,
+    ) -> Failures:
+        if not offsets:
+            return {}
+        deadline, sequence = Deadline(STEP_S), term.next_sequence()
+        with group.committing():
+            transaction = encode_transaction(await enlist(list(offsets)))
+            await group.save(deadline)
+            failures = await self._write_all(term, group, offsets, sequence, deadline, transaction)
+        # A later coordinator could have given a partition to another member, who found nothing
+        # staged there. The client must then ask that coordinator, which refuses it.
+        await term.confirm(deadline)
+        return failures
 
-            answers = await ask_all(list(offsets), write_one, comes_last=self._lacks_leader)
+    async def _write_all(
+        self,
+        term: CoordinatorTerm,
+        group: HostedGroup,
+        offsets: Mapping[PartitionName, CommittedOffset],
+        sequence: int,
+        deadline: Deadline,
+        transaction: bytes = b"",
+    ) -> Failures:
+        ids = await self._subscription_ids(group, offsets, deadline)
+
+        async def write_one(name: PartitionName) -> GroupOffset | Failure:
+            if not isinstance(subscription_id := ids[name[0]], str):
+                return subscription_id
+            request = GroupOffsetRequest(
+                subscription_id=subscription_id,
+                sequence=sequence,
+                offset=offsets[name].offset,
+                metadata=offsets[name].metadata,
+                transaction=transaction,
+            )
+            try:
+                return await self._write(term, self._group_id(name), request, deadline)
+            except GroupRefused as refused:
+                return refused
+
+        answers = await ask_all(list(offsets), write_one, comes_last=self._lacks_leader)
         results = zip(offsets, answers, strict=True)
         return {name: why for name, why in results if not isinstance(why, GroupOffset)}
 
     async def fetch(
         self, term: CoordinatorTerm, group: HostedGroup, names: Sequence[PartitionName]
     ) -> dict[PartitionName, CommittedOffset]:
-        """Returns the offsets that exist."""
+        """Returns the offsets that exist, or that a transaction has staged."""
         if group.commits:
             # A partition's new owner must see what its previous owner was allowed to commit.
             await asyncio.wait(list(group.commits))
@@ -106,7 +145,7 @@ class GroupCommits:
             if found is None or not 0 <= name[1] < found[0].partitions:
                 return CommittedOffset()
             stored = await self._offsets.read(found[0].group_ids[name[1]], found[1], deadline)
-            return CommittedOffset(stored.offset, stored.metadata)
+            return CommittedOffset(stored.offset, stored.metadata, is_stable=not stored.is_staged)
 
         offsets = {}
         answers = await ask_all(names, read, comes_last=self._lacks_leader)

@@ -178,6 +178,11 @@ class GroupMachine:
         if self.state is GroupState.SYNCING:
             raise GroupRefused(GroupError.REBALANCE_IN_PROGRESS)
 
+    def check_staging(self, claim: MemberClaim, now_ms: int) -> None:
+        """A transaction may name no member at all, and then relies on its id for fencing."""
+        if claim != MemberClaim():
+            self._current_member(claim, now_ms)
+
     def leave(self, claim: MemberClaim, now_ms: int) -> None:
         """Removes a member. An instance id alone suffices to name a static one."""
         if self._promised.pop(claim.member_id, None) is None:

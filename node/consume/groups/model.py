@@ -157,6 +157,7 @@ class GroupDescription:
 class CommittedOffset:
     offset: int = NO_OFFSET
     metadata: str = ""
+    is_stable: bool = True  # Otherwise an open transaction may yet replace it.
 
 
 # The full name of a topic, and a partition of it.

@@ -21,7 +21,9 @@ from node.partition.commands import (
     PositionCommit,
     PositionsCommitted,
     Reason,
+    StageInputs,
 )
+from node.replica.codec import decode_transaction
 from node.replica.local import LocalReplica
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, of_reply
@@ -131,23 +133,37 @@ class GroupOffsets:
         machine, subscription_id = local.store.machine, request.subscription_id
         if not request.sequence and machine.positions.get(subscription_id) is not None:
             return await _read_here(local, request)
-        await self._router.ensure_machine_version(local, features.GROUPS)
+        version = features.TRANSACTIONS if request.transaction else features.GROUPS
+        await self._router.ensure_machine_version(local, version)
         position = machine.first_offset if request.offset < 0 else request.offset
         if position < machine.done_below(subscription_id):
             local.moves_back()
         mark = GroupMark(request.epoch, request.sequence, request.offset)
         commit = PositionCommit(subscription_id, position, None, request.metadata, mark)
-        reply = await propose(local, CommitPositions(local.store.stamp(), (commit,)))
-        assert isinstance(reply, PositionsCommitted), f"{reply}"
-        (result,) = reply.results
+        result = await _propose_commit(local, commit, request.transaction)
         if not isinstance(result, CommandRefused):
             return GroupOffset(epoch=request.epoch)
         if result.reason is Reason.OPERATION_CONFLICT:
             return GroupOffset(has_owner=True)
         known = machine.positions.get(subscription_id)
-        if result.reason is Reason.STALE_GENERATION and known and known.mark:
-            return GroupOffset(epoch=known.mark.epoch)
+        epoch = known.mark.epoch if known and known.mark else 0
+        if result.reason is Reason.STALE_GENERATION and epoch > request.epoch:
+            return GroupOffset(epoch=epoch)
         raise of_reply(result)
+
+
+async def _propose_commit(
+    local: LocalReplica, commit: PositionCommit, transaction: bytes
+) -> object:
+    """Returns CommandRefused if the partition refuses the commit."""
+    stamp = local.store.stamp()
+    if transaction:
+        return await propose(
+            local, StageInputs(stamp, decode_transaction(transaction), (), (commit,))
+        )
+    reply = await propose(local, CommitPositions(stamp, (commit,)))
+    assert isinstance(reply, PositionsCommitted), f"{reply}"
+    return reply.results[0]
 
 
 def is_automatic(row: Subscription) -> bool:
@@ -160,10 +176,17 @@ def has_owner(offsets: Offsets) -> bool:
     return any(isinstance(offset, GroupOffset) and offset.has_owner for offset in offsets)
 
 
+def is_staged(offsets: Offsets) -> bool:
+    """Returns whether an open transaction has an offset in one of the partitions that answered."""
+    return any(isinstance(offset, GroupOffset) and offset.is_staged for offset in offsets)
+
+
 def is_unused(offsets: Offsets) -> bool:
     """Returns whether every partition answered that it has neither an offset nor an owner."""
     return all(
-        isinstance(offset, GroupOffset) and offset.offset == NO_OFFSET and not offset.has_owner
+        isinstance(offset, GroupOffset)
+        and offset.offset == NO_OFFSET
+        and not (offset.has_owner or offset.is_staged)
         for offset in offsets
     )
 
@@ -171,10 +194,12 @@ def is_unused(offsets: Offsets) -> bool:
 async def _read_here(local: LocalReplica, request: GroupOffsetRequest) -> GroupOffset:
     await local.group.read_index()
     positions = local.store.machine.positions
+    is_staged = positions.is_staged(request.subscription_id)
     if (known := positions.get(request.subscription_id)) is None:
-        return GroupOffset(offset=NO_OFFSET)
+        return GroupOffset(offset=NO_OFFSET, is_staged=is_staged)
     return GroupOffset(
         offset=known.group_offset,
         metadata=known.metadata,
         has_owner=request.subscription_id in positions.owners,
+        is_staged=is_staged,
     )

@@ -14,7 +14,7 @@ from node.consume.groups.model import (
     GroupRefused,
     PartitionName,
 )
-from node.consume.groups.offsets import GroupOffsets, has_owner, is_automatic, is_unused
+from node.consume.groups.offsets import GroupOffsets, has_owner, is_automatic, is_staged, is_unused
 from node.consume.groups.term import STEP_S, CoordinatorTerm
 from node.metadata.topics.model import Subscription, Topic
 from node.rpc.call import Deadline
@@ -43,6 +43,8 @@ class GroupRemoval:
             )
             if any(map(has_owner, offsets)):
                 raise GroupRefused(GroupError.NON_EMPTY_GROUP, "it has native consumers")
+            if any(map(is_staged, offsets)):
+                raise GroupRefused(GroupError.NON_EMPTY_GROUP, "it has an open transaction")
             await term.confirm(deadline)
             await ask_each(found, lambda one: self._offsets.delete(one[1], deadline))
             await group.delete(deadline)

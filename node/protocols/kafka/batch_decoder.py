@@ -181,9 +181,6 @@ class KafkaBatchDecoder:
 def _check_header(header: KafkaBatchHeader) -> None:
     if header.attributes & batch_format.CONTROL:
         raise invalid("clients may not write control batches")
-    if header.attributes & batch_format.TRANSACTIONAL:
-        code = KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-        raise KafkaRefused(code, "transactions are not supported")
     if header.attributes & batch_format.LOG_APPEND_TIME:
         raise KafkaRefused(KafkaCode.INVALID_TIMESTAMP, "a producer may not set LogAppendTime")
     if header.record_count < 1 or header.last_offset_delta != header.record_count - 1:

@@ -31,6 +31,7 @@ _CACHE_ENTRY_BYTES = 300
 _BATCH_COST_BYTES = 2 << 10
 _STEP_BYTES = 256 << 10
 _FIRST_ZSTD_VERSION = 10
+READ_COMMITTED = 1
 
 _CacheKey = tuple[str, int, int, int, int, bool]
 
@@ -110,10 +111,11 @@ class KafkaFetch(KafkaModule):
             code = call.fail(KafkaCode.FETCH_SESSION_ID_NOT_FOUND)
             return encode_fetch_response(call.version, call.throttle_ms(), code, [])
         asked = [(topic.topic, one) for topic in request.topics for one in topic.partitions]
-        partitions = [_partition(name, one) for name, one in asked]
+        is_committed = request.isolation_level == READ_COMMITTED
+        partitions = [_partition(name, one, is_committed) for name, one in asked]
         await self._wait(call, request, partitions)
         batches: dict[FetchedPartition, list[bytes]] = {}
-        ready = [one for one in partitions if one.refused is None and one.offset < one.end_offset]
+        ready = [one for one in partitions if one.refused is None and one.offset < one.readable_end]
         if ready:
             async with self._filling if all(one.local for one in ready) else self._relaying:
                 room = _ResponseRoom(request.max_bytes)
@@ -147,7 +149,7 @@ class KafkaFetch(KafkaModule):
     ) -> list[bytes]:
         batches: list[bytes] = []
         start, allows_zstd = one.offset, call.version >= _FIRST_ZSTD_VERSION
-        while one.refused is None and one.offset < one.end_offset and room.allows(bytes_max):
+        while one.refused is None and one.offset < one.readable_end and room.allows(bytes_max):
             before = one.offset
             try:
                 deliveries = await self._api.read(one, call.context, min(bytes_max, room.bytes))
@@ -173,8 +175,8 @@ class KafkaFetch(KafkaModule):
         return batches
 
 
-def _partition(name: str, wanted: Any) -> FetchedPartition:
-    one = FetchedPartition(name, wanted.partition, wanted.fetch_offset)
+def _partition(name: str, wanted: Any, is_committed: bool) -> FetchedPartition:
+    one = FetchedPartition(name, wanted.partition, wanted.fetch_offset, committed_only=is_committed)
     try:
         one.name = topic_name(name)
     except RequestRefused as refused:
@@ -185,8 +187,9 @@ def _partition(name: str, wanted: Any) -> FetchedPartition:
 def _answer(call: KafkaCall, one: FetchedPartition, batches: list[bytes]) -> FetchAnswer:
     """Records that were read before a refusal are sent. The next fetch meets the refusal again."""
     if one.refused is None or batches:
-        return FetchAnswer(one.partition, KafkaCode.NONE, one.first_offset, one.end_offset, batches)
+        offsets = one.first_offset, one.end_offset, one.stable_offset
+        return FetchAnswer(one.partition, KafkaCode.NONE, *offsets, batches)
     code = code_of(one.refused)
     if code is KafkaCode.REQUEST_TIMED_OUT:  # Java's consumer fails on this code in a fetch.
         code = KafkaCode.NOT_LEADER_OR_FOLLOWER
-    return FetchAnswer(one.partition, call.fail(code), -1, -1, [])
+    return FetchAnswer(one.partition, call.fail(code), -1, -1, -1, [])

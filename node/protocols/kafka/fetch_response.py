@@ -17,12 +17,13 @@ _JOINED_BYTES_MAX = 16 << 10
 
 
 class FetchAnswer(NamedTuple):
-    """Holds the result for one partition. Without transactions, its end is also stable."""
+    """Holds the result for one partition."""
 
     partition: int
     code: KafkaCode
     first_offset: int
     end_offset: int
+    stable_offset: int
     batches: list[bytes]
 
 
@@ -34,7 +35,7 @@ def encode_fetch_response(
 ) -> list[bytes]:
     is_flexible = version >= _FIRST_FLEXIBLE_VERSION
     length, no_tags = (_compact_length, b"\0") if is_flexible else (_length, b"")
-    after_offsets = length(0)  # There are no aborted transactions.
+    after_offsets = length(0)  # Aborted records are never sent, so none need be listed.
     if version >= _FIRST_PREFERRED_REPLICA_VERSION:
         after_offsets += _NO_REPLICA
     parts: list[bytes] = []
@@ -46,8 +47,8 @@ def encode_fetch_response(
         encoded = name.encode()
         text += length(len(encoded)) if is_flexible else len(encoded).to_bytes(2)
         text += encoded + length(len(answers))
-        for partition, error, first_offset, end_offset, batches in answers:
-            text += _PARTITION.pack(partition, error, end_offset, end_offset)
+        for partition, error, first_offset, end_offset, stable_offset, batches in answers:
+            text += _PARTITION.pack(partition, error, end_offset, stable_offset)
             if version >= _FIRST_LOG_START_VERSION:
                 text += first_offset.to_bytes(8, signed=True)
             text += after_offsets + length(sum(map(len, batches)))

@@ -6,7 +6,7 @@ import logging
 
 from node.api.groups import Failure, GroupRefused
 from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.errors import KafkaCode
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.rpc.errors import RequestRefused
 
 logger = logging.getLogger(__name__)
@@ -20,6 +20,7 @@ _FINAL = {
     "UNAUTHENTICATED": KafkaCode.GROUP_AUTHORIZATION_FAILED,
     "QUOTA": KafkaCode.POLICY_VIOLATION,
     "BAD_CONFIG": KafkaCode.POLICY_VIOLATION,
+    "TRANSACTION_NOT_OPEN": KafkaCode.INVALID_PRODUCER_EPOCH,
     "INTERNAL": KafkaCode.UNKNOWN_SERVER_ERROR,
 }
 _STEPS_OF_A_REBALANCE = (KafkaCode.MEMBER_ID_REQUIRED, KafkaCode.REBALANCE_IN_PROGRESS)
@@ -31,11 +32,13 @@ _EXPLAINED = (
 )
 
 
-def group_code(call: KafkaCall, why: Failure | None) -> KafkaCode:
+def group_code(call: KafkaCall, why: Failure | KafkaRefused | None) -> KafkaCode:
     """Returns the code for a failure, and logs the reason that the response has no room for."""
     if why is None:
         return KafkaCode.NONE
-    if isinstance(why, GroupRefused):
+    if isinstance(why, KafkaRefused):
+        code = why.code
+    elif isinstance(why, GroupRefused):
         code = KafkaCode[why.error.name]
     else:
         code = _FINAL.get(why.reason, KafkaCode.COORDINATOR_NOT_AVAILABLE)

@@ -1,4 +1,4 @@
-"""Serves FindCoordinator, JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
+"""Serves JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from kafka.protocol.consumer.group import (
     SyncGroupRequest,
     SyncGroupResponse,
 )
-from kafka.protocol.metadata.find_coordinator import FindCoordinatorRequest, FindCoordinatorResponse
 
 from node.api.groups import (
     CONSUMER_PROTOCOL_TYPE,
@@ -35,7 +34,6 @@ from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
 
-_GROUP_KEY, _TRANSACTION_KEY = 0, 1
 # Larger assignments are passed on without being read, and listings do not show their partitions.
 _PARSED_BYTES_MAX = 1 << 20
 
@@ -45,43 +43,14 @@ class KafkaGroupMembers(KafkaModule):
 
     def __init__(self, parts: KafkaParts) -> None:
         self._groups = parts.api.groups
-        self._brokers = parts.brokers
 
     def routes(self) -> Iterable[KafkaRoute]:
         return (
-            KafkaRoute(FindCoordinatorRequest, 0, 6, self._find_coordinator),
             KafkaRoute(JoinGroupRequest, 0, 9, self._join, cancels_on_close=True),
             KafkaRoute(SyncGroupRequest, 0, 5, self._sync, cancels_on_close=True),
             KafkaRoute(HeartbeatRequest, 0, 4, self._heartbeat),
             KafkaRoute(LeaveGroupRequest, 0, 5, self._leave),
         )
-
-    async def _find_coordinator(self, call: KafkaCall, request: Any) -> Any:
-        fields = await self._coordinator(call, request.key_type)
-        if call.version < 4:
-            return FindCoordinatorResponse(**fields)
-        entry = FindCoordinatorResponse.Coordinator
-        return FindCoordinatorResponse(
-            coordinators=[entry(key=key, **fields) for key in request.coordinator_keys]
-        )
-
-    async def _coordinator(self, call: KafkaCall, key_type: int) -> dict[str, Any]:
-        if key_type == _TRANSACTION_KEY:
-            # Clients retry most other errors of this request for ever.
-            code = call.fail(KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
-            return _no_coordinator(code, "transactions are not supported")
-        if key_type != _GROUP_KEY:
-            code = call.fail(KafkaCode.INVALID_REQUEST)
-            return _no_coordinator(code, "only consumer groups have a coordinator")
-        try:
-            node_id = await self._groups.find_coordinator(call.context)
-        except FAILURES as why:
-            return _no_coordinator(group_code(call, why), str(why))
-        if (broker := self._brokers.live().get(node_id)) is None:
-            code = call.fail(KafkaCode.COORDINATOR_NOT_AVAILABLE)
-            return _no_coordinator(code, f"node {node_id} coordinates, but has no Kafka port")
-        address = {"node_id": node_id, "host": broker.host, "port": broker.port}
-        return {"error_code": 0, "error_message": None, **address}
 
     async def _join(self, call: KafkaCall, request: Any) -> Any:
         try:
@@ -151,10 +120,6 @@ class KafkaGroupMembers(KafkaModule):
                 for claim, code in zip(claims, codes, strict=True)
             ],
         )
-
-
-def _no_coordinator(code: KafkaCode, message: str) -> dict[str, Any]:
-    return {"error_code": code, "error_message": message, "node_id": -1, "host": "", "port": -1}
 
 
 def _is_loading(why: Failure) -> bool:

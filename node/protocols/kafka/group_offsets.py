@@ -1,8 +1,8 @@
-"""Serves OffsetCommit, OffsetFetch and OffsetDelete."""
+"""Serves OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from kafka.protocol.consumer.group import (
@@ -13,17 +13,23 @@ from kafka.protocol.consumer.group import (
     OffsetFetchRequest,
     OffsetFetchResponse,
 )
+from kafka.protocol.producer.transaction import TxnOffsetCommitRequest, TxnOffsetCommitResponse
 
+from node.api.fenced_transactions import TransactionRef
 from node.api.groups import CommittedOffset, Failure, MemberClaim, PartitionName
 from node.protocols.kafka.call import KafkaCall
-from node.protocols.kafka.errors import KafkaCode
+from node.protocols.kafka.errors import KafkaCode, KafkaRefused
 from node.protocols.kafka.group_errors import FAILURES, group_code
 from node.protocols.kafka.names import kafka_name, topic_name
 from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.transaction_errors import transaction_code
+from node.protocols.kafka.transactions import producer_of
 from node.rpc.errors import RequestRefused
 
 _NO_TOPIC = "invalid/"  # No topic has this name, so the broker treats it as unknown.
 _NO_OFFSET = CommittedOffset()
+# From this version on, TxnOffsetCommit needs no AddOffsetsToTxn (KIP-890).
+_FIRST_BEGINNING_VERSION = 5
 _RETRIABLE = (
     KafkaCode.COORDINATOR_LOAD_IN_PROGRESS,
     KafkaCode.COORDINATOR_NOT_AVAILABLE,
@@ -36,10 +42,12 @@ class KafkaGroupOffsets(KafkaModule):
 
     def __init__(self, parts: KafkaParts) -> None:
         self._groups = parts.api.groups
+        self._transactions = parts.api.transactions.fenced
 
     def routes(self) -> Iterable[KafkaRoute]:
         return (
             KafkaRoute(OffsetCommitRequest, 2, 8, self._commit),
+            KafkaRoute(TxnOffsetCommitRequest, 0, 5, self._stage),
             KafkaRoute(OffsetFetchRequest, 1, 7, self._fetch),
             KafkaRoute(OffsetDeleteRequest, 0, 0, self._delete),
         )
@@ -47,13 +55,7 @@ class KafkaGroupOffsets(KafkaModule):
     async def _commit(self, call: KafkaCall, request: Any) -> Any:
         generation = request.generation_id_or_member_epoch
         claim = MemberClaim(request.member_id, request.group_instance_id, generation)
-        offsets = {
-            (_full_name(topic.name), one.partition_index): CommittedOffset(
-                one.committed_offset, one.committed_metadata or ""
-            )
-            for topic in request.topics
-            for one in topic.partitions
-        }
+        offsets = _offsets_of(request)
         try:
             failures = await self._groups.commit(request.group_id, claim, offsets, call.context)
         except FAILURES as why:
@@ -61,6 +63,34 @@ class KafkaGroupOffsets(KafkaModule):
         entry = OffsetCommitResponse.OffsetCommitResponseTopic
         results = _results(call, request, failures, entry, entry.OffsetCommitResponsePartition)
         return OffsetCommitResponse(topics=results)
+
+    async def _stage(self, call: KafkaCall, request: Any) -> Any:
+        async def enlist(names: Sequence[PartitionName]) -> TransactionRef:
+            may_begin = call.version >= _FIRST_BEGINNING_VERSION
+            try:
+                return await self._transactions.join(
+                    request.transactional_id,
+                    producer_of(request),
+                    names,
+                    call.context,
+                    may_begin=may_begin,
+                )
+            except RequestRefused as refused:
+                code = transaction_code(refused, knows_fenced=False)
+                raise KafkaRefused(code, refused.error.message) from refused
+
+        claim = MemberClaim(request.member_id, request.group_instance_id, request.generation_id)
+        offsets = _offsets_of(request)
+        failures: Mapping[PartitionName, Failure | KafkaRefused]
+        try:
+            failures = await self._groups.commit(
+                request.group_id, claim, offsets, call.context, enlist
+            )
+        except (*FAILURES, KafkaRefused) as why:
+            failures = dict.fromkeys(offsets, why)
+        entry = TxnOffsetCommitResponse.TxnOffsetCommitResponseTopic
+        results = _results(call, request, failures, entry, entry.TxnOffsetCommitResponsePartition)
+        return TxnOffsetCommitResponse(topics=results)
 
     async def _delete(self, call: KafkaCall, request: Any) -> Any:
         names = {
@@ -89,6 +119,11 @@ class KafkaGroupOffsets(KafkaModule):
                 request.group_id, None if request.topics is None else names, call.context
             )
             codes = {name: group_code(call, why) for name, why in failures.items()}
+            for staged in [name for name, one in offsets.items() if not one.is_stable]:
+                if request.require_stable:
+                    offsets[staged], codes[staged] = _NO_OFFSET, KafkaCode.UNSTABLE_OFFSET_COMMIT
+                elif offsets[staged].offset < 0:
+                    del offsets[staged]
         except FAILURES as why:
             code = group_code(call, why)
             offsets, codes = {}, dict.fromkeys(names, _partition_code(code, call.version))
@@ -131,6 +166,16 @@ def _partition_code(code: KafkaCode, version: int) -> KafkaCode:
     return KafkaCode.NOT_COORDINATOR if code is KafkaCode.COORDINATOR_NOT_AVAILABLE else code
 
 
+def _offsets_of(request: Any) -> dict[PartitionName, CommittedOffset]:
+    return {
+        (_full_name(topic.name), one.partition_index): CommittedOffset(
+            one.committed_offset, one.committed_metadata or ""
+        )
+        for topic in request.topics
+        for one in topic.partitions
+    }
+
+
 def _full_name(name: str) -> str:
     try:
         return topic_name(name)
@@ -141,7 +186,7 @@ def _full_name(name: str) -> str:
 def _results(
     call: KafkaCall,
     request: Any,
-    failures: Mapping[PartitionName, Failure],
+    failures: Mapping[PartitionName, Failure | KafkaRefused],
     topic_entry: Any,
     partition_entry: Any,
 ) -> list[Any]:

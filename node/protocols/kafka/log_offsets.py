@@ -15,6 +15,7 @@ from node.api.broker import BrokerApi
 from node.api.records import NUMBER_MAX
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
+from node.protocols.kafka.fetch import READ_COMMITTED
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
 from node.rpc.errors import RequestRefused
@@ -42,13 +43,18 @@ class KafkaLogOffsets(KafkaModule):
 
     async def _list_offsets(self, call: KafkaCall, request: Any) -> Any:
         call.limit_time(_LIST_TIMEOUT_MS)
-        topics = await _by_topic(request, partial(self._list_partition, call))
+        is_committed = request.isolation_level == READ_COMMITTED
+        topics = await _by_topic(request, partial(self._list_partition, call, is_committed))
         return ListOffsetsResponse(topics=[_ListedTopic(name=n, partitions=p) for n, p in topics])
 
-    async def _list_partition(self, call: KafkaCall, name: str, wanted: Any) -> Any:
+    async def _list_partition(
+        self, call: KafkaCall, is_committed: bool, name: str, wanted: Any
+    ) -> Any:
         partition, code, offset, time_ms = wanted.partition_index, KafkaCode.NONE, -1, -1
         try:
-            offset, time_ms = await self._find(call, name, partition, wanted.timestamp)
+            offset, time_ms = await self._find(
+                call, name, partition, wanted.timestamp, is_committed
+            )
         except RequestRefused as refused:
             code = call.fail(refused)
         return _ListedTopic.ListOffsetsPartitionResponse(
@@ -60,10 +66,10 @@ class KafkaLogOffsets(KafkaModule):
         )
 
     async def _find(
-        self, call: KafkaCall, name: str, partition: int, time_ms: int
+        self, call: KafkaCall, name: str, partition: int, time_ms: int, is_committed: bool
     ) -> tuple[int, int]:
         """Returns an offset and its timestamp, or -1 for each that does not exist."""
-        topic = _checked_name(name, partition)
+        topic = checked_name(name, partition)
         if time_ms == MAX_TIMESTAMP and call.version >= _FIRST_MAX_TIMESTAMP_VERSION:
             asked = admin.GetRecordRequest(topic=topic, partition=partition)
             newest = await self._api.log_reading.newest_created(asked, call.context)
@@ -71,7 +77,7 @@ class KafkaLogOffsets(KafkaModule):
         if time_ms < EARLIEST:
             text = f"version {call.version} of ListOffsets has no timestamp {time_ms}"
             raise RequestRefused("FEATURE_NOT_ENABLED", text)
-        query = admin.OffsetQuery(partition=partition)
+        query = admin.OffsetQuery(partition=partition, include_uncommitted=not is_committed)
         if time_ms == EARLIEST:
             query.start.earliest.SetInParent()
         elif time_ms != LATEST:
@@ -95,9 +101,9 @@ class KafkaLogOffsets(KafkaModule):
     async def _delete_in_partition(self, call: KafkaCall, name: str, wanted: Any) -> Any:
         partition, offset, code, first_offset = wanted.partition_index, wanted.offset, 0, -1
         try:
-            topic = _checked_name(name, partition)
+            topic = checked_name(name, partition)
             if offset == LATEST:
-                offset, _ = await self._find(call, name, partition, LATEST)
+                offset, _ = await self._find(call, name, partition, LATEST, is_committed=True)
             elif not 0 <= offset <= NUMBER_MAX:
                 raise RequestRefused("OFFSET_OUT_OF_RANGE", f"there is no offset {offset}")
             before = admin.PartitionOffset(partition=partition, offset=offset)
@@ -125,7 +131,7 @@ async def _by_topic(
     return [(topic.name, list(islice(answers, len(topic.partitions)))) for topic in request.topics]
 
 
-def _checked_name(name: str, partition: int) -> str:
+def checked_name(name: str, partition: int) -> str:
     if partition < 0:
         raise RequestRefused("PARTITION_NOT_FOUND", f"there is no partition {partition}")
     try:

@@ -1,4 +1,4 @@
-"""Serves Produce and InitProducerId."""
+"""Serves Produce."""
 
 from __future__ import annotations
 
@@ -10,24 +10,27 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from kafka.protocol.producer import (
-    InitProducerIdRequest,
-    InitProducerIdResponse,
-    ProduceRequest,
-    ProduceResponse,
-)
+from kafka.protocol.producer import ProduceRequest, ProduceResponse
 
-from node.api.log_writing import AppendTarget, LogWritingApi, SelfFencedSequence
+from node.api.broker import BrokerApi
+from node.api.fenced_transactions import ProducerEpoch
+from node.api.log_writing import AppendTarget, SelfFencedSequence
 from node.api.records import BatchLimits
 from node.auth.quotas import Traffic
 from node.protocols.kafka.batch_decoder import RUN_BYTES, KafkaBatchDecoder
-from node.protocols.kafka.batch_format import CODEC_MASK, parse_header
+from node.protocols.kafka.batch_format import (
+    CODEC_MASK,
+    TRANSACTIONAL,
+    KafkaBatchHeader,
+    parse_header,
+)
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.decompression import KafkaCodec
 from node.protocols.kafka.errors import KafkaCode, KafkaRefused, code_of
 from node.protocols.kafka.names import topic_name
 from node.protocols.kafka.produce_order import PartitionKey, ProduceOrder, is_gap
 from node.protocols.kafka.routes import CloseConnection, KafkaModule, KafkaRoute
+from node.protocols.kafka.transaction_errors import transaction_code
 from node.rpc.call import HOLD_S
 from node.rpc.errors import RequestRefused
 from node.v1 import wire_pb2 as wire
@@ -36,6 +39,8 @@ from node.v1 import wire_pb2 as wire
 DECODING_MAX = 2
 _TIMEOUT_MS_MIN, _TIMEOUT_MS_MAX = 1_000, int(HOLD_S * 1000)
 _FIRST_SERVED_VERSION, _FIRST_ZSTD_VERSION = 3, 7
+# From this version on, a batch adds its partition to its transaction (KIP-890).
+_FIRST_ENLISTING_VERSION = 12
 # Other work gets a turn after this many partitions of a request, however small their batches are.
 _STEP_PARTITIONS = 64
 RECORD_ERRORS_MAX = 1_000  # in one response
@@ -82,11 +87,15 @@ class _PendingBatch:
             self.message = f"record {index} of the batch is invalid{more}: {text}"
 
 
+_HeldBatch = tuple[_PendingBatch, bytes, KafkaBatchHeader]
+
+
 class KafkaProduce(KafkaModule):
     """Stores every batch durably before it responds, whatever `acks` is."""
 
-    def __init__(self, api: LogWritingApi) -> None:
-        self._api = api
+    def __init__(self, api: BrokerApi) -> None:
+        self._api = api.log_writing
+        self._transactions = api.transactions.fenced
         # Requests can still start after their connection has closed, so the keys are weak.
         self._orders: WeakKeyDictionary[asyncio.Future[None], ProduceOrder] = WeakKeyDictionary()
         self._decoding = asyncio.Semaphore(DECODING_MAX)
@@ -95,20 +104,8 @@ class KafkaProduce(KafkaModule):
     def routes(self) -> Iterable[KafkaRoute]:
         # Old librdkafka compresses only if version 0 is advertised.
         yield KafkaRoute(
-            ProduceRequest, 0, 9, self._produce, overlaps=True, traffic=Traffic.PRODUCE
+            ProduceRequest, 0, 12, self._produce, overlaps=True, traffic=Traffic.PRODUCE
         )
-        yield KafkaRoute(InitProducerIdRequest, 0, 4, self._init_producer_id)
-
-    async def _init_producer_id(self, call: KafkaCall, request: Any) -> Any:
-        if request.transactional_id is not None:
-            code = KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-        else:
-            try:
-                token = await self._api.open_producer(call.context)
-                return InitProducerIdResponse(error_code=0, producer_id=token, producer_epoch=0)
-            except RequestRefused as refused:
-                code = _producer_code(refused)
-        return InitProducerIdResponse(error_code=call.fail(code), producer_id=-1, producer_epoch=-1)
 
     async def _produce(self, call: KafkaCall, request: Any) -> Any:
         if call.version < _FIRST_SERVED_VERSION:
@@ -118,7 +115,7 @@ class KafkaProduce(KafkaModule):
         previous, finished = order.next_turn()
         try:
             async with order.queueing:
-                topics = [await self._queue_topic(call, request, one) for one in request.topic_data]
+                topics = await self._queue_all(call, request)
             if previous is not None and not previous.done():
                 await asyncio.shield(previous)
             for batches in topics:
@@ -144,19 +141,61 @@ class KafkaProduce(KafkaModule):
             order = self._orders[call.closed] = ProduceOrder()
         return order
 
-    async def _queue_topic(self, call: KafkaCall, request: Any, topic: Any) -> list[_PendingBatch]:
-        batches = []
-        for data in topic.partition_data:
-            batches.append(pending := _PendingBatch((topic.name, data.index)))
+    async def _queue_all(self, call: KafkaCall, request: Any) -> list[list[_PendingBatch]]:
+        """Transactional batches wait until the coordinator has confirmed all their partitions."""
+        topics: list[list[_PendingBatch]] = []
+        held: dict[ProducerEpoch, list[_HeldBatch]] = {}
+        for topic in request.topic_data:
+            topics.append(batches := [])
+            for one in topic.partition_data:
+                batches.append(pending := _PendingBatch((topic.name, one.index)))
+                data = bytes(one.records or b"")
+                try:
+                    _check_request(request)
+                    header = await self._admit(call, pending, data)
+                    if header.attributes & TRANSACTIONAL:
+                        _check_transactional(request.transactional_id, header)
+                        producer = ProducerEpoch(header.producer_id, header.producer_epoch)
+                        held.setdefault(producer, []).append((pending, data, header))
+                    else:
+                        await self._queue(call, pending, data, header)
+                except (KafkaRefused, RequestRefused) as refused:
+                    pending.fail(refused)
+                await self._yield_after(RUN_BYTES // _STEP_PARTITIONS)
+        for producer, waiting in held.items():
+            await self._queue_transactional(call, request.transactional_id, producer, waiting)
+        return topics
+
+    async def _queue_transactional(
+        self,
+        call: KafkaCall,
+        transactional_id: str,
+        producer: ProducerEpoch,
+        held: Sequence[_HeldBatch],
+    ) -> None:
+        names = [(one.target.topic, one.target.partition) for one, _, _ in held if one.target]
+        must_exist = call.version < _FIRST_ENLISTING_VERSION
+        try:
+            transaction = await self._transactions.join(
+                transactional_id, producer, names, call.context, must_exist=must_exist
+            )
+        except RequestRefused as refused:
+            why = _not_enlisted(refused)
+            for pending, _, _ in held:
+                pending.fail(why)
+            return
+        for pending, data, header in held:
+            assert pending.sequence is not None
+            pending.sequence = pending.sequence._replace(transaction=transaction)
             try:
-                _check_request(request)
-                await self._queue(call, pending, bytes(data.records or b""))
+                await self._queue(call, pending, data, header)
             except (KafkaRefused, RequestRefused) as refused:
                 pending.fail(refused)
             await self._yield_after(RUN_BYTES // _STEP_PARTITIONS)
-        return batches
 
-    async def _queue(self, call: KafkaCall, pending: _PendingBatch, data: bytes) -> None:
+    async def _admit(
+        self, call: KafkaCall, pending: _PendingBatch, data: bytes
+    ) -> KafkaBatchHeader:
         self._api.count_received(len(data), call.context)
         header = parse_header(data)
         if header.producer_id >= 0:
@@ -174,6 +213,13 @@ class KafkaProduce(KafkaModule):
         if len(data) > (bytes_max := target.limits.record_bytes_max):
             text = f"the batch has {len(data)} bytes, but max.message.bytes is {bytes_max}"
             raise KafkaRefused(KafkaCode.MESSAGE_TOO_LARGE, text)
+        return header
+
+    async def _queue(
+        self, call: KafkaCall, pending: _PendingBatch, data: bytes, header: KafkaBatchHeader
+    ) -> None:
+        target = pending.target
+        assert target is not None
         async with self._decoding:
             decoder = KafkaBatchDecoder(data, header)
             for size in decoder.steps(target.limits.batch_bytes_max):
@@ -248,9 +294,22 @@ class KafkaProduce(KafkaModule):
 def _check_request(request: Any) -> None:
     if request.acks not in (-1, 0, 1):
         raise KafkaRefused(KafkaCode.INVALID_REQUIRED_ACKS, "acks must be 0, 1 or all")
-    if request.transactional_id is not None:
+
+
+def _check_transactional(transactional_id: str | None, header: KafkaBatchHeader) -> None:
+    if transactional_id is None:
         code = KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-        raise KafkaRefused(code, "transactions are not supported")
+        raise KafkaRefused(code, "a transactional batch needs a transactional id")
+    if min(header.producer_id, header.producer_epoch, header.base_sequence) < 0:
+        text = "a transactional batch needs a producer id, an epoch and a sequence"
+        raise KafkaRefused(KafkaCode.INVALID_RECORD, text)
+
+
+def _not_enlisted(refused: RequestRefused) -> KafkaRefused:
+    code = transaction_code(refused, knows_fenced=False)
+    if code is KafkaCode.COORDINATOR_NOT_AVAILABLE:  # Not every client retries that here.
+        code = KafkaCode.NOT_LEADER_OR_FOLLOWER
+    return KafkaRefused(code, refused.error.message)
 
 
 def _response(pending: _PendingBatch) -> Any:
@@ -268,9 +327,3 @@ def _response(pending: _PendingBatch) -> Any:
 def _partition_code(refused: RequestRefused) -> KafkaCode:
     is_unknown = refused.reason == "BAD_NAME"
     return KafkaCode.UNKNOWN_TOPIC_OR_PARTITION if is_unknown else code_of(refused)
-
-
-def _producer_code(refused: RequestRefused) -> KafkaCode:
-    if refused.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
-        return KafkaCode.CLUSTER_AUTHORIZATION_FAILED
-    return KafkaCode.COORDINATOR_LOAD_IN_PROGRESS if refused.error.retriable else code_of(refused)

@@ -10,6 +10,7 @@ from node.protocols.kafka.brokers import KafkaBrokers
 from node.protocols.kafka.cluster_admin import ClusterRequests
 from node.protocols.kafka.config_admin import ConfigRequests
 from node.protocols.kafka.connection import KafkaConnection
+from node.protocols.kafka.coordinators import KafkaCoordinators
 from node.protocols.kafka.fetch import KafkaFetch
 from node.protocols.kafka.group_admin import KafkaGroupAdmin
 from node.protocols.kafka.group_members import KafkaGroupMembers
@@ -23,6 +24,8 @@ from node.protocols.kafka.quota_admin import QuotaRequests
 from node.protocols.kafka.routes import KafkaParts, KafkaRoute
 from node.protocols.kafka.scram_admin import ScramRequests
 from node.protocols.kafka.topic_admin import TopicRequests
+from node.protocols.kafka.transaction_admin import KafkaTransactionAdmin
+from node.protocols.kafka.transactions import KafkaTransactions
 from node.protocols.kafka.versions import Negotiation
 
 RECEIVING_BYTES_MAX = 96 << 20
@@ -38,7 +41,7 @@ class KafkaServer(ProtocolServer):
         parts = KafkaParts(api, config, KafkaBrokers(api, config), self.tasks)
         self.routes: dict[int, KafkaRoute] = {}
         self.modules = [
-            Negotiation(self.routes),
+            Negotiation(self.routes, api),
             MetadataRequests(parts),
             TopicRequests(parts),
             ConfigRequests(parts),
@@ -48,12 +51,15 @@ class KafkaServer(ProtocolServer):
             AclRequests(parts),
             ScramRequests(parts),
             QuotaRequests(parts),
-            KafkaProduce(api.log_writing),
+            KafkaProduce(api),
             KafkaFetch(api.log_reading),
             KafkaLogOffsets(api),
+            KafkaCoordinators(parts),
             KafkaGroupMembers(parts),
             KafkaGroupOffsets(parts),
             KafkaGroupAdmin(parts),
+            KafkaTransactions(parts),
+            KafkaTransactionAdmin(parts),
         ]
         for module in self.modules:
             self.routes.update((route.request.API_KEY, route) for route in module.routes())

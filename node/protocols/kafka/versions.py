@@ -8,15 +8,20 @@ from typing import Any
 from kafka.protocol.metadata import ApiVersionsRequest, ApiVersionsResponse
 from kafka.protocol.sasl import SaslAuthenticateRequest, SaslHandshakeRequest
 
+from node.api.broker import BrokerApi
 from node.protocols.kafka.call import KafkaCall
 from node.protocols.kafka.errors import KafkaCode
 from node.protocols.kafka.routes import KafkaModule, KafkaRoute
+
+# This level makes clients follow KIP-890.
+_TRANSACTION_FEATURE, _TRANSACTION_LEVEL = "transaction.version", 2
 
 
 class Negotiation(KafkaModule):
     """Declares the APIs that a client may use before it has authenticated."""
 
-    def __init__(self, served: Mapping[int, KafkaRoute]) -> None:
+    def __init__(self, served: Mapping[int, KafkaRoute], api: BrokerApi) -> None:
+        self._transactions = api.transactions
         self._served = served
 
     def routes(self) -> Iterable[KafkaRoute]:
@@ -26,7 +31,7 @@ class Negotiation(KafkaModule):
 
     async def _api_versions(self, _call: KafkaCall, request: Any) -> Any:
         # A newer client always begins with a version that is refused, so that is not counted.
-        return ApiVersionsResponse(
+        response = ApiVersionsResponse(
             error_code=KafkaCode.UNSUPPORTED_VERSION if request is None else KafkaCode.NONE,
             api_keys=[
                 ApiVersionsResponse.ApiVersion(
@@ -35,6 +40,19 @@ class Negotiation(KafkaModule):
                 for key, route in sorted(self._served.items())
             ],
         )
+        # The versions above do not depend on this, so that all nodes report the same ones.
+        if self._transactions.is_available:
+            name, level = _TRANSACTION_FEATURE, _TRANSACTION_LEVEL
+            response.supported_features = [
+                response.SupportedFeatureKey(name=name, min_version=level, max_version=level)
+            ]
+            response.finalized_features = [
+                response.FinalizedFeatureKey(
+                    name=name, min_version_level=level, max_version_level=level
+                )
+            ]
+            response.finalized_features_epoch = 1
+        return response
 
 
 async def _served_by_login(_call: KafkaCall, _request: Any) -> None:

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
-	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
@@ -131,10 +130,18 @@ func TestTwoMembersShareThePartitions(t *testing.T) {
 	}
 }
 
-func TestTransactionsAreRefused(t *testing.T) {
-	_, topic, _ := begin(t, 1)
-	err := connect(t, kgo.TransactionalID(topic)).BeginTransaction()
-	if !errors.Is(err, kerr.TransactionalIDAuthorizationFailed) {
-		t.Fatalf("BeginTransaction returned %v", err)
+func TestOnlyCommittedRecordsAreRead(t *testing.T) {
+	ctx, topic, _ := begin(t, 1)
+	producer := connect(t, kgo.TransactionalID(topic))
+	for _, end := range []kgo.TransactionEndTry{kgo.TryAbort, kgo.TryCommit} {
+		check(t, producer.BeginTransaction())
+		produce(ctx, t, producer, topic, 3)
+		check(t, producer.EndTransaction(ctx, end))
+	}
+	consumer := connect(t, kgo.ConsumeTopics(topic), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
+	fetches := consumer.PollFetches(ctx)
+	check(t, fetches.Err())
+	if first := fetches.Records()[0].Offset; first != 3 {
+		t.Fatalf("the first record has offset %d", first)
 	}
 }

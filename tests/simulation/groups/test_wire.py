@@ -147,13 +147,13 @@ def test_a_restarted_static_leader_does_not_assign_again():
     simulate(scenario)
 
 
-def test_other_nodes_and_other_coordinators_are_refused():
+def test_other_nodes_and_unknown_kinds_of_coordinators_are_refused():
     async def scenario(cluster):
         client = cluster.connect(coordinator_of(cluster) % 3 + 1)
         for version in (0, 9):
             assert (await client.call(join_request(), version)).error_code == 16
         assert (await client.call(ListGroupsRequest(), 4)).groups == []
-        for key_type, code in ((1, 53), (2, 42)):
+        for key_type, code in ((1, 0), (2, 42)):
             find = FindCoordinatorRequest(key_type=key_type, coordinator_keys=["x"])
             assert (await client.call(find, 6)).coordinators[0].error_code == code
 

@@ -183,7 +183,7 @@ BAD_INPUT = {
     "huge size": b"GET / HTTP/1.1\r\n\r\n",
     "short header": struct.pack(">ih", 2, METADATA),
     "unknown API": frame(999, 0),
-    "transaction API": frame(24, 0),
+    "share group API": frame(76, 0),
     "unknown version": frame(METADATA, 99),
     "lying count": frame(METADATA, 1, struct.pack(">i", 2**31 - 1)),
     "negative count": frame(METADATA, 1, struct.pack(">i", -2)),
@@ -246,7 +246,7 @@ async def test_a_newer_client_is_told_the_versions_in_the_oldest_format(cluster,
     assert struct.unpack_from(">ihi", answer) == (7, 35, len(cluster.nodes[1].kafka.routes))
     keys = {api.api_key for api in (await client.call(ApiVersionsRequest(), 4)).api_keys}
     assert CreateTopicsRequest.API_KEY in keys
-    assert keys.isdisjoint({24, 25, 26, 28, 68, 76, 78})  # Transactions and newer kinds of groups.
+    assert keys.isdisjoint({68, 76, 78})  # Newer kinds of groups.
 
 
 @one_node

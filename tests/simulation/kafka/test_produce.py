@@ -4,9 +4,7 @@ import asyncio
 
 import pytest
 from kafka.protocol.admin import DeleteTopicsRequest
-from kafka.protocol.producer import InitProducerIdRequest
 
-from node.protocols.kafka.errors import KafkaCode
 from tests.simulation.kafka.harness import simulate
 from tests.simulation.kafka.records import (
     TOPIC,
@@ -96,8 +94,6 @@ def test_refusals():
         assert await produce(client, batch_of(b"v")) == "INVALID_RECORD"
         foreign = batch_of(b"v", key=b"k", producer=(await new_producer(client) + 1, 0, 0))
         assert await produce(client, foreign) == "UNKNOWN_PRODUCER_ID"
-        response = await client.call(InitProducerIdRequest(transactional_id="t"), 4)
-        assert response.error_code == KafkaCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
         await produce(client, batch_of(b"v"), acks=0)
         await cluster.until(lambda: client.is_closed, "a closed connection")
 

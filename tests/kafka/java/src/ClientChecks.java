@@ -5,6 +5,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Set;
 import java.util.function.BooleanSupplier;
 import org.apache.kafka.clients.admin.Admin;
 import org.apache.kafka.clients.admin.NewTopic;
@@ -12,6 +13,7 @@ import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.clients.consumer.CooperativeStickyAssignor;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.consumer.KafkaShareConsumer;
+import org.apache.kafka.clients.consumer.OffsetAndMetadata;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.TopicPartition;
@@ -104,8 +106,32 @@ public final class ClientChecks {
   }
 
   private void transactions() {
-    try (var producer = producer(Map.of("transactional.id", name))) {
+    var partition = new TopicPartition(name, 0);
+    try (var producer = producer(Map.of("transactional.id", name));
+        var consumer = consumer(Map.of("isolation.level", "read_committed"))) {
+      consumer.assign(List.of(partition));
       producer.initTransactions();
+      for (long offset = 0; offset < 3; offset++) {
+        producer.beginTransaction();
+        producer.send(new ProducerRecord<>(name, 0, null, "value" + offset));
+        producer.sendOffsetsToTransaction(
+            Map.of(partition, new OffsetAndMetadata(offset)), consumer.groupMetadata());
+        producer.flush();
+        if (offset == 1) {
+          producer.commitTransaction();
+        } else {
+          producer.abortTransaction();
+        }
+      }
+      expect(1L, consumer.committed(Set.of(partition)).get(partition).offset());
+      var values = new ArrayList<String>();
+      consumer.seek(partition, 0);
+      await(
+          () -> {
+            consumer.poll(POLL).forEach(record -> values.add(record.value()));
+            return consumer.position(partition) == 3;
+          });
+      expect(List.of("value1"), values);
     }
   }
 

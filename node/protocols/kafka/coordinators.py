@@ -1,0 +1,83 @@
+"""Serves FindCoordinator, for consumer groups and for transactional ids."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+
+from kafka.protocol.metadata.find_coordinator import FindCoordinatorRequest, FindCoordinatorResponse
+
+from node.protocols.kafka.brokers import BrokerAddress
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode
+from node.protocols.kafka.group_errors import FAILURES, group_code
+from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.transaction_errors import transaction_code
+from node.rpc.errors import RequestRefused
+
+_GROUP_KEY, _TRANSACTION_KEY = 0, 1
+_FIRST_BATCHED_VERSION = 4
+_TIMEOUT_MS = 5_000
+
+
+class KafkaCoordinators(KafkaModule):
+    """Directs clients to the node that serves a group or a transactional id."""
+
+    def __init__(self, parts: KafkaParts) -> None:
+        self._groups = parts.api.groups
+        self._transactions = parts.api.transactions.fenced
+        self._brokers = parts.brokers
+        self._node_id = parts.config.node_id
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        yield KafkaRoute(FindCoordinatorRequest, 0, 6, self._find)
+
+    async def _find(self, call: KafkaCall, request: Any) -> Any:
+        is_batched = call.version >= _FIRST_BATCHED_VERSION
+        keys = request.coordinator_keys if is_batched else [request.key]
+        if request.key_type == _TRANSACTION_KEY:
+            call.limit_time(_TIMEOUT_MS)
+            found = [await self._of_transactions(call, key) for key in keys]
+        elif request.key_type == _GROUP_KEY:
+            found = [await self._of_groups(call)] * len(keys)
+        else:
+            code = call.fail(KafkaCode.INVALID_REQUEST)
+            found = [_failed(code, "only groups and transactions have a coordinator")] * len(keys)
+        if not is_batched:
+            return FindCoordinatorResponse(**found[0])
+        entry = FindCoordinatorResponse.Coordinator
+        return FindCoordinatorResponse(
+            coordinators=[entry(key=key, **fields) for key, fields in zip(keys, found, strict=True)]
+        )
+
+    async def _of_groups(self, call: KafkaCall) -> dict[str, Any]:
+        try:
+            node_id = await self._groups.find_coordinator(call.context)
+        except FAILURES as why:
+            return _failed(group_code(call, why), str(why))
+        if (broker := self._brokers.live().get(node_id)) is None:
+            code = call.fail(KafkaCode.COORDINATOR_NOT_AVAILABLE)
+            return _failed(code, f"node {node_id} coordinates, but has no Kafka port")
+        return _found(broker)
+
+    async def _of_transactions(self, call: KafkaCall, key: str) -> dict[str, Any]:
+        """Every node forwards to the coordinator, so naming its node only saves a hop."""
+        await asyncio.sleep(0)
+        try:
+            await self._transactions.check_available(call.context)
+            node_id = self._transactions.coordinator_node(key, call.context)
+        except RequestRefused as refused:
+            code = call.fail(transaction_code(refused, knows_fenced=False))
+            return _failed(code, refused.error.message)
+        brokers = self._brokers.live()
+        return _found(brokers.get(node_id) or brokers[self._node_id])
+
+
+def _found(broker: BrokerAddress) -> dict[str, Any]:
+    address = {"node_id": broker.node_id, "host": broker.host, "port": broker.port}
+    return {"error_code": 0, "error_message": None, **address}
+
+
+def _failed(code: KafkaCode, message: str) -> dict[str, Any]:
+    return {"error_code": code, "error_message": message, "node_id": -1, "host": "", "port": -1}

@@ -1,0 +1,178 @@
+"""Serves the requests with which a producer runs its transactions.
+
+Older clients name each partition with AddPartitionsToTxn or AddOffsetsToTxn before they use it.
+Under KIP-890, Produce and TxnOffsetCommit do that themselves, and every EndTxn raises the epoch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any
+
+from kafka.protocol.producer import transaction as wire
+
+from node.api.fenced_transactions import ProducerEpoch
+from node.protocols.kafka.call import KafkaCall
+from node.protocols.kafka.errors import KafkaCode, code_of
+from node.protocols.kafka.names import topic_name
+from node.protocols.kafka.routes import KafkaModule, KafkaParts, KafkaRoute
+from node.protocols.kafka.transaction_errors import transaction_code
+from node.rpc.errors import RequestRefused, bad_request
+
+_FIRST_FENCED_VERSION, _FIRST_FENCED_INIT_VERSION, _FIRST_BUMPING_VERSION = 2, 4, 5
+_STEP_MS = 10_000
+_PARTITIONS_PER_TURN = 100
+_AddedTopic = wire.AddPartitionsToTxnResponse.AddPartitionsToTxnTopicResult
+
+
+class KafkaTransactions(KafkaModule):
+    """Works on every node, because the broker forwards each call to its coordinator."""
+
+    def __init__(self, parts: KafkaParts) -> None:
+        self._writing = parts.api.log_writing
+        self._transactions = parts.api.transactions.fenced
+
+    def routes(self) -> Iterable[KafkaRoute]:
+        return (
+            KafkaRoute(wire.InitProducerIdRequest, 0, 5, self._init_producer_id),
+            # Later versions are sent only between Kafka's brokers.
+            KafkaRoute(wire.AddPartitionsToTxnRequest, 0, 3, self._add_partitions),
+            KafkaRoute(wire.AddOffsetsToTxnRequest, 0, 4, self._add_offsets),
+            KafkaRoute(wire.EndTxnRequest, 0, 5, self._end),
+        )
+
+    async def _init_producer_id(self, call: KafkaCall, request: Any) -> Any:
+        response = wire.InitProducerIdResponse
+        try:
+            if request.transactional_id is None:
+                token = await self._writing.open_producer(call.context)
+                return response(error_code=0, producer_id=token, producer_epoch=0)
+            if (request.producer_id < 0) != (request.producer_epoch < 0):
+                raise bad_request("producer_epoch", "must be given together with the producer id")
+            producer = await self._transactions.open(
+                request.transactional_id,
+                request.transaction_timeout_ms,
+                producer_of(request) if request.producer_id >= 0 else None,
+                call.context,
+            )
+        except RequestRefused as refused:
+            if request.transactional_id is None:
+                code = _idempotent_code(refused)
+            else:
+                knows_fenced = call.version >= _FIRST_FENCED_INIT_VERSION
+                code = transaction_code(refused, knows_fenced=knows_fenced)
+            return response(error_code=call.fail(code), producer_id=-1, producer_epoch=-1)
+        return response(
+            error_code=0, producer_id=producer.producer_id, producer_epoch=producer.epoch
+        )
+
+    async def _add_partitions(self, call: KafkaCall, request: Any) -> Any:
+        """Adds all partitions or none."""
+        producer = _producer(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch)
+        topics = request.v3_and_below_topics
+        codes, names = await self._check_partitions(call, topics)
+        others = KafkaCode.OPERATION_NOT_ATTEMPTED
+        if not codes:
+            others = await self._enlist(
+                call, request.v3_and_below_transactional_id, producer, names
+            )
+        results = [
+            _AddedTopic(
+                name=topic.name,
+                results_by_partition=[
+                    _AddedTopic.AddPartitionsToTxnPartitionResult(
+                        partition_index=n, partition_error_code=codes.get((topic.name, n), others)
+                    )
+                    for n in topic.partitions
+                ],
+            )
+            for topic in topics
+        ]
+        return wire.AddPartitionsToTxnResponse(results_by_topic_v3_and_below=results)
+
+    async def _check_partitions(
+        self, call: KafkaCall, topics: Any
+    ) -> tuple[dict[tuple[str, int], KafkaCode], list[tuple[str, int]]]:
+        """Returns the errors by Kafka's names, and the other partitions by their full names."""
+        codes, names = {}, []
+        call.limit_time(_STEP_MS)
+        for topic in topics:
+            refusal: KafkaCode | None = None
+            for number, partition in enumerate(sorted(set(topic.partitions)), 1):
+                if number % _PARTITIONS_PER_TURN == 0:
+                    await asyncio.sleep(0)
+                try:
+                    # After one refusal, the rest would each wait for the controller.
+                    if refusal is None:
+                        name = topic_name(topic.name)
+                        await self._writing.target(name, partition, call.context)
+                        names.append((name, partition))
+                except RequestRefused as refused:
+                    refusal = call.fail(_partition_code(refused))
+                if refusal is not None:
+                    codes[topic.name, partition] = refusal
+            await asyncio.sleep(0)
+        return codes, names
+
+    async def _add_offsets(self, call: KafkaCall, request: Any) -> Any:
+        """Only begins the transaction. TxnOffsetCommit names the partitions that take part."""
+        code = await self._enlist(call, request.transactional_id, producer_of(request), [])
+        return wire.AddOffsetsToTxnResponse(error_code=code)
+
+    async def _enlist(
+        self,
+        call: KafkaCall,
+        transactional_id: str,
+        producer: ProducerEpoch,
+        names: list[tuple[str, int]],
+    ) -> KafkaCode:
+        try:
+            await self._transactions.join(transactional_id, producer, names, call.context)
+        except RequestRefused as refused:
+            return _failure(call, refused)
+        return KafkaCode.NONE
+
+    async def _end(self, call: KafkaCall, request: Any) -> Any:
+        try:
+            producer = await self._transactions.end(
+                request.transactional_id,
+                producer_of(request),
+                call.context,
+                commit=request.committed,
+                raises_epoch=call.version >= _FIRST_BUMPING_VERSION,
+            )
+        except RequestRefused as refused:
+            code = _failure(call, refused)
+            return wire.EndTxnResponse(error_code=code, producer_id=-1, producer_epoch=-1)
+        return wire.EndTxnResponse(
+            error_code=0, producer_id=producer.producer_id, producer_epoch=producer.epoch
+        )
+
+
+def producer_of(request: Any) -> ProducerEpoch:
+    return _producer(request.producer_id, request.producer_epoch)
+
+
+def _producer(producer_id: int, epoch: int) -> ProducerEpoch:
+    """No transactional id has the producer id 0, so that stands for negative numbers."""
+    is_valid = min(producer_id, epoch) >= 0
+    return ProducerEpoch(producer_id, epoch) if is_valid else ProducerEpoch(0, 0)
+
+
+def _failure(call: KafkaCall, refused: RequestRefused) -> KafkaCode:
+    return call.fail(transaction_code(refused, knows_fenced=call.version >= _FIRST_FENCED_VERSION))
+
+
+def _partition_code(refused: RequestRefused) -> KafkaCode:
+    if refused.reason == "BAD_NAME":
+        return KafkaCode.UNKNOWN_TOPIC_OR_PARTITION
+    code = code_of(refused)
+    is_final = code in (KafkaCode.UNKNOWN_TOPIC_OR_PARTITION, KafkaCode.TOPIC_AUTHORIZATION_FAILED)
+    return code if is_final else KafkaCode.COORDINATOR_NOT_AVAILABLE
+
+
+def _idempotent_code(refused: RequestRefused) -> KafkaCode:
+    if refused.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
+        return KafkaCode.CLUSTER_AUTHORIZATION_FAILED
+    return KafkaCode.COORDINATOR_LOAD_IN_PROGRESS if refused.error.retriable else code_of(refused)
