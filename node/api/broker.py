@@ -82,7 +82,7 @@ class BrokerApi:
         self._consume = consume
         self._admission = admission
         self._quotas = admission.quotas
-        self._wall_ms = wall_ms
+        self.wall_ms = wall_ms
         self.admin = AdminApi(admin, admission, connections)
         self.security = SecurityApi(security, admission)
         self.backup = backup
@@ -206,7 +206,7 @@ class BrokerApi:
 
     def _heartbeat(self) -> wire.Heartbeat:
         """Returns what a paused stream sends, so that its client does not take it for dead."""
-        return wire.Heartbeat(sent_at_ms=self._wall_ms())
+        return wire.Heartbeat(sent_at_ms=self.wall_ms())
 
 
 def _send_counted(

@@ -22,6 +22,17 @@ build/classes/ToolRunner.class: build/jars/.copied $(JAVA_SOURCES)
 	rm -rf $(@D)
 	javac -J-XX:TieredStopAtLevel=1 --release 17 -proc:none -Xlint:all,-path -Werror -cp 'build/jars/*' -d $(@D) $(JAVA_SOURCES)
 
+# The exhaustive tests build these themselves: build/streams/classes and build/flink/classes.
+.PRECIOUS: build/%/jars/.copied
+build/%/jars/.copied: java/%.xml
+	rm -rf $(@D)
+	mvn --batch-mode --quiet --file $< dependency:copy-dependencies -DoutputDirectory=$(CURDIR)/$(@D)
+	touch $@
+
+build/%/classes: build/%/jars/.copied $(wildcard java/src/*/*.java)
+	rm -rf $@
+	javac -J-XX:TieredStopAtLevel=1 --release 17 -proc:none -cp 'build/$*/jars/*' -d $@ java/src/$*/*.java
+
 lint:
 	@unformatted=$$(gofmt -l go) && test -z "$$unformatted" || { echo "run make format: $$unformatted"; exit 1; }
 	cd go && go vet ./... && go tool -modfile=../../../clients/go/tools.mod staticcheck ./... && go mod tidy -diff

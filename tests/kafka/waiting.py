@@ -9,9 +9,13 @@ from typing import Any
 PATIENCE_S = 45
 
 
-def until(read: Callable[[], Any], is_ready: Callable[[Any], object] = bool) -> Any:
+def until(
+    read: Callable[[], Any],
+    is_ready: Callable[[Any], object] = bool,
+    patience_s: float = PATIENCE_S,
+) -> Any:
     """Returns the first result of `read` that is ready."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + patience_s
     while not is_ready(found := read()):
         assert time.monotonic() < deadline, f"still {found!r}"
         time.sleep(0.02)
