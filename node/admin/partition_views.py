@@ -6,11 +6,13 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+from itertools import islice
 
 from cluster.api import Cluster, Group
 from node.metadata.partition_router import PartitionRouter, propose
 from node.metadata.workers import worker_of
 from node.partition.commands import Trim, Trimmed
+from node.partition.coordinator.rows import transaction_id
 from node.partition.machine import PartitionMachine
 from node.read.offsets import out_of_range
 from node.records.batches import cut
@@ -23,6 +25,7 @@ from quorumq.v1 import records_pb2
 
 _EVER_MS = 2**63  # after any log time
 _BUCKETS_AT_ONCE = 16
+_TRANSACTIONS_SHOWN = 20
 
 
 class PartitionViews:
@@ -73,6 +76,9 @@ class PartitionViews:
             dedup_count=machine.dedup.count,
             dedup_span_ms=0 if oldest_id_ms is None else store.stamp().log_time_ms - oldest_id_ms,
             last_append_time_ms=_last_append_time_ms(store),
+            stable_offset=machine.stable_offset,
+            open_transaction_count=len(machine.transactions.open),
+            open_transactions=_open_transactions(store),
         )
 
     def _replicas(self, group: Group) -> list[pb.ReplicaInfo]:
@@ -193,6 +199,17 @@ def _removal(machine: PartitionMachine) -> str:
         "removed by compaction": machine.compaction_serial,
     }
     return " or ".join(text for text, count in causes.items() if count)
+
+
+def _open_transactions(store: PartitionStore) -> list[pb.PartitionTransaction]:
+    return [
+        pb.PartitionTransaction(
+            transaction_id=transaction_id(one.ref.producer_id, one.ref.number),
+            first_offset=one.first_offset,
+            age_ms=store.stamp().log_time_ms - one.opened_log_ms,
+        )
+        for one in islice(store.machine.transactions.open.values(), _TRANSACTIONS_SHOWN)
+    ]
 
 
 def _last_append_time_ms(store: PartitionStore) -> int:

@@ -136,6 +136,11 @@ async def test_operators_see_transactions_but_clients_never_see_the_coordinators
     assert page.transactions[0].state == pb.TRANSACTION_STATE_EMPTY
     (participant,) = (await client.describe(transaction_id=named.transaction_id)).participants
     assert (participant.topic, participant.partition) == ("default/a", 1)
+    view = await client.api.admin.describe_topic(admin.DescribeTopicRequest(name="a"), ANYONE)
+    held = view.partitions[1]
+    assert (held.stable_offset, held.latest_offset, held.open_transaction_count) == (0, 1, 1)
+    assert held.open_transactions[0].transaction_id == named.transaction_id
+    assert held.open_transactions[0].age_ms >= 5_000
     with refused("TRANSACTION_NOT_FOUND"):
         await client.describe(transactional_id="w")
     topics = await client.api.admin.list_topics(admin.ListTopicsRequest(), ANYONE)
