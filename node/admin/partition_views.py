@@ -167,24 +167,33 @@ class PartitionViews:
             ids += [i for i in producers.idle_in(bucket, _EVER_MS) if i > after]
             if bucket % _BUCKETS_AT_ONCE == 0:
                 await asyncio.sleep(0)  # there may be 100,000
+        # The next transaction can open before the last has ended here, so the oldest must win.
+        transactions = reversed(local.store.machine.transactions.open.values())
+        oldest = {one.ref.producer_id: one for one in transactions}
+        ids += [i for i in oldest if i > after and producers.get(i) is None]
         chosen = heapq.nsmallest(request.page_size, ids)
         response = pb.ListProducersResponse()
         if len(ids) > len(chosen):
             response.next_page_token = str(chosen[-1])
         for producer_id in chosen:
-            known = producers.get(producer_id)
-            if known is None:
+            known, transaction = producers.get(producer_id), oldest.get(producer_id)
+            if known is None and transaction is None:
                 continue  # expired meanwhile
-            stored = known.last_offset >= 0
-            response.producers.add(
-                partition=local.partition,
-                producer_id=producer_id,
-                name=self._name(producer_id),
-                epoch=known.epoch,
-                last_sequence=known.next_sequence - 1 if stored else None,
-                last_offset=known.last_offset if stored else None,
-                idle_ms=max(0, now_ms - known.log_time_ms),
+            info = response.producers.add(
+                partition=local.partition, producer_id=producer_id, name=self._name(producer_id)
             )
+            if transaction is not None:
+                info.transaction_id = transaction_id(producer_id, transaction.ref.number)
+                info.idle_ms = max(0, now_ms - transaction.opened_log_ms)
+                if transaction.first_offset is not None:
+                    info.transaction_first_offset = transaction.first_offset
+            if known is not None:
+                info.epoch, info.idle_ms = known.epoch, max(0, now_ms - known.log_time_ms)
+                if known.last_offset >= 0:
+                    info.last_sequence, info.last_offset = (
+                        known.next_sequence - 1,
+                        known.last_offset,
+                    )
         return response
 
     def _name(self, producer_id: int) -> str:
