@@ -17,8 +17,6 @@ from tests.simulation.whole.features.redrives import redrive_all
 from tests.simulation.whole.ledger import now
 from tests.simulation.whole.world import World
 
-_KEEPS_TRANSACTIONS_WHOLE = False  # Backups capture the partitions at different moments.
-
 
 async def operate(world, random):
     if random.random() < 0.3:
@@ -71,18 +69,13 @@ async def _restore(world, random, folder, backup, ledger):
                 if queue.role == "dead" and random.random() < 0.3:
                     await redrive_all(restored, random, queue)
             state = await audit.drain(restored)
-            for check in world.after_restore * _KEEPS_TRANSACTIONS_WHOLE:
+            for check in world.after_restore:
                 await check(restored)
     finally:
         await cluster.close()
 
     async def judge():
         """The origin's later deliveries show which records were ready during the backup."""
-        if not _KEEPS_TRANSACTIONS_WHOLE and any(
-            one.commit_sent_at < ledger.known_until and one.committed_at > ledger.complete_until
-            for one in ledger.transactions
-        ):
-            return
         audit.judge(restored, state)
         when = f"backup from {ledger.complete_until:.3f} to {ledger.known_until:.3f}"
         world.facts.update({f"restored: {name}": n for name, n in restored.facts.items()})
