@@ -8,7 +8,7 @@ import time
 
 import pika
 import pytest
-from pika.exceptions import NackError, UnroutableError
+from pika.exceptions import ChannelClosedByBroker, NackError, UnroutableError
 
 from tests.amqp.inbox import PikaInbox
 from tests.kafka.waiting import until
@@ -152,3 +152,32 @@ def test_properties_and_body_come_back_byte_for_byte(channels, name, exclusive, 
     assert receiver.basic_get(name, auto_ack=True)[2] == body
     assert PikaInbox(receiver, name).bodies(1) == [b""]
     assert received == [sent, sent]
+
+
+def test_a_transaction_commits_whole_or_not_at_all(channels, name) -> None:
+    sender, jobs, results = channels[0], f"{name}-jobs", f"{name}-results"
+    sender.queue_declare(jobs)
+    sender.queue_declare(results, arguments={"x-max-length": 1, "x-overflow": "reject-publish"})
+    sender.queue_declare(name)
+    sender.confirm_delivery()
+    for body in "ab":
+        sender.basic_publish("", jobs, body)
+    worker = channels[1]
+    worker.tx_select()
+
+    def forward() -> None:
+        method, _, body = worker.basic_get(jobs)
+        for queue in (name, results):
+            worker.basic_publish("", queue, body)
+        worker.basic_ack(method.delivery_tag)
+        worker.tx_commit()
+
+    forward()
+    with pytest.raises(ChannelClosedByBroker, match="tx aborted: "):
+        forward()
+
+    def counts() -> list[int]:
+        declared = (sender.queue_declare(one, passive=True) for one in (jobs, results, name))
+        return [one.method.message_count for one in declared]
+
+    until(lambda: counts() == [1, 1, 1])

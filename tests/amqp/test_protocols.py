@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pika
+import pytest
 
 from tests.amqp.inbox import PikaInbox
 from tests.client_harness.examples import run_example
@@ -51,9 +52,10 @@ def test_an_sqs_client_shares_a_queue(cluster, channels, name) -> None:
     until(lambda: nodes.counts(sqs, url) == (0, 0, 0))
 
 
-async def test_the_example_prints_the_documented_output(cluster) -> None:
+@pytest.mark.parametrize("number", [0, 1])
+async def test_an_example_prints_the_documented_output(cluster, number: int) -> None:
     page = (ROOT / "docs/protocols/amqp.md").read_text(encoding="utf-8")
-    ((source, expected),) = re.findall(r"```python\n([^`]*)```\n\n```text\n([^`]*)```", page)
+    source, expected = re.findall(r"```python\n([^`]*)```\n\n```text\n([^`]*)```", page)[number]
     assert "127.0.0.1:5672" in source
     source = source.replace("127.0.0.1:5672", cluster.nodes[1].amqp_endpoint)
     assert await run_example(source, {}) == expected

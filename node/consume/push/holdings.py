@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import groupby
 from operator import itemgetter
@@ -24,6 +24,8 @@ _ACTIONS: dict[Disposition | None, dict[str, Any]] = {
     Disposition.REJECT: {"dead_letter": pb.DeadLetter(reason="rejected")},
     None: {"release": pb.Release(undelivered=True)},
 }
+
+UnsentSettlement = tuple[int, Disposition | None, int]  # lease, action, offset
 
 
 @dataclass(slots=True, eq=False)
@@ -47,7 +49,7 @@ class PartitionHoldings:
         self.is_void = False  # The session has ended.
         self.delivered = self.queued = self.confirmed = 0
         self.returned_until = 0  # what `queued` was when a record last returned to the queue
-        self.unsent: deque[tuple[int, Disposition | None, int]] = deque()  # lease, action, offset
+        self.unsent: deque[UnsentSettlement] = deque()
         self.in_flight: pb.Settle | None = None
         self._in_flight_records = 0
         # While the partition is paused, this is the number of ticks that it has waited.
@@ -82,18 +84,23 @@ class PartitionHoldings:
     def next_settle(self) -> pb.Settle:
         """Moves unsent settlements into `in_flight`. The id of a Settle is its partition."""
         count = self._in_flight_records = min(len(self.unsent), SETTLEMENTS_MAX)
-        by_lease: dict[tuple[int, Disposition | None], list[int]] = {}
-        taken = [self.unsent.popleft() for _ in range(count)]
-        for key, entries in groupby(taken, itemgetter(0, 1)):
-            by_lease.setdefault(key, []).extend(map(itemgetter(2), entries))
         settle = self.in_flight = pb.Settle(settle_id=self.partition)
+        self.add_settlements(settle, [self.unsent.popleft() for _ in range(count)])
+        return settle
+
+    def add_settlements(
+        self, request: pb.Settle | pb.AckRequest, entries: Iterable[UnsentSettlement]
+    ) -> None:
+        """Adds one settlement for each lease and action to the request."""
+        by_lease: dict[tuple[int, Disposition | None], list[int]] = {}
+        for key, same in groupby(entries, itemgetter(0, 1)):
+            by_lease.setdefault(key, []).extend(map(itemgetter(2), same))
         for (lease_id, action), offsets in by_lease.items():
-            added = settle.settlements.add(
+            added = request.settlements.add(
                 partition=self.partition, lease_id=lease_id, **_ACTIONS[action]
             )
             for first, last in _runs(sorted(offsets)):
                 added.ranges.add(first=first, last=last)
-        return settle
 
     def confirm(self) -> None:
         self.in_flight = None

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
+from node.consume.push.holdings import PartitionHoldings, UnsentSettlement
 from node.consume.push.roster import ConsumerRoster
 from node.consume.push.shared_session import BUFFER_BYTES_MAX, SharedSession
 from node.consume.push.source import Disposition, PushReceiver, SourcedMessage
@@ -23,6 +24,7 @@ from node.consume.queue.scheduling.lease_ahead import (
 from node.metadata.topics.subscription_settings import QueueSettings
 from node.rpc.call import HOLD_S
 from node.rpc.errors import RequestRefused
+from quorumq.v1.messaging_pb2 import AckRequest
 
 # These bound what is requested at a time for one consumer, and for all of them.
 _CONSUMER_RECORDS_MAX, _CONSUMER_BYTES_MAX, _DEMAND_RECORDS_MAX = 1_000, 1 << 20, 4_000
@@ -36,11 +38,12 @@ class ReplicatedSource:
     """Implements `MessageSource` on a shared session, which its owner opens and replaces.
 
     Calls only record what has happened. One `_turn` per iteration of the event loop then delivers,
-    adjusts the window and sends settlements.
+    adjusts the window and sends settlements. `names` is a request that only names the queue.
     """
 
     def __init__(
         self,
+        names: AckRequest,
         settings: Callable[[], QueueSettings | None],
         count_ready: Callable[[], Awaitable[int]],
         wall_ms: Callable[[], int],
@@ -51,6 +54,7 @@ class ReplicatedSource:
         self.failure: RequestRefused | None = None
         self.uses = 0  # The owner compares this to find out whether the source is idle.
         self.settings = settings
+        self._names = names
         self._wall_ms = wall_ms
         self._count_ready = count_ready
         self._priority = priority
@@ -110,7 +114,10 @@ class ReplicatedSource:
     def settle(self, receipts: Sequence[Any], disposition: Disposition) -> None:
         if (shared := self._shared) is None:
             return
-        shared.settle(receipts, disposition)
+        if disposition is Disposition.COMMITTED:
+            shared.forget(receipts)
+        else:
+            shared.settle(receipts, disposition)
         if disposition is Disposition.REQUEUE:
             self._give_back(shared)  # These messages come before the buffered ones.
             if self._rotation.is_single_active:
@@ -118,6 +125,33 @@ class ReplicatedSource:
         elif self._rotation:
             self._ahead.acks += len(receipts)
         self.changed()
+
+    @contextmanager
+    def enlist(
+        self, receipts: Sequence[Any], disposition: Disposition
+    ) -> Iterator[AckRequest | None]:
+        if self.settings() is None:
+            yield None  # The queue was deleted, so nobody can receive these messages again.
+            return
+        by_partition: dict[PartitionHoldings, list[UnsentSettlement]] = {}
+        for lease, offset in receipts:
+            by_partition.setdefault(lease.holdings, []).append(
+                (lease.lease_id, disposition, offset)
+            )
+        if (shared := self._shared) is None or any(one.is_void for one in by_partition):
+            text = "a message has returned to its queue, because this node lost its session there"
+            raise RequestRefused("LEASE_LOST", text)
+        request = AckRequest()
+        request.CopyFrom(self._names)
+        for holdings, entries in by_partition.items():
+            holdings.add_settlements(request, entries)
+        shared.enlisted += len(receipts)
+        self.changed()
+        try:
+            yield request
+        finally:
+            shared.enlisted -= len(receipts)
+            self.changed()
 
     async def flush(self) -> None:
         if self._is_polled and self._shared is not None and not self._rotation:

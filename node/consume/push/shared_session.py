@@ -50,6 +50,7 @@ class SharedSession:
         self.buffered_bytes = 0
         self.record_bytes = 0  # the recent average size of a record
         self.delivered = 0  # and not settled yet
+        self.enlisted = 0  # those of them that a transaction is settling
         self.unsent = 0  # settlements
         self.waits_until_ms = math.inf  # the wall time at which the buffer must be given back
         self.paused: dict[int, PartitionHoldings] = {}
@@ -101,6 +102,13 @@ class SharedSession:
                     holdings.returned_until = holdings.queued
                     self._pause(holdings)
 
+    def forget(self, receipts: Sequence[Any]) -> None:
+        """Stops counting records that a transaction has settled."""
+        for lease, _ in receipts:
+            if not lease.holdings.is_void:
+                lease.holdings.delivered -= 1
+                self.delivered -= 1
+
     def give_back(self) -> None:
         """Returns the buffered records, and recalls credit that no consumer has room for."""
         for partition in self.session.partitions if self._may_have_surplus else ():
@@ -129,8 +137,11 @@ class SharedSession:
             holdings.is_returning = True
 
     def request(self, records: int) -> None:
-        """Sets how many records are wanted besides those that consumers hold."""
-        window = min(self.delivered + records, LEASED_RECORDS_MAX)
+        """Sets how many records are wanted besides those that consumers hold.
+
+        A leader frees the credit of enlisted records before their consumer has room for more.
+        """
+        window = min(max(0, self.delivered - self.enlisted) + records, LEASED_RECORDS_MAX)
         if window != self._window:
             self._may_have_surplus |= window < self._window
             self._window = window

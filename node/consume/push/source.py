@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
 from node.rpc.errors import RequestRefused
+from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.records_pb2 import Record
 
 
@@ -25,6 +27,7 @@ class Disposition(Enum):
     ACKNOWLEDGE = auto()
     REQUEUE = auto()  # It returns to its former place, and counts as delivered.
     REJECT = auto()  # It is dead-lettered or dropped.
+    COMMITTED = auto()  # A transaction has settled it; see `MessageSource.enlist`.
 
 
 class ConsumerConflict(RequestRefused):
@@ -70,6 +73,16 @@ class MessageSource(Protocol):
 
     def settle(self, receipts: Sequence[Any], disposition: Disposition) -> None:
         """Settles messages in the background. It does nothing if the queue is gone."""
+
+    def enlist(
+        self, receipts: Sequence[Any], disposition: Disposition
+    ) -> AbstractContextManager[AckRequest | None]:
+        """Lends at most SETTLEMENTS_MAX messages to a transaction that is about to commit.
+
+        The context has the request that acknowledges or rejects them, or None if the queue is in
+        memory or gone. Call `settle` afterwards in any case, with COMMITTED if the request has
+        taken effect. Raises RequestRefused with LEASE_LOST if they have returned to their queue.
+        """
 
     async def flush(self) -> None:
         """Returns when earlier calls of `settle` and `detach` are in effect on all nodes."""

@@ -75,7 +75,15 @@ class ReplicatedSources:
         is_single_active = (now := settings()) is not None and now.single_active_consumer
         priority = 0 if is_single_active else max(0, min(priority, PRIORITY_MAX))
         if (source := self._sources.get(subscription_id, {}).get(priority)) is None:
-            source = ReplicatedSource(settings, count_ready, self._wall_ms, priority=priority)
+            names = pb.AckRequest(
+                topic=queue.topic,
+                topic_id=queue.topic_id,
+                subscription=queue.subscription,
+                subscription_id=subscription_id,
+            )
+            source = ReplicatedSource(
+                names, settings, count_ready, self._wall_ms, priority=priority
+            )
             request = pb.OpenSession(
                 topic=queue.topic,
                 topic_id=queue.topic_id,

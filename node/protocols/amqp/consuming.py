@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any
 
 from cluster.tasks import TaskGroupClosing
@@ -29,6 +29,7 @@ from node.protocols.amqp.queue_lookup import find_queue, owner_of
 from node.protocols.amqp.stalls import watch_for_stall
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import connections_pb2 as pb
+from quorumq.v1.messaging_pb2 import AckRequest
 
 CONSUMERS_MAX = 10_000  # per connection
 _SETTLED_PER_TURN = 5_000
@@ -174,6 +175,34 @@ class ChannelConsuming:
         """Keeps acknowledgements and rejections back until `commit` from now on."""
         if self._held is None:
             self._held = []
+
+    @asynccontextmanager
+    async def committing(self) -> AsyncIterator[list[AckRequest]]:
+        """Yields the held settlements that a broker transaction can include. If the block ends
+        normally, they count as committed, and the others are executed."""
+        groups: dict[tuple[MessageSource, Disposition], TakenDeliveries] = {}
+        for taken, disposition in self._held or ():
+            for one in taken:
+                groups.setdefault((one[1][0].source, disposition), []).append(one)
+        acks: list[AckRequest] = []
+        afterwards: list[tuple[TakenDeliveries, Disposition]] = []
+        with ExitStack() as enlisted:
+            for (source, disposition), taken in groups.items():
+                for first in range(0, len(taken), _SETTLED_PER_TURN):
+                    if first:
+                        await asyncio.sleep(0)
+                    part, request = taken[first : first + _SETTLED_PER_TURN], None
+                    # A lost lease has the effect of a requeue, which therefore cannot fail.
+                    if disposition is not Disposition.REQUEUE:
+                        receipts = [receipt for _, (_, receipt) in part]
+                        request = enlisted.enter_context(source.enlist(receipts, disposition))
+                    afterwards.append((part, Disposition.COMMITTED if request else disposition))
+                    acks += [request] if request else []
+            yield acks
+        if not self._is_closed:
+            # Requeued messages return first, so that later ones cannot take the freed room.
+            self._held = sorted(afterwards, key=lambda one: one[1] is not Disposition.REQUEUE)
+            self.commit()
 
     def commit(self) -> None:
         """Executes what was held back. `settled` waits for the effect."""

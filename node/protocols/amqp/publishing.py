@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from node.api.exchange_publishing import ExchangePublisher, RefusedByAll, Route, RoutedMessage
@@ -15,9 +16,10 @@ from node.protocols.amqp.errors import ReplyCode, not_found, precondition_failed
 from node.protocols.amqp.frames import METHOD_FRAME, content_frames, frame
 from node.protocols.amqp.method_codec import AmqpMethod
 from node.protocols.amqp.parts import AmqpParts, ChannelLink, Waiting
-from node.protocols.amqp.transactions import OpenTransaction, TransactionBudget
+from node.protocols.amqp.transactions import OpenTransaction, TransactionBudget, failed_commit
 from node.rpc.errors import RequestRefused
 from quorumq.v1.connections_pb2 import ChannelInfo
+from quorumq.v1.messaging_pb2 import AckRequest
 from quorumq.v1.records_pb2 import Record
 
 # A channel submits what it has collected at the end of a turn of the event loop, or at these sizes.
@@ -239,24 +241,55 @@ class ChannelPublishing:
         self._channel.send_method(m.TxSelectOk())
 
     async def _commit(self, transaction: OpenTransaction) -> None:
-        """Stores the messages before the acknowledgements, so that a failure loses no input."""
         if self._publisher is not None and transaction.has_messages:
+            await self._wait_for_answers()  # Messages from before tx.select come first.
             await self._room(self._publisher)
         messages, returned = transaction.end()
+        self._client.published += len(messages)
+        if self._api.transactions.is_available:
+            await self._commit_atomically(messages, returned)
+        else:
+            await self._commit_in_parts(messages, returned)
+        self._channel.send_method(m.TxCommitOk())
+
+    async def _commit_atomically(self, messages: list[RoutedMessage], returned: bytes) -> None:
+        consuming = self._channel.consuming
+        try:
+            async with consuming.committing() as acks:
+                if messages or acks:
+                    await self._store_atomically(messages, acks)
+                if returned:
+                    self._channel.send(returned)
+        except RequestRefused as refused:
+            raise failed_commit(refused) from None
+        if (settling := consuming.settled()) is not None:
+            with suppress(RequestRefused):  # It has committed, and the requeues are retried.
+                await settling
+
+    async def _store_atomically(
+        self, messages: list[RoutedMessage], acks: list[AckRequest]
+    ) -> None:
+        new_context = self._channel.connection.new_context
+        if self._publisher is None:
+            self._publisher = await self._api.routing.open_publisher(new_context())
+        if acks or len(messages) > 1 or messages[0].route.extra_copies:
+            transactions = self._api.transactions
+            await transactions.commit_buffered(self._publisher, messages, acks, new_context())
+        elif refusals := _own_refusals(await self._publisher.store(messages)):
+            raise refusals[0]  # A single copy is atomic without a coordinator.
+
+    async def _commit_in_parts(self, messages: list[RoutedMessage], returned: bytes) -> None:
+        """Serves clusters below features.TRANSACTIONS. The messages are stored before the
+        acknowledgements, so that a failure loses no input."""
         if returned:
             self._channel.send(returned)
         if messages:
-            await self._store(messages)
+            assert self._publisher is not None
+            if refusals := _own_refusals(await self._publisher.store(messages)):
+                raise precondition_failed(f"partial tx completion: {refusals[0].error.message}")
         self._channel.consuming.commit()
         if (settling := self._channel.consuming.settled()) is not None:
             await settling
-        self._channel.send_method(m.TxCommitOk())
-
-    async def _store(self, messages: list[RoutedMessage]) -> None:
-        assert self._publisher is not None
-        self._client.published += len(messages)
-        if refusals := _own_refusals(await self._publisher.store(messages)):
-            raise precondition_failed(f"partial tx completion: {refusals[0].error.message}")
 
 
 def _confirmation(refused: RequestRefused | None) -> bool | None:

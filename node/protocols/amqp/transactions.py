@@ -4,11 +4,19 @@ from __future__ import annotations
 
 from node.api.exchange_publishing import RoutedMessage
 from node.protocols.amqp.errors import AmqpError, ReplyCode, precondition_failed
+from node.rpc.errors import RequestRefused
 
 TRANSACTION_BYTES_MAX = 32 << 20
 NODE_TRANSACTION_BYTES_MAX = 64 << 20
 # Each message counts this much more for the objects that track it.
 _OVERHEAD_BYTES = 512
+
+
+def failed_commit(refused: RequestRefused) -> AmqpError:
+    """Returns the channel error for a commit. The manual promises how its text begins."""
+    outcome = "tx aborted" if refused.error.outcome_known else "tx outcome unknown"
+    why = refused.error.message.removeprefix("the transaction was aborted: ")
+    return precondition_failed(f"{outcome}: {why}")
 
 
 class TransactionBudget:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from math import inf
 from typing import Protocol
 
@@ -225,6 +226,12 @@ class InMemoryQueue:
                 self._ready.push(message)
         if disposition is Disposition.REQUEUE:
             self._advance(self._loop.time())
+
+    def enlist(
+        self, receipts: Sequence[HeldMessage], disposition: Disposition
+    ) -> AbstractContextManager[None]:
+        """Takes no part in the transaction, whose caller settles these after the commit."""
+        return nullcontext()
 
     async def flush(self) -> None:
         if self.is_closed and not self.target.is_mailbox:

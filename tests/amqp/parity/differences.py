@@ -135,6 +135,13 @@ DIFFERENCES = {
         ],
         {"1 Basic.Deliver": (_dead_letter("@q0", "other"), _dead_letter("@q0"))},
     ),
+    "a full queue aborts all of it": KnownDifference(
+        [
+            *(declare(max_length=1, overflow="reject-publish"), call(1, "Tx.Select")),
+            *(publish("fits"), publish("refused"), call(1, "Tx.Commit")),
+        ],
+        {"queues": ({"@q0": (1, 0)}, {"@q0": (0, 0)})},
+    ),
     "a queue that was deleted before the commit": KnownDifference(
         [
             *(declare(), call(1, "Tx.Select"), publish(), call(3, "Queue.Delete", queue="@q0")),

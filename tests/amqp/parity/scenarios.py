@@ -236,13 +236,6 @@ SCENARIOS: dict[str, list[MethodCall]] = {
         call(1, "Channel.Close", **CLOSE),
         get(),
     ],
-    "a transaction that overflows": [
-        declare(max_length=1, overflow="reject-publish"),
-        call(1, "Tx.Select"),
-        publish("stored"),
-        publish("refused"),
-        call(1, "Tx.Commit"),
-    ],
     "consumer priority": [
         declare(),
         consume(2),

@@ -26,6 +26,7 @@ from node.partition.commands import (
 )
 from node.partition.prepared_acks import TRANSACTION_ABORTED
 from node.partition.queue_turn import EXPIRE_NOW, GiveUp, QueueAcks, SettlementOutcome
+from tests.tiers import tiered
 from tests.unit.partition.test_properties import Checkpoint
 from tests.unit.partition.test_queues import Partition, assert_replay_is_equal
 
@@ -253,7 +254,7 @@ def test_a_group_s_staged_offset_fences_older_coordinators() -> None:
     assert p.stage(9, mark=GroupMark(4, 4, 9), producer=5) is Reason.OPERATION_CONFLICT
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", tiered(range(20), longer=2))
 def test_every_record_is_settled_or_in_one_row_whatever_happens(seed: int) -> None:
     random, p = Random(seed), Participant()
     p.append(90)

@@ -23,7 +23,7 @@ async def open_channel(world, random):
         client.drop()
 
 
-def _properties(message):
+def properties_of(message):
     delay = {"x-delay": message.delay_ms} if message.delay_ms else {}
     values = {
         BasicProperty.HEADERS: encode_fields({"x-key": message.key.decode(), **delay}),
@@ -41,7 +41,7 @@ async def produce(world, random, route):
             count, delays = 0, ["delay_ms"] * route.is_delayed
             for batch in world.batches(random, route, "AMQP", "priority", "ttl_ms", *delays):
                 for one in batch:
-                    properties = _properties(one)
+                    properties = properties_of(one)
                     channel.publish(
                         route.key, one.value, exchange=route.exchange, properties=properties
                     )
@@ -108,11 +108,11 @@ async def _subscribe(world, random, queue, channel):
             await _settle(world, random, channel, got, handlings)
         if channel.closed is not None:
             raise channel.closed
-        if not _has_lost_its_messages(world, channel):
+        if not has_lost_its_messages(world, channel):
             use.ended_at = taken_at
 
 
-def _has_lost_its_messages(world, channel):
+def has_lost_its_messages(world, channel):
     """A node returns the messages of a connection before it tells the client."""
     _, port = channel.client.socket.get_extra_info("peername")
     return channel.closed is not None or port in world.evicted_ports
@@ -121,7 +121,7 @@ def _has_lost_its_messages(world, channel):
 async def _settle(world, random, channel, got, handlings):
     await world.work_on(random, handlings, "ack", "reject", "retry")
     for content, one in zip(got, handlings, strict=True):
-        if _has_lost_its_messages(world, channel):
+        if has_lost_its_messages(world, channel):
             one.leased_until = one.received_at
         elif one.action == "ack":
             channel.ack(content.delivery_tag)

@@ -1,0 +1,121 @@
+"""Publishes and acknowledges in AMQP transactions."""
+
+import asyncio
+from contextlib import suppress
+
+from cluster import features
+from node.protocols.amqp import methods as m
+from tests.simulation.amqp.client import ClosedByServer
+from tests.simulation.whole.features.amqp import has_lost_its_messages, open_channel, properties_of
+from tests.simulation.whole.ledger import now
+
+_NAME = "AMQP transaction"
+_ACCESS_REFUSED = 403
+
+
+def _is_atomic(world):
+    """A node that has seen the machine version never commits in parts again."""
+    versions = (broker.catalog.counters.machine_version for broker in world.cluster.brokers())
+    return min(versions, default=0) >= features.TRANSACTIONS
+
+
+async def produce(world, random, route):
+    with world.tolerating(ClosedByServer):
+        async with open_channel(world, random) as channel:
+            await channel.call(m.TxSelect())
+            for _ in world.rounds(random):
+                if not _is_atomic(world):
+                    return
+                entry = world.begin_transaction(_NAME)
+                for one in (route, *random.sample(world.layout.routes, random.choice([0, 1]))):
+                    _publish(world, random, channel, entry, one)
+                if not await _end(world, random, channel, entry):
+                    return
+                await world.pause(random)
+
+
+async def consume(world, random, queue):
+    # basic.get shares the session of its node's active consumer.
+    polls = random.random() < 0.4 and not queue.is_single_active
+    with world.tolerating(ClosedByServer):
+        async with open_channel(world, random) as channel:
+            await channel.call(m.TxSelect())
+            name, opened_at = world.name(_NAME), now()
+            if polls or await _subscribe(random, channel, queue):
+                await _forward(world, random, channel, queue, name, None if polls else opened_at)
+    world.interrupt(queue)
+
+
+async def _subscribe(random, channel, queue):
+    """Returns False if another consumer has exclusive use."""
+    await channel.call(m.BasicQos(prefetch_count=random.choice([1, 5])))
+    try:
+        await channel.consume(queue.name)
+    except ClosedByServer as closed:
+        if (closed.scope, closed.code) != ("channel", _ACCESS_REFUSED):
+            raise
+        return False
+    return True
+
+
+async def _forward(world, random, channel, queue, name, subscribed_at):
+    """Replaces deliveries by new messages, until a transaction does not commit."""
+    taken_at = subscribed_at
+    for _ in world.rounds(random):
+        if not _is_atomic(world):
+            break
+        asked_at = subscribed_at or now()
+        if subscribed_at is None:
+            got = [one] if (one := await channel.get(queue.name)) else []
+        else:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.3):
+                    await channel.until(channel.pending)
+            got = await channel.take(len(channel.pending()))
+        values = [one.body for one in got]
+        handlings = world.received(queue, name, values, asked_at=asked_at, buffered_since=taken_at)
+        taken_at = taken_at and now()
+        if not got:
+            continue
+        entry = world.begin_transaction(_NAME)
+        entry.acknowledge(handlings)
+        channel.ack(got[-1].delivery_tag, multiple=True)
+        _publish(world, random, channel, entry, random.choice(world.layout.routes))
+        if not await _end(world, random, channel, entry):
+            break
+    if channel.closed is None and not has_lost_its_messages(world, channel):
+        await channel.close()
+
+
+def _publish(world, random, channel, entry, route):
+    delays = ["delay_ms"] * route.is_delayed
+    batch = world.draw_batch(random, route, _NAME, "priority", "ttl_ms", *delays)
+    entry.send(batch)
+    for one in batch:
+        properties = properties_of(one)
+        channel.publish(route.key, one.value, exchange=route.exchange, properties=properties)
+
+
+async def _end(world, random, channel, entry):
+    """Returns whether the transaction has committed."""
+    if random.random() < 0.15:
+        entry.aborted()
+        await channel.call(m.TxRollback())
+        return False
+    entry.committing()
+    try:
+        await channel.call(m.TxCommit())
+    except ClosedByServer as closed:
+        if "tx aborted: " not in closed.text:
+            raise
+        entry.aborted()
+        world.facts["AMQP transaction aborted"] += 1
+        has_cause = any(one.route.may_refuse for one in entry.outputs) or any(
+            world.ledger.was_redriven(one.queue) for one in entry.inputs
+        )
+        if not has_cause:
+            raise
+        return False
+    entry.committed()
+    world.facts["AMQP transaction committed"] += 1
+    return True
