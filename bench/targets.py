@@ -55,6 +55,13 @@ class Scenario:
     amqp: bool = False
 
 
+# Buffers that fill slowly, and a constant on the disk, would hide growth.
+_SMALL_BUFFERS = {
+    "tail_budget_bytes": "1MiB",
+    "write_buffer_bytes": "1MiB",
+    "block_cache_bytes": "1MiB",
+    "disk_ballast_bytes": "0",
+}
 SCENARIOS: Mapping[str, Scenario] = {
     "latency": Scenario(
         "p50 and p99 latency of one durable produce at a time, 100 B",
@@ -81,6 +88,15 @@ SCENARIOS: Mapping[str, Scenario] = {
     "workers": Scenario(
         "throughput and CPU per record of one node with 1, 2 and 8 workers; runs six times",
         (Target("speedup_of_2", ">=", 1.5), Target("cpu_ratio_of_8", "<=", 1.3)),
+    ),
+    "transaction": Scenario(
+        "latency of one native transaction at a time, relative to a plain produce",
+        (Target("ratio", "<=", 4),),
+    ),
+    "transaction-memory": Scenario(
+        "memory over 1,000,000 transactions, half of them aborted; ignores --seconds",
+        (Target("rss_growth", "<=", 1.1),),
+        settings=_SMALL_BUFFERS,
     ),
     "failover": Scenario(
         "p50 and p99 time from a leader's kill to the next acknowledgement",
@@ -249,10 +265,7 @@ SCENARIOS: Mapping[str, Scenario] = {
         settings={
             "retention_interval_ms": "100",
             "checkpoint_entries_max": "100",
-            "tail_budget_bytes": "1MiB",
-            "write_buffer_bytes": "1MiB",
-            "block_cache_bytes": "1MiB",
-            "disk_ballast_bytes": "0",  # a constant that would hide growth
+            **_SMALL_BUFFERS,
         },
     ),
 }

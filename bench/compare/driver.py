@@ -62,6 +62,17 @@ class KafkaNodes(Protocol):
         """Returns when the node serves again."""
 
 
+class TransactionalWriter(Protocol):
+    """Writes to one topic in transactions. Its calls block."""
+
+    def commit_one(self, body: bytes) -> None:
+        """Runs a transaction with one record."""
+
+    def transform_rate(self, source: str, records: int, interval_s: float) -> float:
+        """Consumes a topic in a group, produces each record reversed, and commits the records with
+        their input offsets at this interval. Checks the output, and returns records per second."""
+
+
 @runtime_checkable
 class KafkaProtocolDriver(BrokerDriver, Protocol):
     """Drives a broker through a Kafka client."""
@@ -73,3 +84,6 @@ class KafkaProtocolDriver(BrokerDriver, Protocol):
 
     async def fetch_rate(self, topic: str, records: int) -> float:
         """Reads a topic once and returns records per second."""
+
+    def transactions(self, *, linger_ms: int) -> AbstractAsyncContextManager[TransactionalWriter]:
+        """Creates a single-partition topic for the writer, and deletes it on exit."""

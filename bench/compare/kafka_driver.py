@@ -7,17 +7,26 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from time import monotonic, perf_counter
 from typing import Any
+from uuid import uuid4
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import (
+    AdminClient,
+    AlterConfigOpType,
+    ConfigEntry,
+    ConfigResource,
+    ResourceType,
+)
 from confluent_kafka.cimpl import NewTopic
 
 from bench.cluster import ClusterFailed
-from bench.compare.driver import NODES, ConfirmedPublisher, KafkaNodes
+from bench.compare.driver import NODES, ConfirmedPublisher, KafkaNodes, TransactionalWriter
+from bench.compare.kafka_transactions import KafkaTransactions
 
 _TIMEOUT_S = 60.0
 _POLL_S = 0.1
 _CONSUMED_MAX = 1_000
+_INTERNAL_TOPICS = ("__transaction_state", "__consumer_offsets")
 _CONSUMER = {
     "group.id": "bench",
     "enable.auto.commit": False,
@@ -36,6 +45,7 @@ class KafkaDriver:
         self.name = {None: "quorumq", True: "Kafka, fsync", False: "Kafka, no fsync"}[fsync]
         self.nodes = nodes
         self._fsync = fsync
+        self._flushes_internal_topics = False
         self._client: dict[str, Any] = {
             "bootstrap.servers": nodes.bootstrap,
             "socket.nagle.disable": True,
@@ -44,13 +54,40 @@ class KafkaDriver:
 
     @asynccontextmanager
     async def publisher(self, queue: str, *, linger_ms: int) -> AsyncIterator[ConfirmedPublisher]:
-        admin = AdminClient(self._client)
         settings = {"acks": "all", "enable.idempotence": True, "linger.ms": linger_ms}
-        with self._failures():
-            await asyncio.wrap_future(admin.create_topics([self._new_topic(queue)])[queue])
-            await self.leader(queue)
+        async with self._topic(queue):
             yield _Publisher(Producer(self._client | settings), queue)
-            await asyncio.wrap_future(admin.delete_topics([queue])[queue])
+
+    @asynccontextmanager
+    async def transactions(self, *, linger_ms: int) -> AsyncIterator[TransactionalWriter]:
+        topic = uuid4().hex
+        async with self._topic(topic):
+            writer = KafkaTransactions(self._client, topic, linger_ms=linger_ms)
+            if self._fsync and not self._flushes_internal_topics:
+                writer.create_offsets_topic()
+                await self._flush_internal_topics()
+            yield writer
+
+    @asynccontextmanager
+    async def _topic(self, name: str) -> AsyncIterator[None]:
+        admin = AdminClient(self._client)
+        with self._failures():
+            await asyncio.wrap_future(admin.create_topics([self._new_topic(name)])[name])
+            await self.leader(name)
+            yield
+            await asyncio.wrap_future(admin.delete_topics([name])[name])
+
+    async def _flush_internal_topics(self) -> None:
+        """Makes Kafka's commit decisions and offsets as durable as its records."""
+        admin = AdminClient(self._client)
+        entry = ConfigEntry("flush.messages", "1", incremental_operation=AlterConfigOpType.SET)
+        topics = [
+            ConfigResource(ResourceType.TOPIC, name, incremental_configs=[entry])
+            for name in _INTERNAL_TOPICS
+        ]
+        for altered in admin.incremental_alter_configs(topics).values():
+            await asyncio.wrap_future(altered)
+        self._flushes_internal_topics = True
 
     async def leader(self, topic: str) -> int:
         """Waits until all replicas are in sync, and returns the id of the leader."""

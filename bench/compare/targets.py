@@ -9,7 +9,13 @@ from bench.compare.install import AMQP_PROTOCOL, FLOOR, KAFKA_PROTOCOL
 RELATIVE_SPEEDS_MIN: Mapping[str, Mapping[str, float]] = {
     FLOOR: {"single": 1 / 1.6},
     "rabbitmq": {"single": 1 / 1.2, "1-worker": 1, "16-workers": 1.5, "large-window": 2},
-    KAFKA_PROTOCOL: {"bulk": 1.1, "fetch": 0.5},
+    KAFKA_PROTOCOL: {
+        "bulk": 1.1,
+        "fetch": 0.5,
+        "transaction": 1,
+        "transaction-paced": 1,
+        "transform": 1,
+    },
     AMQP_PROTOCOL: {
         "single": 1,
         "bulk": 1.5,

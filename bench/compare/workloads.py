@@ -19,7 +19,7 @@ from bench.compare.driver import (
     WorkQueueDriver,
 )
 from bench.compare.install import FLOOR, KAFKA_PROTOCOL
-from bench.latencies import back_to_back
+from bench.latencies import Latencies, back_to_back
 
 _BODY = os.urandom(100)
 _BURST_RECORDS = 250
@@ -27,6 +27,7 @@ _UNCONFIRMED_MAX = 10_000
 _LINGER_MS = 5
 _BACKLOG_GROWTH_MAX = 50
 _FETCHED_PER_S, _FETCHED_MAX = 250_000, 2_000_000
+_TRANSFORMED_PER_S, _COMMIT_INTERVAL_S = 150_000, 0.1
 _BEFORE_KILL_RECORDS = 20
 
 
@@ -89,6 +90,49 @@ class BacklogFetch:
         records = min(round(_FETCHED_PER_S * seconds), _FETCHED_MAX)
         async with backlog(driver, records) as topic:
             return await driver.fetch_rate(topic, records)
+
+
+@dataclass
+class SingleTransaction:
+    """Times transactions of one record from their beginning to the end of their commit.
+
+    Kafka answers a commit before it has written the markers, and makes the next transaction retry
+    until it has. With a pause between transactions, that work is not part of the measurement.
+    """
+
+    name: str
+    title: str
+    pause_s: float
+    unit: str = "ms"
+
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
+        assert isinstance(driver, KafkaProtocolDriver)
+        async with driver.transactions(linger_ms=0) as writer:
+            writer.commit_one(_BODY)
+            latencies, end = Latencies(), perf_counter() + seconds
+            while not latencies or perf_counter() < end:
+                await asyncio.sleep(self.pause_s)
+                began = perf_counter()
+                writer.commit_one(_BODY)
+                latencies.add(perf_counter() - began)
+            return latencies.figures()["p50_ms"]
+
+
+class Transform:
+    """Processes a backlog exactly once. It has the same size for every broker."""
+
+    name = "transform"
+    title = "Consume, transform and produce, commit every 100 ms"
+    unit = "records/s"
+
+    async def measure(self, driver: NamedDriver, seconds: float) -> float:
+        assert isinstance(driver, KafkaProtocolDriver)
+        records = min(round(_TRANSFORMED_PER_S * seconds), _FETCHED_MAX)
+        async with (
+            backlog(driver, records) as source,
+            driver.transactions(linger_ms=_LINGER_MS) as writer,
+        ):
+            return writer.transform_rate(source, records, _COMMIT_INTERVAL_S)
 
 
 class LeaderKill:
@@ -191,7 +235,15 @@ def workloads_for(peer: str) -> list[ComparedWorkload]:
     workloads: list[ComparedWorkload] = [SingleProduce(), BulkProduce()]
     if peer == KAFKA_PROTOCOL:
         # The kills come last, because a restarted JVM is cold.
-        workloads += [BacklogFetch(), LeaderKill()]
+        workloads += [
+            BacklogFetch(),
+            SingleTransaction("transaction", "One-record transactions back to back, p50", 0),
+            SingleTransaction(
+                "transaction-paced", "One-record transactions 20 ms apart, p50", 0.02
+            ),
+            Transform(),
+            LeaderKill(),
+        ]
     if peer == "rabbitmq":
         workloads += [
             WorkerDrain("1-worker", "1 worker, prefetch 1", 1, 1),
