@@ -11,7 +11,7 @@ from pathlib import Path
 
 from jepsen.history import NEMESIS, HistoryEvent, read_history
 
-WRITES = ("send", "enqueue", "append", "write", "cas", "sqs-send", "amqp-publish")
+WRITES = ("send", "enqueue", "append", "write", "cas", "sqs-send", "amqp-publish", "transact")
 LAST_LOOK = ("drain", "read-replica")
 SLICE_S = 0.5
 SLICES_MAX = 400

@@ -96,6 +96,15 @@ client sent it. A `fail` means that the node closed the channel or returned a me
     amqp-ack, amqp-requeue, amqp-reject   {queue, values}; the last sends them to `dead-letters`
     drain         as for sqs
 
+**bank**: a value encodes an account and an amount, as jepsen/checkers/bank.py defines.
+
+    transact      {inputs: [[topic, value], …] that it consumes, outputs: [[topic, partition,
+                  value], …], plan: how the client means to end it}; `fail`: it aborted
+    audit         null → [value, …] that the process has read from the ledger
+    drain         null → []: with its `ok` the consumers receive nothing more
+    bank-close    null → {topic: {partition: end offset}} while no transaction is unfinished
+    read-replica  as for log, up to those offsets
+
 **registers**:
 
     read          [register, null] → [register, value]; null: it was never written

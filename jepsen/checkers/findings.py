@@ -10,7 +10,7 @@ EXAMPLES_MAX = 20  # of one kind; the others are counted
 KINDS = {
     "lost": "An acknowledged record is in no replica, or a stored one was never delivered.",
     "vanished": "A client read a record that no replica has.",
-    "aborted-read": "A record is stored although its write was reported as failed.",
+    "aborted-read": "A record is stored or was read although its write failed or was aborted.",
     "duplicated": "A record is stored more than once.",
     "unexpected": "A record appeared that no client sent.",
     "offset-changed": "Different records were observed at the same offset.",
@@ -37,6 +37,9 @@ KINDS = {
     "dead-lettered-settled": "A settled record was dead-lettered.",
     "dead-lettered-undelivered": "A record was dead-lettered without a delivery.",
     "dead-lettered-never": "A dead-lettered record is missing from the dead-letter topic.",
+    "torn": "Only some of a transaction's records are stored.",
+    "processed-twice": "Two committed transactions consumed the same record.",
+    "unbalanced": "Transfers between accounts created or destroyed money.",
     "exception": "A node logged an exception that is not a failure of its storage.",
 }
 

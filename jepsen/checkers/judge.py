@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Protocol
 
 from jepsen.checkers.amqp import AmqpChecker
+from jepsen.checkers.bank import BankChecker
 from jepsen.checkers.compaction import CompactionChecker
 from jepsen.checkers.coverage import CoverageChecker
 from jepsen.checkers.faults import FaultLog
@@ -24,6 +25,7 @@ GROUPS = "groups"  # the workload whose consumers get each partition in order
 DEAD_LETTER = "dead-letter"
 SQS = "sqs"
 AMQP = "amqp"
+BANK = "bank"
 COMPACTION = "compaction"
 GROWTH, GROWTH_GROUPS = "growth", "growth-groups"
 
@@ -73,6 +75,8 @@ def _checkers(workload: str, records: Records, faults: FaultLog) -> list[Checker
         return [SqsChecker(faults)]
     if workload == AMQP:
         return [AmqpChecker()]
+    if workload == BANK:
+        return [BankChecker()]
     is_compacted = workload == COMPACTION
     checkers: list[Checker] = [
         CoverageChecker(records),

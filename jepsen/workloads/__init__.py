@@ -1,6 +1,7 @@
 """What clients do while the cluster is broken."""
 
 from jepsen.workloads.amqp import AmqpWorkload
+from jepsen.workloads.bank import BankWorkload, KafkaBankWorkload
 from jepsen.workloads.compaction import CompactionWorkload
 from jepsen.workloads.compare_and_append import CompareAndAppendWorkload
 from jepsen.workloads.consuming import (
@@ -33,11 +34,13 @@ WORKLOADS: dict[str, type[Workload]] = {
     "compaction": CompactionWorkload,
     "growth": GrowthWorkload,
     "growth-groups": GrowthGroupsWorkload,
+    "bank": BankWorkload,
 }
 KAFKA_WORKLOADS: dict[str, type[Workload]] = {
     "log": KafkaLogWorkload,
     "groups": KafkaGroupsWorkload,
     "compaction": KafkaCompactionWorkload,
+    "bank": KafkaBankWorkload,
 }
 
 

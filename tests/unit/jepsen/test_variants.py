@@ -7,13 +7,12 @@ from pathlib import Path
 import pytest
 
 from jepsen.variants import PACKAGES, Variant, change
-from jepsen.variants.delivery import DELIVERY
-from jepsen.variants.replication import REPLICATION
+from jepsen.variants.catching import VARIANTS
 
 SOURCES = Path(__file__).parents[3]
 
 
-@pytest.mark.parametrize("variant", [*REPLICATION, *DELIVERY], ids=lambda variant: variant.name)
+@pytest.mark.parametrize("variant", VARIANTS.values(), ids=list(VARIANTS))
 def test_each_variant_can_be_made(variant: Variant, tmp_path: Path) -> None:
     for path in {wanted.path for wanted in variant.changes}:
         assert path.startswith(PACKAGES)

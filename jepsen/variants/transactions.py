@@ -1,0 +1,73 @@
+"""Deliberate bugs in transactions, which the `bank` workload must detect."""
+
+from __future__ import annotations
+
+from jepsen.variants import Change, Variant
+
+_BANK = "--workload=bank"
+_DRIVER = "node/transactions/driver.py"
+
+TRANSACTIONS = (
+    Variant(
+        "reads-open-records",
+        "A reader is not stopped at the last stable offset.",
+        (_BANK, "--nemesis=kill:one"),
+        (
+            Change(
+                "node/read/local.py",
+                "machine.next_offset if cursor.includes_uncommitted else machine.stable_offset\n",
+                "machine.next_offset\n",
+            ),
+        ),
+    ),
+    Variant(
+        "successor-skips-markers",
+        "A new coordinator assumes that its predecessor has told the participants its decisions.",
+        (_BANK, "--nemesis=kill:leaders"),
+        (
+            Change(
+                _DRIVER,
+                "        self._exists = asyncio.Event()\n",
+                "        self._exists = asyncio.Event()\n        self._terms = {}\n",
+            ),
+            Change(
+                _DRIVER,
+                "        self._proposing[command.key] += 1\n",
+                "        self._proposing[command.key] += 1\n"
+                "        if local.store.machine.coordinator.due_ms.get(command.key) != 0:\n"
+                "            self._terms[command.key] = local.store.leader_term\n",
+            ),
+            Change(
+                _DRIVER,
+                "        async def tell(group_id: int) -> bool:\n",
+                "        if commit and self._terms.get(key) != local.store.leader_term:\n"
+                "            return True\n\n"
+                "        async def tell(group_id: int) -> bool:\n",
+            ),
+        ),
+    ),
+    Variant(
+        "acks-not-prepared",
+        "A transaction checks the leases of its acknowledgements, but does not prepare them.",
+        (_BANK, "--nemesis=kill:one"),
+        (
+            Change(
+                "node/partition/transaction_inputs.py",
+                "        prepared_acks.prepare(queue, transaction, one)\n",
+                "",
+            ),
+        ),
+    ),
+    Variant(
+        "abort-keeps-records",
+        "An abort leaves its records readable.",
+        (_BANK, "--client=confluent-kafka", "--nemesis=kill:one"),
+        (
+            Change(
+                "node/partition/machine.py",
+                "            self._remove_records(ended)\n",
+                "            pass\n",
+            ),
+        ),
+    ),
+)
