@@ -12,7 +12,7 @@ from pathlib import Path
 from jepsen.history import NEMESIS, HistoryEvent, read_history
 
 WRITES = ("send", "enqueue", "append", "write", "cas", "sqs-send", "amqp-publish", "transact")
-LAST_LOOK = ("drain", "read-replica")
+LAST_LOOK = ("drain", "bank-close", "read-replica")
 SLICE_S = 0.5
 SLICES_MAX = 400
 GAP_S_MIN = 0.05

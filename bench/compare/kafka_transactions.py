@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from time import perf_counter
+from contextlib import suppress
+from time import perf_counter, sleep
 from typing import Any
 
-from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from bench.cluster import ClusterFailed
 
 _TIMEOUT_S = 60.0
+_RETRY_S = 0.1
 _CONSUMED_MAX = 1_000
 # A constant id keeps the same broker as the coordinator, so that the warm-up compiles its code.
 _NAME = "bench-transactions"
@@ -39,7 +41,12 @@ class KafkaTransactions:
         """Makes Kafka create its internal topic for offsets, which it does at the first use."""
         consumer = Consumer(self._client | _CONSUMER)
         try:
-            consumer.committed([TopicPartition(self._topic, 0)], _TIMEOUT_S)
+            deadline = perf_counter() + _TIMEOUT_S
+            while perf_counter() < deadline:
+                with suppress(KafkaException):  # The coordinator refuses until it has loaded.
+                    consumer.committed([TopicPartition(self._topic, 0)], _TIMEOUT_S)
+                    return
+                sleep(_RETRY_S)
         finally:
             consumer.close()
 

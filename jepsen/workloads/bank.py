@@ -178,7 +178,7 @@ class BankWorkload(Workload):
             while not self._is_drained:
                 await asyncio.sleep(LOOK_S)
                 with suppress(quorumq.QuorumqError):
-                    is_idle = not (await client.admin.list_transactions()).transactions
+                    is_idle = await _is_idle(client)
                     orders, cleared, credits = [await _count(client, topic) for topic in TOPICS]
                     if (orders, cleared, credits) != last:
                         last, changed_at = (orders, cleared, credits), monotonic()
@@ -194,7 +194,7 @@ class BankWorkload(Workload):
 
         async def at_rest() -> dict[str, dict[int, int]]:
             ends = await all_ends()
-            if (await client.admin.list_transactions()).transactions or await all_ends() != ends:
+            if not await _is_idle(client) or await all_ends() != ends:
                 raise quorumq.errors.Unavailable("some transactions have not ended")
             return ends
 
@@ -220,6 +220,11 @@ class KafkaBankWorkload(BankWorkload):
             yield auditor
         finally:
             await auditor.close()
+
+
+async def _is_idle(client: quorumq.Client) -> bool:
+    unfinished = await client.admin.list_transactions()
+    return not (unfinished.transactions or unfinished.unavailable_coordinators)
 
 
 async def _count(client: quorumq.Client, topic: str) -> int:
