@@ -151,6 +151,13 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "A record of {{ $labels.topic }} waits for subscription {{ $labels.subscription }} for {{ $value | humanizeDuration }}: its consumers hang, fail or are too slow. `quorumq session list` shows who holds how many, `quorumq record browse` which fail."
+      - alert: QuorumqTransactionStalls
+        # The default timeout is 60 s. Where transactions are meant to stay open longer, as Flink's do between checkpoints, it needs another limit.
+        expr: max by (job, topic) (quorumq_topic_oldest_transaction_seconds) > 120
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "An open transaction has held back a partition of {{ $labels.topic }} for {{ $value | humanizeDuration }}. `quorumq topic describe` names it, and `quorumq transaction abort` ends it."
       - alert: QuorumqConsumersFail
         expr: sum by (job) (rate(quorumq_failed_records_total[15m])) > 0.1 * sum by (job) (rate(quorumq_delivered_records_total[15m]))
         for: 15m

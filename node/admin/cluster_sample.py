@@ -108,6 +108,10 @@ def _topic(
     )
     for name in _TOPIC_SUMS:
         setattr(merged, name, sum(getattr(share.sums, name) for share in shares))
+    if held_back := [share.sums for share in shares if share.sums.withheld_records]:
+        merged.withheld_records = sum(one.withheld_records for one in held_back)
+        oldest = max(held_back, key=lambda one: one.blocking_transaction.age_ms)
+        merged.blocking_transaction.CopyFrom(oldest.blocking_transaction)
     merged.dead_letter_records = merged.record_count - sum(one.settled_records for one in shares)
     return merged
 
@@ -138,10 +142,11 @@ def _subscription(
     return merged
 
 
-def _topic_rank(topic: pb.TopicStatistics) -> tuple[int, int, bool, int, str]:
+def _topic_rank(topic: pb.TopicStatistics) -> tuple[int, int, int, bool, int, str]:
     return (
         -topic.leaderless_partitions,
         -topic.under_replicated_partitions,
+        -(topic.blocking_transaction.age_ms // 60_000),
         not (topic.is_dead_letter_topic and topic.dead_letter_records),
         -topic.stored_bytes,
         topic.name,

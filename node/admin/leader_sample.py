@@ -18,6 +18,7 @@ from node.partition.machine import PartitionMachine
 from node.partition.queue import Queue
 from node.partition.queue_rows import Row
 from node.replica.local import LocalReplica
+from node.replica.open_transactions import blocking_transaction
 from node.replica.progress import consumers_of
 from node.v1 import monitoring_pb2 as own
 from quorumq.v1 import admin_pb2 as pb
@@ -71,6 +72,10 @@ class LeaderSampler:
                 sums.appended_records += local.store.machine.next_offset
                 present = _present_records(local.store.machine)
                 sums.record_count += present
+                if (blocking := blocking_transaction(local)) is not None:
+                    sums.withheld_records += blocking.withheld_records
+                    if blocking.age_ms >= sums.blocking_transaction.age_ms:
+                        sums.blocking_transaction.CopyFrom(blocking)
                 with suppress(CorruptRow):  # Reads report and repair a damaged index row.
                     sums.stored_bytes += local.store.stored_bytes()
                     if present and rows and len(local.store.machine.queues):

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from itertools import islice
 
 from cluster.api import Cluster, Group
 from node.metadata.partition_router import PartitionRouter, propose
@@ -18,6 +17,7 @@ from node.read.offsets import out_of_range
 from node.records.batches import cut
 from node.records.ingest import BYTES_LIMIT
 from node.replica.local import LocalReplica
+from node.replica.open_transactions import listed_transactions
 from node.replica.store import PartitionStore
 from node.rpc.errors import RequestRefused
 from quorumq.v1 import admin_pb2 as pb
@@ -25,7 +25,6 @@ from quorumq.v1 import records_pb2
 
 _EVER_MS = 2**63  # after any log time
 _BUCKETS_AT_ONCE = 16
-_TRANSACTIONS_SHOWN = 20
 
 
 class PartitionViews:
@@ -78,7 +77,7 @@ class PartitionViews:
             last_append_time_ms=_last_append_time_ms(store),
             stable_offset=machine.stable_offset,
             open_transaction_count=len(machine.transactions.open),
-            open_transactions=_open_transactions(store),
+            open_transactions=listed_transactions(local),
         )
 
     def _replicas(self, group: Group) -> list[pb.ReplicaInfo]:
@@ -208,17 +207,6 @@ def _removal(machine: PartitionMachine) -> str:
         "removed by compaction": machine.compaction_serial,
     }
     return " or ".join(text for text, count in causes.items() if count)
-
-
-def _open_transactions(store: PartitionStore) -> list[pb.PartitionTransaction]:
-    return [
-        pb.PartitionTransaction(
-            transaction_id=transaction_id(one.ref.producer_id, one.ref.number),
-            first_offset=one.first_offset,
-            age_ms=store.stamp().log_time_ms - one.opened_log_ms,
-        )
-        for one in islice(store.machine.transactions.open.values(), _TRANSACTIONS_SHOWN)
-    ]
 
 
 def _last_append_time_ms(store: PartitionStore) -> int:

@@ -18,6 +18,7 @@ from node.metadata.partition_router import PartitionRouter, propose
 from node.metadata.topics.model import Topic
 from node.partition import commands
 from node.replica.local import LocalReplica
+from node.replica.open_transactions import blocking_transaction
 from node.replica.progress import progress_of
 from node.rpc.call import Deadline
 from node.rpc.errors import RequestRefused, of_reply
@@ -142,6 +143,8 @@ class SubscriptionViews:
                 async with asyncio.timeout(_REFRESH_S):
                     await leader.refresh()
         progress = progress_of(local, request.name)
+        if (blocking := blocking_transaction(local)) is not None:
+            progress.blocking_transaction.CopyFrom(blocking)
         if leader is not None and not leader.has_ended:
             progress.delayed_records -= leader.scheduler.backlog.due_retry_records
         return progress

@@ -26,7 +26,8 @@ def command(ctx: click.Context, shell: str) -> None:
     """Print a shell completion script.
 
     It completes commands, options, and the names of topics, subscriptions, exchanges, queues,
-    groups, users and contexts. To enable it, add one of these lines to the shell's startup file:
+    groups, transactions, users and contexts. To enable it, add one of these lines to the shell's
+    startup file:
 
     \b
       eval "$(quorumq completion bash)"
@@ -60,6 +61,22 @@ def complete_group(ctx: click.Context, _: click.Parameter, incomplete: str) -> l
     async def names(client: Client) -> list[str]:
         found = await client.admin.list_consumer_groups(name_contains=incomplete)
         return [group.name for group in found]
+
+    return _matching(ctx, names, incomplete)
+
+
+def complete_transaction(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    async def names(client: Client) -> list[str]:
+        return [one.transaction_id for one in (await client.admin.list_transactions()).transactions]
+
+    return _matching(ctx, names, incomplete)
+
+
+def complete_transactional_id(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
+    async def names(client: Client) -> list[str]:
+        found = await client.admin.list_transactions(prefix=incomplete, include_idle=True)
+        namespace = _namespace(ctx)
+        return [one.transactional_id for one in found.transactions if one.namespace == namespace]
 
     return _matching(ctx, names, incomplete)
 

@@ -10,6 +10,7 @@ from node.cli.completion import complete_subscription, complete_topic
 from node.cli.output import Output
 from node.cli.session import run, settings_of
 from node.cli.subscriptions import PARTITION_COLUMNS, partition_dict
+from node.cli.transactions import show_blocking
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 
@@ -36,6 +37,9 @@ def command(ctx: click.Context, topic: str, subscription: str) -> None:
 
     `trimmed`, `expired` and `exhausted` count the unsettled records that retention, a TTL and the
     attempt limit have removed from a queue, including those that became dead letters.
+
+    Records in or behind an open transaction are not in the backlog. A second table shows them, from
+    the last stable offset of their partition on.
     """
 
     async def work(client: Client) -> list[pb.DescribeSubscriptionResponse]:
@@ -50,6 +54,8 @@ def command(ctx: click.Context, topic: str, subscription: str) -> None:
         output.items([partition_dict(row) for row in described[0].partitions], PARTITION_COLUMNS)
     else:
         output.items([summed(one) for one in described], _TOPIC_COLUMNS)
+    # All subscriptions of a topic wait for the same transactions.
+    show_blocking(output, described[0].partitions if described else ())
 
 
 def summed(described: pb.DescribeSubscriptionResponse) -> dict[str, Any]:
@@ -62,5 +68,8 @@ def summed(described: pb.DescribeSubscriptionResponse) -> dict[str, Any]:
             for name in _SUMS + _DROPPED
         },
         "oldest_unsettled_ms": max((row.oldest_unsettled_ms for row in known), default=None),
+        "withheld_records": sum(row.blocking_transaction.withheld_records for row in known)
+        if known
+        else None,
         "partitions_unknown": len(described.partitions) - len(known),
     }

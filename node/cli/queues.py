@@ -32,6 +32,10 @@ _COLUMNS = (
     ("consumers", "consumers"),
     ("settings", "settings"),
 )
+_TRANSACTION_COLUMNS = (
+    ("held back", "withheld_messages"),
+    ("by transaction", "blocking_transaction_id"),
+)
 _INT64_MAX = (1 << 63) - 1
 _UINT32 = click.IntRange(0, (1 << 32) - 1)
 
@@ -168,7 +172,8 @@ def list_queues(ctx: click.Context, namespace: str | None, prefix: str) -> None:
             if "exclusive_node_id" in row:
                 settings["exclusive_node_id"] = row["exclusive_node_id"]
             row["settings"] = settings or None
-    output.items(rows, _COLUMNS)
+    is_withheld = any(queue.withheld_messages for queue in found)
+    output.items(rows, _COLUMNS + _TRANSACTION_COLUMNS * is_withheld)
 
 
 @command.command("describe")

@@ -41,6 +41,7 @@ COMMANDS = {
     "lease": ("node.cli.leases", "List and release leases."),
     "session": ("node.cli.consumer_sessions", "List and terminate consumer sessions."),
     "connection": ("node.cli.connections", "List, describe and close client connections."),
+    "transaction": ("node.cli.transactions", "List, describe and abort transactions."),
     "cluster": ("node.cli.cluster", "Inspect and administer the cluster."),
     "backup": ("node.cli.backup", "Back up and restore a running cluster."),
     "import": ("node.cli.imports", "Recreate the topology of a RabbitMQ cluster."),

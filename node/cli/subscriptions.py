@@ -17,6 +17,7 @@ from node.cli.numbers import Milliseconds
 from node.cli.output import Output, as_dict, shown_time
 from node.cli.read import one_start_for_all, parse_start
 from node.cli.session import confirm, options, run, settings_of, yes_option
+from node.cli.transactions import show_blocking
 from quorumq import Client, QuorumqError, Start
 from quorumq.v1 import admin_pb2 as pb
 from quorumq.v1 import errors_pb2
@@ -163,6 +164,7 @@ def describe(ctx: click.Context, topic: str, subscription: str) -> None:
         return
     output.one(_subscription_dict(described.subscription))
     output.items([partition_dict(row) for row in described.partitions], PARTITION_COLUMNS)
+    show_blocking(output, described.partitions)
 
 
 @command.command("alter")

@@ -150,6 +150,7 @@ def _subscription(described: pb.DescribeSubscriptionResponse) -> Look:
     settled = {
         row.partition: row.next_offset
         - (row.backlog_records + row.leased_records + row.dead_lettering_records)
+        - row.blocking_transaction.withheld_records
         for row in described.partitions
         if not row.HasField("error")
     }

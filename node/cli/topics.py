@@ -13,6 +13,7 @@ from node.cli.groups import CommandGroup
 from node.cli.numbers import Milliseconds
 from node.cli.output import Output, as_dict, shown_bytes, shown_name, shown_time, table
 from node.cli.session import confirm, options, run, settings_of, yes_option
+from node.cli.transactions import show_open
 from quorumq import Client
 from quorumq.v1 import admin_pb2 as pb
 
@@ -113,7 +114,7 @@ def list_topics(ctx: click.Context, prefix: str, namespace: str | None) -> None:
 @click.argument("name", shell_complete=complete_topic)
 @click.pass_context
 def describe(ctx: click.Context, name: str) -> None:
-    """Show a topic's settings, partitions and replicas."""
+    """Show a topic's settings, partitions, replicas and open transactions."""
 
     described = run(ctx, lambda client: client.admin.describe_topic(name))
     output = Output(settings_of(ctx).output)
@@ -122,7 +123,17 @@ def describe(ctx: click.Context, name: str) -> None:
         return
     output.one(_topic_dict(described.topic))
     rows = [partition_row(partition) for partition in described.partitions]
-    table(rows, [heading for heading, _ in _PARTITION_COLUMNS])
+    headings = [heading for heading, _ in _PARTITION_COLUMNS]
+    if any(partition.open_transaction_count for partition in described.partitions):
+        at = headings.index("latest")
+        headings.insert(at, "stable")
+        for row, one in zip(rows, described.partitions, strict=True):
+            row.insert(at, f"{one.stable_offset:,}" if one.HasField("stable_offset") else "-")
+    table(rows, headings)
+    listed = [one for partition in described.partitions for one in partition.open_transactions]
+    show_open(output, listed, "Open transactions")
+    if more := sum(one.open_transaction_count for one in described.partitions) - len(listed):
+        print(f"and {more:,} more; see `quorumq transaction list`")
     for partition in described.partitions:
         if partition.HasField("recovered_at_ms"):
             when = shown_time(partition.recovered_at_ms)

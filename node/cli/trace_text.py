@@ -21,9 +21,12 @@ _STATES = {
     pb.TRACE_STATE_NOT_ADDRESSED: "skipped, since it was redriven for another subscription",
     pb.TRACE_STATE_BEFORE_START: "skipped, since the subscription started after it",
     pb.TRACE_STATE_DELETED: "not known, since the record is deleted",
+    pb.TRACE_STATE_ABORTED: "never delivered, since its transaction was aborted",
+    pb.TRACE_STATE_PREPARED: "settled by a transaction that is still open",
 }
 _ABSENCES = {
     pb.RECORD_PRESENCE_DELETED: "deleted",
+    pb.RECORD_PRESENCE_ABORTED: "aborted",
     pb.RECORD_PRESENCE_NOT_WRITTEN: "not written yet",
     pb.RECORD_PRESENCE_UNSPECIFIED: "not known",
 }
@@ -63,6 +66,7 @@ def _record(trace: pb.RecordTrace, title: str) -> Iterator[str]:
         yield _field("value", shown_bytes(trace.value_bytes))
     if trace.HasField("origin"):
         yield _field("origin", shown_name(_origin(trace.origin)))
+    yield from (_field("held back", shown(wait.message)) for wait in trace.waits)
     yield from (_field("note", shown_name(shown(note))) for note in trace.notes)
     for subscription in trace.subscriptions:
         yield ""

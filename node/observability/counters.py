@@ -36,6 +36,13 @@ FLUSH_BOUNDS = (
     *(0.0001, 0.0002, 0.0004, 0.0007, 0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06),
     *(0.125, 0.25, 0.5, 1, 2.5),
 )
+_ABORT_REASONS = (
+    "REQUESTED",
+    "TRANSACTION_TIMED_OUT",
+    "PRODUCER_FENCED",
+    "LEASE_LOST",
+    "NO_LEADER",
+)
 _LOOP_LOOK_S = 0.01
 _TOLD_GAP_S = 1.0  # in less than that, others lead what was led here
 
@@ -98,12 +105,6 @@ class NodeCounters:
     producers_opened: int = _counter("Producers that were opened through this node.")
     transactions_begun: int = _counter("Transactions that coordinators on this node began.")
     transactions_committed: int = _counter("Transactions that coordinators on this node committed.")
-    transactions_aborted: int = _counter(
-        "Transactions that coordinators on this node aborted, for any reason."
-    )
-    transactions_timed_out: int = _counter(
-        "Transactions that coordinators on this node aborted at their timeout."
-    )
     read_records: int = _counter("Records that this node sent to readers.")
     read_bytes: int = _counter("Bytes that this node sent to readers.")
     # See node.partition.queue_rows.QueueCounts.
@@ -222,6 +223,10 @@ class NodeCounters:
     consume_streams_now: int = 0
     # By reason of errors.proto (without REASON_): bounded by that list.
     errors: dict[str, int] = field(default_factory=dict)
+    # By the reason of the abort. The usual ones start at 0, so that `increase` sees their first.
+    aborted_transactions: dict[str, int] = field(
+        default_factory=lambda: dict.fromkeys(_ABORT_REASONS, 0)
+    )
     refused_copies: dict[tuple[str, str], int] = field(default_factory=dict)  # by queue and reason
     # From a request's arrival to its answer, counted where the leader is.
     produce_seconds: Histogram = field(default_factory=lambda: Histogram(PRODUCE_BOUNDS))

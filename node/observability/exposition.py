@@ -260,6 +260,14 @@ def _requests(counters: NodeCounters) -> Iterator[Metric]:
     for labels, count in counters.refused_copies.items():
         refused.add_metric(labels, count)
     yield refused
+    aborted = CounterMetricFamily(
+        "quorumq_transactions_aborted",
+        "Transactions that coordinators on this node aborted, by the reason.",
+        labels=["reason"],
+    )
+    for reason, count in counters.aborted_transactions.items():
+        aborted.add_metric([reason], count)
+    yield aborted
     yield _histogram(
         "produce_seconds",
         "Time from the arrival of a batch at its leader to the answer.",

@@ -21,6 +21,7 @@ from cluster.controller.model import CONTROLLER_GROUP_ID
 from cluster.interfaces import CorruptRow
 from node.metadata.catalog import TopicCatalog
 from node.observability.subscription_metrics import OTHERS, SubscriptionSums
+from node.observability.transaction_metrics import TransactionSums
 from node.replica.local import LocalReplica
 
 TOPICS_SHOWN_MAX = 200
@@ -39,7 +40,7 @@ async def replica_metrics(
     held = list(replicas)
     controller = next((g for g in cluster.groups() if g.group_id == CONTROLLER_GROUP_ID), None)
     groups, topics = _GroupSums(controller), _TopicSums(cluster, catalog)
-    subscriptions = SubscriptionSums(catalog)
+    subscriptions, transactions = SubscriptionSums(catalog), TransactionSums()
     looked_at = 0
     for local in held:
         local.store.count_deliveries()
@@ -47,11 +48,12 @@ async def replica_metrics(
         groups.add(local.group, lags)
         groups.add_version(local, in_force=cluster.catalog.counters.machine_version)
         topics.add(local, lags)
-        looked_at += 1 + subscriptions.add(local)
+        looked_at += 1 + subscriptions.add(local) + transactions.add(local, _name(catalog, local))
         if looked_at >= _AT_A_TIME:
             looked_at = 0
             await asyncio.sleep(0)
     families = [*groups.families(), *topics.families(), *subscriptions.families()]
+    families += transactions.families()
     families.append(await _leaderless(cluster, catalog))
     if len(held) <= PARTITIONS_SHOWN_MAX:
         families += _partitions(catalog, held)

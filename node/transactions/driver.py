@@ -83,9 +83,13 @@ class CoordinatorDriver:
 
     def _count(self, local: LocalReplica) -> None:
         """Only the leader counts, so that sums over the nodes are right."""
-        for name, count in local.store.machine.coordinator.take_counts().items():
-            if local.store.leader_term:
-                setattr(self._counters, name, getattr(self._counters, name) + count)
+        counts, counters = local.store.machine.coordinator.take_counts(), self._counters
+        if local.store.leader_term:
+            counters.transactions_begun += counts.pop("begun", 0)
+            counters.transactions_committed += counts.pop("committed", 0)
+            aborted = counters.aborted_transactions
+            for reason, count in counts.items():
+                aborted[reason] = aborted.get(reason, 0) + count
 
     def ending(self, local: LocalReplica, key: str) -> asyncio.Future[bool] | None:
         """Returns the progress of ending the row's transaction, which this starts if it is due."""

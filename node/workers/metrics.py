@@ -21,6 +21,7 @@ LARGEST = frozenset(
         *("partition_term", "partition_leader", "tls_reload_failed"),
         *("subscription_oldest_unsettled_seconds", "subscription_delay_seconds"),
         *("subscription_polled", "subscription_consumers", "rocksdb_level0_files"),
+        *("transaction_oldest_open_seconds", "topic_oldest_transaction_seconds"),
         "rocksdb_immutable_memtables",
     )
 )

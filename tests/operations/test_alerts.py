@@ -165,6 +165,9 @@ CASES = {
     "QuorumqConsumersBehind": gauge(
         "quorumq_subscription_oldest_unsettled_seconds", 5, 1860, 1800, "31m 0s", SUBSCRIPTION
     ),
+    "QuorumqTransactionStalls": gauge(
+        "quorumq_topic_oldest_transaction_seconds", 1, 180, 120, "3m 0s", TOPIC
+    ),
     "QuorumqConsumersFail": AlertCase(
         16,
         [

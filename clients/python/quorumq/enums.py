@@ -106,6 +106,7 @@ class RecordPresence(IntEnum):
     STORED = 1
     DELETED = 2
     NOT_WRITTEN = 3
+    ABORTED = 4
 
 
 class OriginKind(IntEnum):
@@ -131,6 +132,8 @@ class TraceState(IntEnum):
     NOT_ADDRESSED = 9
     BEFORE_START = 10
     DELETED = 11
+    ABORTED = 12
+    PREPARED = 13
 
 
 class WaitReason(IntEnum):
@@ -149,6 +152,9 @@ class WaitReason(IntEnum):
     EXPIRED = 10
     IN_LINE = 11
     DEAD_LETTER_TOPIC_UNAVAILABLE = 12
+    IN_TRANSACTION = 13
+    BEHIND_TRANSACTION = 14
+    PREPARED = 15
 
 
 class TransactionState(IntEnum):

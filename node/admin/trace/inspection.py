@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from node.admin.trace.transactions import prepared_waits, transaction_waits
 from node.admin.trace.waits import Subject, is_excluded, queue_waits
 from node.consume.dead_letters.provenance import (
     append_of,
@@ -77,7 +78,13 @@ class Inspection:
             response.presence = pb.RECORD_PRESENCE_NOT_WRITTEN
             response.notes.append(f"The partition's next offset is {machine.next_offset}.")
             return response
-        stored = self._read(response)
+        is_aborted = bool(machine.compacted.bits(self._offset, 1)) and not machine.compaction_serial
+        stored = None if is_aborted else self._read(response)
+        if is_aborted:
+            response.presence = pb.RECORD_PRESENCE_ABORTED
+            response.notes.append("Its transaction was aborted, so no consumer has received it.")
+        elif stored is not None:
+            response.waits.extend(transaction_waits(machine, self._offset))
         for subscription_id in subscription_ids:
             inspected = response.subscriptions.add()
             inspected.delivery.offset = self._offset
@@ -85,6 +92,8 @@ class Inspection:
             row = self._catalog.subscription_by_id(subscription_id)
             if row is None:
                 inspected.delivery.notes.append("The subscription was just created or deleted.")
+            elif is_aborted:
+                inspected.delivery.state = pb.TRACE_STATE_ABORTED
             else:
                 await self._inspect(inspected, row, stored)
                 await asyncio.sleep(0)
@@ -99,7 +108,10 @@ class Inspection:
             if store.machine.redrives.is_used:
                 causes = "retention, an operator or a redrive"
             if store.machine.compacted.bits(offset, 1):
-                causes = "compaction"
+                has_aborts = store.machine.transactions.removals
+                causes = (
+                    "compaction or the abort of its transaction" if has_aborts else "compaction"
+                )
             response.notes.append(
                 f"The record was deleted by {causes}. The partition now begins at offset"
                 f" {store.machine.first_offset}."
@@ -196,6 +208,11 @@ class Inspection:
             delivery.state = pb.TRACE_STATE_PASSED
             return
         delivery.state = pb.TRACE_STATE_WAITING
+        if self._offset >= machine.stable_offset:
+            delivery.waits.extend(transaction_waits(machine, self._offset))
+            return
+        staging = machine.positions.staged_by(subscription_id)
+        delivery.waits.extend(prepared_waits(machine, staging, "A new position"))
         if not delivery.holder.session_id:
             text = "No consumer owns the partition. Readers that commit by themselves are not seen."
             if self._is_added and delivery.position <= machine.live_offset(0):
@@ -266,6 +283,7 @@ class Inspection:
     ) -> None:
         settings, sessions = queue_settings(subscription.settings), dict(queue.sessions)
         row_id, row = await _find_row(queue, self._offset)
+        machine = self._local.store.machine
         if not row_id and not stored.addressee and is_excluded(settings, stored.record):
             delivery.state = pb.TRACE_STATE_FILTERED_OUT
             return
@@ -278,11 +296,15 @@ class Inspection:
             if self._local.store.leader_term and (ends_ms := deadline_of(row, self._offset)):
                 holder.remaining_ms = max(0, ends_ms - self._local.store.stamp().log_time_ms)
         elif isinstance(row, Prepared):
-            delivery.state, delivery.holder.lease_id = pb.TRACE_STATE_LEASED, row.lease_id
-            delivery.notes.append("Its acknowledgement waits for the outcome of a transaction.")
+            delivery.state = pb.TRACE_STATE_PREPARED
+            what = "Its acknowledgement" if row.letter is None else "Its rejection"
+            delivery.waits.extend(prepared_waits(machine, [row.transaction], what))
         elif isinstance(row, DeadLetters):
             delivery.state = pb.TRACE_STATE_DEAD_LETTERING
             delivery.dead_letter.reason, delivery.dead_letter.at_ms = row.reason, row.given_up_at_ms
+        elif self._offset >= machine.stable_offset:
+            delivery.state = pb.TRACE_STATE_WAITING
+            delivery.waits.extend(transaction_waits(machine, self._offset))
         else:
             delivery.state = pb.TRACE_STATE_WAITING
             subject = Subject(

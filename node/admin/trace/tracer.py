@@ -107,6 +107,7 @@ class Tracer:
             producer=answer.producer if answer.HasField("producer") else None,
             origin=answer.origin if answer.HasField("origin") else None,
             notes=answer.notes,
+            waits=answer.waits,
             is_partial=not is_current,
         )
         return trace, answer.subscriptions

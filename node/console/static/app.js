@@ -29,6 +29,7 @@ import { Subscriptions } from "./views/subscriptions.js";
 import { Topic } from "./views/topic.js";
 import { Topics } from "./views/topics.js";
 import { Trace } from "./views/trace.js";
+import { Transaction, Transactions } from "./views/transactions.js";
 
 /** @type {import("./components/shell.js").Section[]} */
 const SECTIONS = [
@@ -72,6 +73,11 @@ const SECTIONS = [
     label: "Dead letters",
     view: ([topic]) =>
       topic ? html`<${DeadLetters} topic=${fullName(topic)} />` : html`<${DeadLetterTopics} />`,
+  },
+  {
+    id: "transactions",
+    label: "Transactions",
+    view: ([id]) => (id ? html`<${Transaction} id=${id} />` : html`<${Transactions} />`),
   },
   { id: "trace", label: "Trace", view: () => html`<${Trace} />` },
   {

@@ -16,6 +16,7 @@ from quorumq.v1 import (
     records_pb2,
     routing_pb2,
     security_pb2,
+    transactions_pb2,
 )
 
 _MODULES = (
@@ -27,6 +28,7 @@ _MODULES = (
     records_pb2,
     routing_pb2,
     security_pb2,
+    transactions_pb2,
 )
 _SCALARS = {
     FieldDescriptor.TYPE_BOOL: "boolean",

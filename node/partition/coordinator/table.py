@@ -109,7 +109,7 @@ class CoordinatorTable:
         return reply
 
     def take_counts(self) -> Counter[str]:
-        """Returns the events since the last call, by the names of their node counters."""
+        """Returns the events since the last call: `begun`, `committed`, and aborts by reason."""
         counts, self._counts = self._counts, Counter()
         return counts
 
@@ -146,14 +146,11 @@ class CoordinatorTable:
 
     def _count(self, old: own.CoordinatedTransaction, new: own.CoordinatedTransaction) -> None:
         is_new = new.number != old.number
-        self._counts["transactions_begun"] += is_new
+        self._counts["begun"] += is_new
         if is_new and old.state == rows.OPEN:
-            self._counts["transactions_aborted"] += 1
+            self._counts[_outcome_name(old)] += 1
         if (is_new or rows.is_undecided(old)) and new.state and not rows.is_undecided(new):
-            outcome = "committed" if new.state in rows.COMMITS else "aborted"
-            self._counts[f"transactions_{outcome}"] += 1
-            is_late = new.abort_cause == errors.REASON_TRANSACTION_TIMED_OUT
-            self._counts["transactions_timed_out"] += is_late
+            self._counts[_outcome_name(new)] += 1
 
     def _lend_id(self, old: own.CoordinatedTransaction, new: own.CoordinatedTransaction) -> None:
         """A session holds a producer id only during a transaction, so partitions see few ids."""
@@ -261,6 +258,14 @@ _RULES = {
     "abort": steps.abort,
     "await_outcome": steps.await_outcome,
 }
+
+
+def _outcome_name(transaction: own.CoordinatedTransaction) -> str:
+    if transaction.state in rows.COMMITS:
+        return "committed"
+    # A newer node may have logged a cause that this one does not know.
+    cause = errors.Reason.DESCRIPTOR.values_by_number.get(transaction.abort_cause)
+    return str(cause.name).removeprefix("REASON_") if cause and cause.number else "REQUESTED"
 
 
 def _bucket(key: str) -> int:

@@ -248,6 +248,10 @@ def _with_counts(queue: NamedQueue, partitions: Sequence[pb.QueueInfo]) -> pb.Qu
     info.unacknowledged_messages = sum(one.unacknowledged_messages for one in partitions)
     if all(one.HasField("delayed_messages") for one in partitions):  # Older leaders omit it.
         info.delayed_messages = sum(one.delayed_messages for one in partitions)
+    if withheld := sum(one.withheld_messages for one in partitions):
+        most = max(partitions, key=lambda one: one.withheld_messages)
+        info.withheld_messages = withheld
+        info.blocking_transaction_id = most.blocking_transaction_id
     info.consumers = max(one.consumers for one in partitions)
     if all(one.HasField("activity") for one in partitions):
         for name in ("published", "delivered", "acknowledged"):

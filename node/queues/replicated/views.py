@@ -18,6 +18,7 @@ from node.partition import commands
 from node.produce.overflow import records_in
 from node.queues.replicated.declarations import QueueDeclarations
 from node.replica.local import LocalReplica
+from node.replica.open_transactions import blocking_transaction
 from node.rpc.errors import RequestRefused
 from node.v1.consume_pb2 import CountQueueRequest
 from quorumq.v1 import queues_pb2 as pb
@@ -122,7 +123,7 @@ class QueueViews:
         if request.renew:
             leader.lifetime.renew()
             await leader.idle_mark.record_use()
-        return _counts(leader)
+        return _counts(local, leader)
 
     async def _claim(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         leader = await self._leader(local, request.subscription_id)
@@ -130,7 +131,7 @@ class QueueViews:
         if request.renew:
             leader.lifetime.renew()
             await leader.idle_mark.record_use()
-        return _counts(leader)
+        return _counts(local, leader)
 
     async def _release(self, local: LocalReplica, request: CountQueueRequest) -> pb.QueueInfo:
         (await self._leader(local, request.subscription_id)).lifetime.release()
@@ -180,13 +181,16 @@ class QueueViews:
             await self._declarations.delete(queue, BrokerCall())
 
 
-def _counts(leader: QueueLeader) -> pb.QueueInfo:
+def _counts(local: LocalReplica, leader: QueueLeader) -> pb.QueueInfo:
+    blocking = blocking_transaction(local)
     return pb.QueueInfo(
         ready_messages=leader.scheduler.ready_records + leader.reserves.records,
         unacknowledged_messages=leader.queue.leased_records - leader.reserves.records,
         delayed_messages=leader.queue.delayed_records - leader.scheduler.backlog.due_retry_records,
         consumers=leader.consumers.census.consumers,
         activity=leader.activity.report(),
+        withheld_messages=blocking.withheld_records if blocking else None,
+        blocking_transaction_id=blocking.transaction_id if blocking else None,
     )
 
 

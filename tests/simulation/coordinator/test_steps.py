@@ -92,7 +92,8 @@ async def test_every_kind_of_abort_hides_the_records_and_names_its_cause(cluster
     assert await client.values("out") == [b"kept"]
     assert await client.values("in") == [b"job"]
     counters = cluster.brokers()[0].counters
-    assert (counters.transactions_aborted, counters.transactions_timed_out) == (8, 1)
+    aborts = counters.aborted_transactions
+    assert (sum(aborts.values()), aborts["TRANSACTION_TIMED_OUT"]) == (8, 1)
 
 
 @simulated(nodes=1)

@@ -16,6 +16,7 @@ const PATHS = {
     "M3 12h18M9 12c4 0 3-7 7-7h5M9 12c4 0 3 7 7 7h5M19 3l2 2-2 2M19 10l2 2-2 2M19 17l2 2-2 2",
   "dead-letters": "M12 19H3V5h18v7M3 6l9 7 9-7M16 16l5 5M21 16l-5 5",
   trace: "M6 3v3M6 10v4M6 18v3M4 6h4v4H4zM4 14h4v4H4zM12 8h8M12 16h6",
+  transactions: "M8 4H4v16h4M16 4h4v16h-4M8.5 12l2.5 3 4.5-6",
   connections: "M3 9h6v6H3zM15 9h6v6h-6zM9 12h6",
   operations: "M20 11a8 8 0 0 0-14-4L4 9M4 4v5h5M4 13a8 8 0 0 0 14 4l2-2M20 20v-5h-5",
   access: "M12 3l8 3v6c0 4-3 7.5-8 9-5-1.5-8-5-8-9V6zM9 12l2 2 4-4",

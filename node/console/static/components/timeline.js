@@ -10,7 +10,7 @@ import {
 } from "../lib/format.js";
 import { readable } from "../lib/names.js";
 import { positionText } from "../lib/records.js";
-import { href, subscriptionHref, traceHref } from "../lib/router.js";
+import { href, subscriptionHref, traceHref, transactionHref } from "../lib/router.js";
 import { html } from "../lib/ui.js";
 import { icon } from "./icon.js";
 import { badge, card, code, link } from "./page.js";
@@ -42,6 +42,12 @@ const STATES = {
   ],
   TRACE_STATE_BEFORE_START: ["neutral", "Before the start", "The subscription started after it."],
   TRACE_STATE_DELETED: ["neutral", "Deleted", "The record was deleted, and its history with it."],
+  TRACE_STATE_ABORTED: [
+    "neutral",
+    "Aborted",
+    "Its transaction was aborted, so it was never delivered.",
+  ],
+  TRACE_STATE_PREPARED: ["info", "Settled in an open transaction", ""],
 };
 
 /** @param {Api.SubscriptionTrace} subscription */
@@ -146,8 +152,8 @@ function* stepsOf(trace, name, delivery, isCopy) {
   if (endsAsLetter) return;
   const [tone, title, meaning] = STATES[state] ?? STATES.TRACE_STATE_UNSPECIFIED;
   const waits = delivery.waits.map(
-    ({ message, behind_offset: behind }) =>
-      html`<p>${readable(message)} ${behind !== undefined && link(traceHref(topic, { partition, offset: behind }), "Trace that record")}</p>`,
+    ({ message, behind_offset: behind, transaction_id: id }) =>
+      html`<p>${readable(message)} ${behind !== undefined && link(traceHref(topic, { partition, offset: behind }), "Trace that record")}${id && link(transactionHref(id), "View transaction")}</p>`,
   );
   const held =
     holder &&

@@ -97,6 +97,15 @@ export function routing(rpc, body, signal) {
   return request("POST", `routing/${rpc}`, body, signal);
 }
 
+/** @template {keyof Api.TransactionService} K
+ * @param {K} rpc
+ * @param {Sparse<Api.TransactionService[K][0]>} body
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<Api.TransactionService[K][1]>} */
+export function transactions(rpc, body, signal) {
+  return request("POST", `transactions/${rpc}`, body, signal);
+}
+
 /** Fetches the pages of a list until it ends or has at least `limit` items.
  * @param {(paging: {page_size: number, page_token: string}) => Promise<any>} fetchPage
  * @param {string} field The field of a page that holds its items.

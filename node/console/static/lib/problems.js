@@ -10,7 +10,7 @@ import {
   size,
   subscriptionLabel,
 } from "./format.js";
-import { href, subscriptionHref, topicHref } from "./router.js";
+import { href, subscriptionHref, topicHref, transactionHref } from "./router.js";
 import { latest, subscriptionIn } from "./statistics.js";
 
 /** @import { Sample } from "./statistics.js" */
@@ -24,6 +24,7 @@ import { latest, subscriptionIn } from "./statistics.js";
 const CLOCK_SKEW_MS_MAX = 500;
 export const DISK_FREE_SHARE_MIN = 0.1;
 const UNSETTLED_MS_MAX = 30 * 60_000;
+const TRANSACTION_MS_MAX = 120_000;
 const GROWTH_WINDOW_MS = 60_000;
 const GROWTH_SPAN_MS_MIN = 10_000;
 const GROWTH_RECORDS_MIN = 100;
@@ -38,10 +39,24 @@ export function problemsOf(samples, cluster, operations) {
   return [
     ...(cluster ? clusterProblems(cluster, sample) : []),
     ...replicationProblems(sample),
-    ...sample.topics.flatMap((topic) => [...deadLetterProblems(topic)]),
+    ...sample.topics.flatMap((topic) => [
+      ...transactionProblems(topic),
+      ...deadLetterProblems(topic),
+    ]),
     ...sample.subscriptions.flatMap((it) => [...subscriptionProblems(it, samples)]),
     ...operationProblems(operations, sample.now_ms),
   ].sort((a, b) => Number(b.tone === "critical") - Number(a.tone === "critical"));
+}
+
+/** @param {Api.TopicStatistics} topic */
+function* transactionProblems({ name, blocking_transaction: blocking }) {
+  if (blocking && blocking.age_ms > TRANSACTION_MS_MAX) {
+    yield leadingTo("View transaction", transactionHref(blocking.transaction_id))(
+      "warning",
+      `A transaction has held back ${shortName(name)} for ${duration(blocking.age_ms)}`,
+      "Consumers get nothing behind its first record. Abort it if its producer is gone.",
+    );
+  }
 }
 
 /** @param {string} action

@@ -65,6 +65,11 @@ export function subscriptionHref(topic, name, tab, params) {
   return href(["subscriptions", topic, name, ...(tab ? [tab] : [])], params);
 }
 
+/** @param {string} id */
+export function transactionHref(id) {
+  return href(["transactions", id]);
+}
+
 /** @param {{namespace: string, name: string}} queue
  * @param {string} [tab]
  * @param {Params} [params] */

@@ -20,6 +20,7 @@ import {
 import { settingsTable } from "../components/settings.js";
 import { empty, loaded, notice } from "../components/states.js";
 import { subscriptionStatus } from "../components/status.js";
+import { withheldNotice } from "../components/withheld.js";
 import { ApiError, routing } from "../lib/api.js";
 import { duration, exactQuantity, plural, qualifiedName, relative } from "../lib/format.js";
 import { readable } from "../lib/names.js";
@@ -109,6 +110,7 @@ function Replicated({ queue, query, tab: wanted }) {
   };
   return html`<${Page} title=${qualifiedName(queue)} parents=${PARENTS} summary=${summary} actions=${actions}
     badges=${sums && subscriptionStatus(sums)}>
+    ${withheldNotice(samples.data)}
     ${tabs(REPLICATED_TABS, tab, (id) => queueHref(queue, id))}
     ${loaded({ data: info, error: subscription.error ?? query.error }, (it) => contents[tab]?.(it) ?? subscriptionTab(tab, it))}
   <//>`;

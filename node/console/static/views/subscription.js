@@ -15,6 +15,7 @@ import { settingsTable } from "../components/settings.js";
 import { loaded } from "../components/states.js";
 import { subscriptionStatus } from "../components/status.js";
 import { numeric, table } from "../components/table.js";
+import { withheldNotice } from "../components/withheld.js";
 import { admin, listSubscriptions } from "../lib/api.js";
 import { compact, duration, enumLabel, NONE, shortName, subscriptionName } from "../lib/format.js";
 import { queueOf } from "../lib/names.js";
@@ -89,6 +90,7 @@ export function Subscription({ topic, name, tab: wanted }) {
       const labels = subscription.config.kind === QUEUE ? QUEUE_TABS : STREAM_TABS;
       const tab = knownTab(labels, wanted);
       return [
+        withheldNotice(samples.data),
         tabs(labels, tab, (id) => subscriptionHref(topic, name, id)),
         subscriptionTab(tab, subscription) ??
           loaded(samples, (all) => [

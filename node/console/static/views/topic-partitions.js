@@ -3,8 +3,9 @@ import { badge, button, card, link, when } from "../components/page.js";
 import { usePartitionPage } from "../components/partition-pages.js";
 import { loaded } from "../components/states.js";
 import { numeric, table } from "../components/table.js";
+import { transactionLink } from "../components/withheld.js";
 import { admin } from "../lib/api.js";
-import { NONE, size } from "../lib/format.js";
+import { count, NONE, size } from "../lib/format.js";
 import { NORMAL_MS, useQuery } from "../lib/query.js";
 import { href, topicHref } from "../lib/router.js";
 import { can } from "../lib/session.js";
@@ -16,6 +17,21 @@ function replicaBadge({ node_id, alive, in_sync, role }) {
   if (role === "REPLICA_ROLE_LEARNER") return badge("info", `${node_id} joining`);
   return in_sync ? badge("good", node_id) : badge("warning", `${node_id} behind`);
 }
+
+/** @param {Api.PartitionDescription} partition */
+function blockingOf({ open_transactions, stable_offset }) {
+  return open_transactions.find((it) => it.withheld_records && it.first_offset === stable_offset);
+}
+
+/** @type {import("../components/table.js").Column<Api.PartitionDescription>} */
+const HELD_BACK = {
+  label: "Held back",
+  cell(it) {
+    const blocking = blockingOf(it);
+    if (!blocking) return NONE;
+    return html`From ${count(it.stable_offset)} by ${transactionLink(blocking.transaction_id)}`;
+  },
+};
 
 /** @param {{topic: string, partitions: number}} props */
 export function TopicPartitions({ topic, partitions: total }) {
@@ -62,6 +78,7 @@ export function TopicPartitions({ topic, partitions: total }) {
             "Next offset",
             known((it) => it.latest_offset),
           ),
+          ...(described.partitions.some(blockingOf) ? [HELD_BACK] : []),
           numeric(
             "Size",
             known((it) => it.stored_bytes),

@@ -7,6 +7,7 @@ import { button, card, knownTab, Page, tabs, tiles } from "../components/page.js
 import { settingsTable } from "../components/settings.js";
 import { loaded } from "../components/states.js";
 import { topicStatus } from "../components/status.js";
+import { withheldNotice } from "../components/withheld.js";
 import { ApiError, admin, listAll, listSubscriptions } from "../lib/api.js";
 import { compact, plural, rate, shortName, size } from "../lib/format.js";
 import { SLOW_MS, useQuery } from "../lib/query.js";
@@ -92,6 +93,7 @@ export function Topic({ name, tab: wanted }) {
         settings: () => card("", settingsTable(TOPIC_FIELDS, config)),
       }[tab];
       return [
+        withheldNotice(samples.data),
         tabs(TABS, tab, (id) => topicHref(name, id)),
         content?.() ?? html`<${Summary} name=${name} query=${samples} />`,
       ];

@@ -11,11 +11,16 @@ import { plural, shortName, size, subscriptionName, timestamp } from "../lib/for
 import { findTopic, readable } from "../lib/names.js";
 import { FAST_MS, useQuery } from "../lib/query.js";
 import { fromProto, parsePosition, positionText } from "../lib/records.js";
-import { setParams, topicHref, traceHref, useRoute } from "../lib/router.js";
+import { setParams, topicHref, traceHref, transactionHref, useRoute } from "../lib/router.js";
 import { sum } from "../lib/statistics.js";
 import { html, useState } from "../lib/ui.js";
 
 const WAYS = { position: "Partition:offset", key: "Key", dedup_id: "Dedup id" };
+/** @type {Partial<Record<Api.RecordPresence, string>>} */
+const ABSENCES = {
+  RECORD_PRESENCE_DELETED: "No longer; it was deleted",
+  RECORD_PRESENCE_ABORTED: "No longer; it was aborted",
+};
 const SEARCH_CALLS = 5;
 
 export function Trace() {
@@ -177,11 +182,7 @@ function traceOf(trace) {
   const traceparent =
     record && fromProto(record, trace).headers.find((it) => it.name === "traceparent");
   const about = facts({
-    Stored: isStored
-      ? timestamp(trace.append_time_ms, true)
-      : presence === "RECORD_PRESENCE_DELETED"
-        ? "No longer; it was deleted"
-        : "Unknown",
+    Stored: isStored ? timestamp(trace.append_time_ms, true) : (ABSENCES[presence] ?? "Unknown"),
     Producer:
       producer &&
       html`${code(shortName(producer.name) || `id ${producer.producer_id}`)}, sequence ${producer.sequence}`,
@@ -198,6 +199,9 @@ function traceOf(trace) {
       `${shortName(topic)} ${positionText(trace)}`,
       [
         about,
+        trace.waits.map(({ message, transaction_id: id = "" }) =>
+          notice("warning", html`${message} ${link(transactionHref(id), "View transaction")}`),
+        ),
         trace.notes.map((text) => notice(trace.is_partial ? "warning" : "info", readable(text))),
       ],
       isStored && link(topicHref(topic, "records", { record: positionText(trace) }), "View record"),
