@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from node.cli import recovery
 from node.observability.replica_metrics import replica_metrics
 from node.replica.open_transactions import LISTED_MAX
 from quorumq.v1 import admin_pb2 as pb
@@ -104,3 +105,27 @@ async def test_a_long_list_includes_the_transaction_at_the_stable_offset(cluster
     (partition,) = described.partitions
     assert partition.open_transaction_count == len(partition.open_transactions) + 1
     assert partition.open_transactions[-1].transaction_id == name
+
+
+@pytest.mark.longer
+@simulated
+async def test_a_transaction_whose_outcome_a_forced_recovery_lost_is_aborted(cluster):
+    steps = Client(cluster)
+    await steps.topics("a", partitions=1)
+    await steps.run(records("a", b"lost"), timeout_ms=3_600_000)
+    await asyncio.sleep(1)
+    await cluster.nodes[3].crash()
+    await steps.run(step=1, end=COMMIT)
+    for node_id in 1, 2:
+        await cluster.nodes[node_id].crash()
+    cluster.nodes[3].start()
+    await asyncio.sleep(10)
+    async with await ClusterBackend(cluster).connect() as client:
+        admin = client.admin
+        plan = await recovery.plan_recovery(client, await admin.get_cluster(), [1, 2])
+        await recovery.carry_out(client, plan)
+        await asyncio.sleep(2)
+        (partition,) = (await admin.describe_topic("a")).partitions
+        assert (partition.open_transaction_count, partition.stable_offset) == (0, 1)
+        assert not (await admin.list_transactions()).transactions
+        assert (await admin.trace("a", 0, 0)).traces[0].presence == pb.RECORD_PRESENCE_ABORTED
